@@ -35,11 +35,10 @@ class Snapshot:
             os.fsync(file.fileno())
             written = hashlib.blake2b(data, digest_size=16).hexdigest()
         fault_point("checkpoint")
-        digest = _digest(partial)
-        if digest != written:
+        if _digest(partial) != written:
             raise CheckpointDamaged(f"{partial} does not hold what was written to it")
         os.replace(partial, path)
-        return digest
+        return written
 
 
 def check_digest(path: Path, digest: str) -> None:

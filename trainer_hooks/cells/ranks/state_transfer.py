@@ -37,12 +37,15 @@ _ALLOWED = {
 
 
 class _Pickler(pickle.Pickler):
-    """Collects tensor storages in `storages` instead of writing them into the pickle."""
+    """Pickles `state` into `data`, except for its tensors' storages, which it collects in `storages`."""
 
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, state: Any) -> None:
+        file = io.BytesIO()
         super().__init__(file, protocol=5)
         self.storages: list[UntypedStorage] = []
         self._places: dict[int, int] = {}
+        self.dump(state)
+        self.data = file.getvalue()
 
     def persistent_id(self, value: Any) -> Any:
         if not isinstance(value, TypedStorage):
@@ -55,8 +58,8 @@ class _Pickler(pickle.Pickler):
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, storages: list[Tensor]) -> None:
-        super().__init__(file)
+    def __init__(self, data: bytes, storages: list[Tensor]) -> None:
+        super().__init__(io.BytesIO(data))
         self._storages = storages
 
     def persistent_load(self, key: Any) -> Any:
@@ -75,13 +78,11 @@ def send_state(group: CrossCellGroup, peer: int, state: Any) -> int:
     Raises:
         GroupError: The peer died, was silent for `transfer_stall_s`, or rejected the state.
     """
-    file = io.BytesIO()
-    pickler = _Pickler(file)
-    pickler.dump((state, _checksums(state)))
-    blob = torch.frombuffer(bytearray(file.getvalue()), dtype=torch.uint8)
+    pickler = _Pickler((state, _checksums(state)))
+    blob = torch.frombuffer(bytearray(pickler.data), dtype=torch.uint8)
     layouts = {storage._cdata: layout for layout, storage in _storages_by_layout(state).items()}
     manifest = [(s.nbytes(), int(s.device.type == "cuda"), layouts.get(s._cdata, 0)) for s in pickler.storages]
-    group.send(torch.tensor([len(blob), len(manifest), zlib.crc32(file.getvalue())]), peer)
+    group.send(torch.tensor([len(blob), len(manifest), zlib.crc32(pickler.data)]), peer)
     group.send(torch.tensor(manifest, dtype=torch.int64).view(-1), peer)
     group.send(blob, peer)
     for storage in pickler.storages:
@@ -124,7 +125,7 @@ def receive_state(
     blob = receive(torch.empty(length, dtype=torch.uint8)).numpy().tobytes()
     if zlib.crc32(blob) != crc:
         raise GroupError("the heal failed its checksum: the state's metadata was corrupted in transit")
-    state, expected = _Unpickler(io.BytesIO(blob), [receive(buffer(*entry)) for entry in manifest]).load()
+    state, expected = _Unpickler(blob, [receive(buffer(*entry)) for entry in manifest]).load()
     if read_back is None:
         _verify(state, expected)
     load(state)
@@ -140,17 +141,14 @@ def round_trip(read: Callable[[], object], load: Callable[[Any], None]) -> None:
     Raises:
         GroupError: A tensor has changed. A state that cannot be sent raises the error of pickle or torch.
     """
-    file = io.BytesIO()
-    pickler = _Pickler(file)
     state = read()
-    pickler.dump(state)
-    file.seek(0)
+    pickler = _Pickler(state)
     storages = [_as_bytes(storage) for storage in pickler.storages]
     for path, tensor in named_tensors(state):
         if tensor.numel() and not tensor.untyped_storage().nbytes():
             raise GroupError(f"{path} has no memory")
     expected = _checksums(state)
-    load(_Unpickler(file, storages).load())
+    load(_Unpickler(pickler.data, storages).load())
     _verify(read(), expected)
 
 

@@ -45,15 +45,14 @@ def _can_return() -> bool:
 
 def leave(*, children: bool = True) -> None:
     """Give the threads of this process their usual priority back, and by default those of the processes it started."""
-    while True:  # A thread may start another one in the meantime.
+    changed = True
+    while changed:  # A thread may start another one in the meantime.
         changed = False
         for thread in _threads(_family() if children else {os.getpid()}):
             with contextlib.suppress(OSError):  # It has ended.
                 if os.sched_getscheduler(thread) == os.SCHED_IDLE:
                     os.sched_setscheduler(thread, os.SCHED_OTHER, os.sched_param(0))
                     changed = True
-        if not changed:
-            return
 
 
 def _family() -> set[int]:

@@ -181,9 +181,8 @@ class WarmSpares:
             warm = [spare for spare in self._idle[kind] if spare.warm]
             for spare in warm:
                 spare.check = spare.actor.spare_problem.remote()
-            silent = (
-                ray.wait([spare.check for spare in warm], num_returns=len(warm), timeout=_PING_S)[1] if warm else []
-            )
+            checks = [spare.check for spare in warm]
+            silent = ray.wait(checks, num_returns=len(checks), timeout=_PING_S)[1] if checks else []
             self._read_checks(kind, silent)
             if len(self._idle[kind]) < needed:
                 return []
@@ -237,9 +236,8 @@ class WarmSpares:
         if problems:
             self._losses[kind] += 1
             self._fill_at = time.monotonic() + self._delay_s
-            final = " Its node gets no new one, so replacements there start more slowly." * (
-                self._losses[kind] >= _LOSSES
-            )
+            given_up = self._losses[kind] >= _LOSSES
+            final = " Its node gets no new one, so replacements there start more slowly." if given_up else ""
             logger.warning("A warm spare was removed: %s.%s", problems.popitem()[1].rstrip("."), final)
 
     def _fill(self) -> None:

@@ -33,9 +33,8 @@ def await_writes(calls: Iterable[ObjectRef], directories: Sequence[str], limit_s
         pending = [call for call in pending if call not in done]
         if done:
             continue
-        previous_size = size
-        size = _size(directories)
-        if size != previous_size:
+        if (new_size := _size(directories)) != size:
+            size = new_size
             changed_at = time.monotonic()
         elif time.monotonic() - changed_at > limit_s():
             return False

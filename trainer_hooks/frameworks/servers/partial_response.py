@@ -53,9 +53,8 @@ def known(responses: Mapping[str, PartialResponse]) -> dict[str, tuple[int, int]
 
 def updated(responses: Mapping[str, PartialResponse], reply: Mapping[str, Any]) -> dict[str, PartialResponse]:
     """Return the responses after the poll that `known(responses)` was sent with. Finished ones are dropped."""
-    running = {
-        rid: responses[rid] if entry["start"] else PartialResponse(entry["arrival"]) for rid, entry in reply.items()
-    }
+    running = {}
     for rid, entry in reply.items():
+        running[rid] = responses[rid] if entry["start"] else PartialResponse(entry["arrival"])
         running[rid].extend(entry)
     return running

@@ -103,8 +103,7 @@ class Routing:
         self._silent_since = now
 
     def _send(self, now: float) -> None:
-        listed = self.listed or set()
-        wrong = set() if self.listed is None else (self._wanted - listed) | (self._retired & listed)
+        wrong = set() if self.listed is None else (self._wanted - self.listed) | (self._retired & self.listed)
         due = sorted(url for url in wrong if now >= self._sent_at.get(url, -math.inf) + _REPEAT_S)
         if due or now >= self._read_at + (_READ_S if self.settled else _CONFIRM_S):
             self._sent_at.update(dict.fromkeys(due, now))

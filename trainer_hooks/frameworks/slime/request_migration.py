@@ -252,9 +252,8 @@ def retry_streams() -> None:
                     return sample
                 raise httpx.ReadError("the stream ended before its response")
             except httpx.HTTPError as error:
-                if attempt == _ATTEMPTS or (
-                    isinstance(error, httpx.HTTPStatusError) and error.response.is_client_error
-                ):
+                rejected = isinstance(error, httpx.HTTPStatusError) and error.response.is_client_error
+                if rejected or attempt == _ATTEMPTS:
                     raise
             vars(sample).update({name: copy.copy(value) for name, value in before.items()})
             await asyncio.sleep(1.0)
