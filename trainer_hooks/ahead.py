@@ -2,7 +2,8 @@
 
 Policy p is the weights after p trained rollouts. Under it, rollouts p to p + K are open. Rollout p runs to its end and is
 trained, and each sample of a later rollout gets a quota of tokens. With a filter, all open groups are candidates for rollout
-p, and those that it does not use are carried into the next. See docs/rollouts_ahead.md.
+p, and those that it does not use are carried into the next. Where the framework would drop its slowest groups, they are set
+aside instead, and are generated together later. See docs/rollouts_ahead.md.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain, pairwise
+from statistics import median
 from typing import Any, Protocol
 
 from megatron_rollout.compat._adapters import old_members
@@ -23,6 +25,10 @@ logger = logging.getLogger(__name__)
 
 #: The quota and the draws follow so many trained rollouts.
 _RECENT = 4
+#: With over-sampling, a group is set aside if it is this many times as long as the median one.
+_LONG = 2.0
+#: A filter keeps this share of K further batches open. With more, groups that have passed would get too old.
+_OPEN_SHARE = 0.75
 
 
 class Response(Protocol):
@@ -50,6 +56,8 @@ class OpenRollouts[S: Response]:
         #: The longest response in each recent step, and in each recently closed group. That of a dropped group is None.
         self.longest: list[int] = []
         self.closed: list[int | None] = []
+        #: The groups that were set aside, by the index of their first sample. Their second try runs to its end.
+        self.late: list[int] = []
         self._open_before = 0
 
     def changes(self, saved: Mapping[str, Any]) -> list[str]:
@@ -64,7 +72,7 @@ class OpenRollouts[S: Response]:
             logger.warning("The open samples are drawn again, because of changes to %s.", ", ".join(flags))
             saved = {}
         self.history = saved.get("history", {})
-        for name in ("groups", "longest", "closed"):
+        for name in ("groups", "longest", "closed", "late"):
             setattr(self, name, saved.get(name, []))
 
     def begin(self, policy: int, num_rollout: int, draw: Callable[[int], list[list[S]]]) -> None:
@@ -78,15 +86,36 @@ class OpenRollouts[S: Response]:
         return len(self.history.get(str(group[0].index), ()))
 
     def groups_to_draw(self, passed: int, unfinished: int) -> int:
-        """Return how many groups a filter lacks for a batch and half of K more, at the recent rate of passing."""
+        """Return how many groups a filter lacks for a batch and most of K more, at the recent rate of passing."""
         _, size, per_draw = self.sizes
         rate = (len(self.closed) - self.closed.count(None) + 1) / (len(self.closed) + per_draw / size)
-        missing = math.ceil((size * (1 + self.ahead / 2) - passed) / rate) - unfinished
+        missing = math.ceil((size * (1 + self.ahead * _OPEN_SHARE) - passed) / rate) - unfinished
         return min(missing, (self.ahead + 1) * per_draw)
 
     @property
+    def sets_aside(self) -> bool:
+        """Whether the run has a filter and a surplus, with which the framework would drop its slowest groups."""
+        _, size, per_draw = self.sizes
+        return per_draw > size and self.digest.get("dynamic_sampling_filter_path", "null") != "null"
+
+    @property
     def quota(self) -> int:
-        return math.ceil(max(self.longest, default=self.limit) / (self.ahead + 1))
+        longest: float = max(self.longest, default=self.limit)
+        if self.sets_aside and (lengths := list(filter(None, self.closed))):
+            longest = min(longest, _LONG * median(lengths))
+        return math.ceil(longest / (self.ahead + 1))
+
+    def must_end(self, group: list[S]) -> bool:
+        """Return whether a candidate for the filter runs to its end in this step, instead of getting a quota."""
+        return self.age(group) >= self.ahead and (not self.sets_aside or group[0].index in self.late)
+
+    def waiting(self, groups: Iterable[list[S]]) -> list[list[S]]:
+        """Return the groups that stay set aside. Once they fill a draw, they all start again."""
+        unstarted = list(filter(self._is_set_aside, groups))
+        return unstarted if self.sets_aside and len(unstarted) < self.sizes[2] else []
+
+    def _is_set_aside(self, group: list[S]) -> bool:
+        return group[0].index in self.late and not any(sample.response_length for sample in group)
 
     def length_after_turn(self, sample: S) -> int:
         """Return the length up to which a sample of a later rollout may grow in this step."""
@@ -101,8 +130,9 @@ class OpenRollouts[S: Response]:
         """
         opened = [[rollout_id, _indices(groups)] for rollout_id, groups in enumerate(self.groups, policy)]
         record = dict(limit=self.ahead, opened=opened[self._open_before :], abandoned=sorted(abandoned))
-        for sample in chain(*chain(*self.groups)):
-            self.history.setdefault(str(sample.index), []).append(sample.response_length)
+        for group in chain(*self.groups):
+            for sample in () if self._is_set_aside(group) else group:  # Those do not age.
+                self.history.setdefault(str(sample.index), []).append(sample.response_length)
         due = self.groups.pop(0)
         self.longest = [*self.longest, max(1, *(sample.response_length for sample in chain(*due)))][-_RECENT:]
         if carried is not None:
@@ -110,6 +140,7 @@ class OpenRollouts[S: Response]:
             record |= {"carried": _indices(carried), "group_size": self.sizes[0]}
             staying = set(_indices(carried))
             due = [group for group in due if group[0].index not in staying]
+            self.late = [index for index in self.late if index in staying]
         closed = [None if group[0].index in abandoned else max(one.response_length for one in group) for group in due]
         self.closed = [*self.closed, *closed][-2 * _RECENT * self.sizes[1] :]
         trained = []

@@ -207,7 +207,7 @@ class Ledger:
         return [place for place in left if self.verdict(owner, place) is None]
 
     def may_return(self, owner: Owner, here: Place, other: Place) -> bool:
-        """Return whether an owner that gets no new place should try one of its earlier ones, where all may be well by now."""
+        """Return whether an owner that gets no new place should try an earlier one, where all may be well by now."""
         records = self.records[owner]
         cannot_work = here in records and records[here].is_doubtful
         return cannot_work and any(

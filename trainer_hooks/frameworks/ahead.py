@@ -168,14 +168,16 @@ class _Step:
         args, rollouts, passed = self.args, self.rollouts, self.source.passed_groups
         keeps, size = self.module.load_function(args.dynamic_sampling_filter_path), args.rollout_batch_size
         for group in (group for group in queue if rollouts.age(group) > rollouts.ahead):
-            passed.pop(group[0].index, None)  # More groups have passed than the batches could take in time.
+            if passed.pop(group[0].index, None) is None:  # Otherwise the batches could not take it in time.
+                rollouts.late.append(group[0].index)
             group[:] = copy.deepcopy(self.source.drawn_groups[group[0].index])
             rollouts.history |= {str(sample.index): [] for sample in group}
+        waiting = {group[0].index for group in rollouts.waiting(queue)}
         dropped: dict[int, Any] = {}
         while True:
-            queue += self._draw(rollouts.groups_to_draw(len(passed), len(queue) - len(passed) - len(dropped)))
-            judged = passed | dropped
-            running = {group[0].index: group for group in queue if group[0].index not in judged}
+            resting = waiting.union(passed, dropped)
+            queue += self._draw(rollouts.groups_to_draw(len(passed), len(queue) - len(resting)))
+            running = {group[0].index: group for group in queue if group[0].index not in resting}
             for index, group in zip(running, await asyncio.gather(*map(self._advance, running.values())), strict=True):
                 if group is not None:
                     verdict = self.module.call_dynamic_filter(keeps, args, group)
@@ -191,7 +193,7 @@ class _Step:
 
     async def _advance(self, group: list[Sample]) -> Any:
         """Return a group with its rewards if it ends within its turn or cannot wait any longer, and otherwise None."""
-        if self.rollouts.age(group) < self.rollouts.ahead and all(map(_can_continue, group)):
+        if not self.rollouts.must_end(group) and all(map(_can_continue, group)):
             await self._take_turn(group)
             if any(sample.status == sample.Status.ABORTED for sample in group):
                 return None
