@@ -197,9 +197,9 @@ async def _answer(
         raise bad_field("top_logprobs", f"{top_logprobs} is more than {most}")
     schemas: dict[str, dict[str, Any]] = {}
     budget = body.thinking_token_budget
+    options: dict[str, Any] = {"top_logprobs": top_logprobs, "prompt_logprobs": False}
     if isinstance(body, ChatRequest):
         name, kind = "chatcmpl", "chat.completion.chunk" if body.stream else "chat.completion"
-        scored = False
         if body.tools and body.tool_choice != "none":
             functions = [parse(Tool, tool, f"tools.{i}").function for i, tool in enumerate(body.tools)]
             schemas = {function.name: dict(function.parameters) for function in functions}
@@ -208,38 +208,24 @@ async def _answer(
         budget = budget if budget >= 0 else max(body.thinking.budget, body.reasoning.budget)
     else:
         name, kind = "cmpl", "text_completion"
-        scored = body.echo and body.logprobs is not None
+        if body.echo and body.logprobs is not None:
+            options.update(prompt_logprobs=True, scoring=PromptScoring(top_k=top_logprobs))
     call_id = f"{name}-{uuid.uuid4().hex}"
     # Any model name is accepted, because RL code sends its own.
     head = {"id": call_id, "object": kind, "created": int(time.time()), "model": body.model or frontend.model_name}
     samples: list[Sample] = []
-    sources = chat_images(body.messages) if isinstance(body, ChatRequest) else []
     thinking = None
     for position, (where, prompt) in enumerate(prompts.items()):
         ids = await frontend.prompt_ids(prompt, where, body.add_special_tokens)
-        ids, images = await frontend.images.load(ids, sources, where, getattr(body, "mm_processor_kwargs", None))
-        outputs = {}
-        if isinstance(body, ChatRequest):
+        if isinstance(body, ChatRequest):  # It has only one prompt.
+            ids, images = await frontend.images.load(ids, chat_images(body.messages), where, body.mm_processor_kwargs)
             check_experts(frontend, body, len(ids))
-            outputs = sampler_outputs(body, body)
+            options.update(sampler_outputs(body, body), images=images)
             thinking = _starts_in_reasoning(frontend, body, ids)
             if frontend.tokens.hides_reasoning_tags:  # Either we or the client split the response at them.
                 body.skip_special_tokens = False
         grammar = await constraint.compiled(frontend, ids, budget, reasons=thinking is not None, thinking=thinking)
-        name = f"{call_id}-{position}"
-        frontend.add_samples(
-            samples,
-            name,
-            ids,
-            body,
-            limit,
-            top_logprobs=top_logprobs,
-            prompt_logprobs=scored,
-            scoring=PromptScoring(top_k=top_logprobs),
-            images=images,
-            **outputs,
-            **grammar,
-        )
+        frontend.add_samples(samples, f"{call_id}-{position}", ids, body, limit, **options, **grammar)
 
     tools = {name: parameter_types(schema) for name, schema in schemas.items()}
     readers = [_reader(frontend, body, tools, thinking, constraint.enforces_calls) for _ in samples]
