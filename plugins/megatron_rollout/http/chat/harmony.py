@@ -41,11 +41,9 @@ class _HarmonyReader(MessageReader):
     _in_message = False
 
     def _scan(self, text: str, end: bool) -> None:
-        while True:
-            if not self._in_message:
-                text = self._read_header(text, end)
-            if not self._in_message:
-                break
+        if not self._in_message:
+            text = self._read_header(text, end)
+        while self._in_message:
             # Outside reasoning, a tag that no header follows may be part of a JSON string.
             follow = ("",) if self._thinking else _NEXT
             found = re.search(f"(?:{_END})(?={'|'.join(map(re.escape, follow))}{r'|\Z' * end})", text)
@@ -56,7 +54,8 @@ class _HarmonyReader(MessageReader):
             if not found:
                 break
             self._parse_held(truncated=False)
-            self._in_message = self._thinking = False
+            self._thinking = False
+            text = self._read_header(text, end)
         self._pending = text
 
     def _read_header(self, text: str, end: bool) -> str:
@@ -74,11 +73,10 @@ class _HarmonyReader(MessageReader):
             text = text[found.end() :]
             if found[0] == _MESSAGE:  # Otherwise the header has no message.
                 break
-        self._in_message, self._thinking = True, False
-        if _RECIPIENT.search(header):
+        self._in_message = True
+        if recipient := _RECIPIENT.search(header):
             self._held.append(header + _MESSAGE)
-        else:
-            self._thinking = f"{HARMONY.open}analysis" in header
+        self._thinking = not recipient and f"{HARMONY.open}analysis" in header
         return text
 
     def _parse_held(self, truncated: bool) -> None:

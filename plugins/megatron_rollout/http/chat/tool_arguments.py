@@ -9,8 +9,7 @@ import math
 import re
 import sys
 import warnings
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Any
 
 from megatron_rollout.http.chat.schemas import TYPE_NAMES, ToolSchema
@@ -19,6 +18,7 @@ from megatron_rollout.http.chat.schemas import TYPE_NAMES, ToolSchema
 OTHER_KEYS = ""
 _CONSTANTS = {"true": True, "false": False, "null": None, "none": None}
 _INTEGER = re.compile(r"[+-]?[0-9]+")
+_UNREADABLE = (ValueError, TypeError, SyntaxError, RecursionError, MemoryError, OverflowError)
 
 
 def _finite_float(text: str) -> float:
@@ -66,22 +66,16 @@ def typed_value(text: str, schema: Any, *, decoder: json.JSONDecoder = STRICT_JS
     types = set() if schema is None else _allowed_types(ToolSchema(schema), [schema])
     if types == {"string"}:
         return text
-    readers: list[Callable[[str], Any]] = [partial(_read_json, decoder=decoder)]
-    if types and "string" not in types:  # "007" is a number only where it cannot be a string.
-        readers.append(read_leniently)
-    for read in readers:
-        try:
-            value = read(text.strip())
-        except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError, OverflowError):
-            continue
+    word = text.strip()
+    with contextlib.suppress(*_UNREADABLE):
+        # Chat templates write Python's constants for scalars.
+        value = _CONSTANTS[word.lower()] if word in ("True", "False", "None") else decoder.decode(word)
         if "string" not in types or TYPE_NAMES[type(value)] in types - {"string"}:
             return value
+    if types and "string" not in types:  # "007" is a number only where it cannot be a string.
+        with contextlib.suppress(*_UNREADABLE):
+            return read_leniently(word)
     return text
-
-
-def _read_json(text: str, decoder: json.JSONDecoder) -> Any:
-    """Read JSON, or one of Python's constants, which chat templates write for scalars."""
-    return _CONSTANTS[text.lower()] if text in ("True", "False", "None") else decoder.decode(text)
 
 
 def read_leniently(text: str) -> Any:

@@ -47,7 +47,7 @@ class _Scanner:
         enforced: Whether the text matches the format's grammar, which leaves nothing ambiguous.
     """
 
-    def __init__(self, text: str, position: int, enforced: bool = False) -> None:
+    def __init__(self, text: str, position: int, enforced: bool) -> None:
         self.text = text
         self.start = self.position = position
         self.enforced = enforced
@@ -96,10 +96,10 @@ class _Scanner:
         return self.decoder.object_pairs_hook(pairs)
 
 
-def _call(name: Any, arguments: str | None, call_id: str | None = None) -> ToolCall:
-    if not isinstance(name, str) or not (arguments or "").startswith("{"):
+def _call(name: Any, arguments: str, call_id: str | None = None) -> ToolCall:
+    if not isinstance(name, str) or not arguments.startswith("{"):
         raise ValueError("a call needs a name and an object of arguments")
-    return ToolCall(name, escape_surrogates(arguments or ""), call_id)
+    return ToolCall(name, escape_surrogates(arguments), call_id)
 
 
 def json_call(name: str, arguments: str, *, enforced: bool = False) -> ToolCall:
@@ -177,12 +177,11 @@ class _Parser:
 
     def calls(self, scanner: _Scanner, tools: Tools) -> list[ToolCall]:
         """Read the calls between header and footer."""
-        calls = []
-        while True:
+        calls: list[ToolCall] = []
+        while not calls or not scanner.accept(f"(?={self.footer})"):
             calls.append(self._call(scanner, tools))
             scanner.accept(_pattern(self._layout.separator))
-            if scanner.accept(f"(?={self.footer})"):
-                return calls
+        return calls
 
     def _call(self, scanner: _Scanner, tools: Tools) -> ToolCall:
         layout = self._layout
@@ -200,7 +199,7 @@ class _Parser:
             call_id = uuid.uuid4().hex[:9]
         return _call(name, arguments, call_id and str(call_id))
 
-    def _json_call(self, scanner: _Scanner) -> tuple[Any, str | None, Any]:
+    def _json_call(self, scanner: _Scanner) -> tuple[Any, str, Any]:
         """Read a call that is a JSON object, and return its name, arguments and id."""
 
         def field(scanner: _Scanner) -> tuple[str, str]:
@@ -208,7 +207,7 @@ class _Parser:
 
         scanner.expect(r"\{")
         fields = unique_keys(scanner.items(field, r"\}"))
-        arguments = fields.pop("arguments" if "arguments" in fields else "parameters", None if self.bare else "{}")
+        arguments = fields.pop("arguments" if "arguments" in fields else "parameters", "" if self.bare else "{}")
         name = json.loads(fields.pop("name", "null"))
         call_id = json.loads(fields.pop("id", "null")) if "$ID" in self._layout.call else None
         if fields not in ({}, {"type": '"function"'}):
@@ -350,7 +349,7 @@ def split_calls(
 def _split(text: str, form: ToolFormat, tools: Tools, enforced: bool) -> list[str | ToolCall]:
     headers, footers = re.compile(form.header), re.compile(form.footer)
     parts: list[str | ToolCall] = []
-    unparsed = []  # The text that follows each well-formed block.
+    gaps = []  # The text before, between and after the well-formed blocks.
     done = position = 0
     while header := headers.search(text, position):
         scanner = _Scanner(text, header.end(), enforced)
@@ -363,14 +362,10 @@ def _split(text: str, form: ToolFormat, tools: Tools, enforced: bool) -> list[st
                 break
             position = footer.end()
             continue
-        if done:
-            unparsed.append(text[done : header.start()])
-        if all(call.name in tools for call in calls):
-            parts += [text[done : header.start()], *calls]
-        else:
-            parts.append(text[done : scanner.position])
+        gaps.append(text[done : header.start()])
+        parts += [gaps[-1], *calls] if all(call.name in tools for call in calls) else [text[done : scanner.position]]
         done = position = scanner.position
-    unparsed.append(text[done:])
-    if form.raw_value_end and any(re.search(form.raw_value_end, piece) for piece in unparsed):
+    gaps.append(text[done:])
+    if form.raw_value_end and any(re.search(form.raw_value_end, gap) for gap in gaps[1:]):
         return [text]  # A value that held the closing tags has been cut short.
-    return [part for part in (*parts, text[done:]) if part]
+    return [part for part in (*parts, gaps[-1]) if part]
