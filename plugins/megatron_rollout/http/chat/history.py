@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
 from jinja2.exceptions import TemplateError
@@ -126,16 +127,13 @@ def _fields(place: str, reasoning: str = _THOUGHT, content: str = "") -> Message
 def adapt_history(messages: Messages, traits: Traits, tags: ReasoningTags, layout: Layout) -> Messages:
     """Return the normalized messages for a template. `layout` writes the calls if the template does not."""
     adapted: Messages = []
-    position = 0
-    while position < len(messages):
-        message = messages[position]
-        start = position = position + 1
-        if message["role"] != "assistant" or not isinstance(message["content"], str):
-            adapted.append(message)
-            continue
-        while position < len(messages) and messages[position]["role"] == "tool":
-            position += 1
-        adapted += _with_results(_with_reasoning(message, traits, tags), messages[start:position], traits, layout)
+    starts = [i for i, message in enumerate(messages) if i == 0 or message["role"] != "tool"]
+    for start, end in pairwise([*starts, len(messages)]):
+        message, *results = messages[start:end]
+        if message["role"] == "assistant" and isinstance(message["content"], str):
+            adapted += _with_results(_with_reasoning(message, traits, tags), results, traits, layout)
+        else:
+            adapted += [message, *results]
     users = [i for i, message in enumerate(adapted) if message["role"] == "user"]
     if not traits.system_stays and users and adapted[0]["role"] == "system" and adapted[-1]["role"] != "user":
         system, user = adapted[0]["content"], adapted[users[-1]]["content"]

@@ -91,13 +91,12 @@ async def render_chat(
         plain = [message | {"role": "system"} if message["role"] == "developer" else message for message in plain]
 
     variables = _variables(body)
-    tools = None if body.tool_choice == "none" else body.tools
 
     def apply(messages: Messages) -> str:
         return tokenizer.apply_chat_template(
             messages,
             chat_template=template,
-            tools=tools,
+            tools=None if body.tool_choice == "none" else body.tools,
             add_generation_prompt=body.add_generation_prompt and not body.continue_final_message,
             continue_final_message=body.continue_final_message,
             tokenize=False,
@@ -143,8 +142,7 @@ def _warn_of_hidden_tools(template: str) -> None:
 def _variables(body: TemplateFields) -> dict[str, Any]:
     """Return the template's variables. Clients have several ways to switch thinking, and templates two names for it."""
     variables: dict[str, Any] = {"documents": body.documents} if body.documents else {}
-    effort = body.thinking.effort or body.reasoning.effort or body.reasoning_effort
-    if effort:
+    if effort := body.thinking.effort or body.reasoning.effort or body.reasoning_effort:
         variables["reasoning_effort"] = effort
     by_type = body.thinking.type and body.thinking.type != "disabled"
     switches = (body.enable_thinking, by_type, body.reasoning.enabled, False if effort == "none" else None)
@@ -172,9 +170,8 @@ def _check_all_shown(messages: Messages, prompt: str, apply: Callable[[Messages]
         marked = apply([one | {"content": markers[i]} if i in markers else one for i, one in enumerate(messages)])
         for position, marker in markers.items():
             if marker not in marked:
-                problem = (
-                    f"the chat template leaves out this message of the role {short_repr(messages[position]['role'])}"
-                )
+                role = short_repr(messages[position]["role"])
+                problem = f"the chat template leaves out this message of the role {role}"
                 raise bad_field(f"messages.{position}", f"{problem}; use another role, or see --chat-template")
 
 
