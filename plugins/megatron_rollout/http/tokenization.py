@@ -36,14 +36,12 @@ class TokenText:
 
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
+        added = {} if tokenizer is None else tokenizer.added_tokens_decoder
+        declared = () if tokenizer is None else tokenizer.all_special_ids
         #: The token ids that `skip_special_tokens` omits.
-        self.special: frozenset[int] = frozenset()
+        self.special: frozenset[int] = frozenset({*declared, *(i for i, token in added.items() if token.special)})
         #: The ids of all added tokens, by their text.
-        self.added: dict[str, int] = {}
-        if tokenizer is not None:
-            added = tokenizer.added_tokens_decoder
-            self.special = frozenset({*(i for i, token in added.items() if token.special), *tokenizer.all_special_ids})
-            self.added = {token.content: token_id for token_id, token in added.items()}
+        self.added: dict[str, int] = {token.content: token_id for token_id, token in added.items()}
         self.reasoning = reasoning_tags(self.added)
         #: Whether `skip_special_tokens` would omit the tags of reasoning.
         self.hides_reasoning_tags = any(self.added.get(tag) in self.special for tag in self.reasoning[:2])

@@ -23,7 +23,7 @@ from megatron_rollout.engine.grammar.compiler import (
     lark_string,
 )
 from megatron_rollout.http.chat.layouts import CALL_ID, PARTS, Layout, filled
-from megatron_rollout.http.chat.schemas import TYPE_NAMES, Alternative, ToolSchema, schema_of
+from megatron_rollout.http.chat.schemas import COMBINING, TYPE_NAMES, Alternative, ToolSchema, schema_of
 from megatron_rollout.http.chat.tool_arguments import OTHER_KEYS, parameter_types
 from megatron_rollout.http.chat.unquoted import LOOKS_LIKE, STARTS, constants, string_regex, without
 from megatron_rollout.reasoning_tags import reasoning_tags
@@ -79,7 +79,7 @@ def tool_grammar(
 def _closed(schema: Mapping[str, Any]) -> dict[str, Any]:
     """Return a tool's schema with only the parameters that it names, unless it says otherwise or has further parts."""
     own = Alternative({0: schema})
-    is_complete = not own.each("$ref", "allOf", "anyOf", "oneOf") and own.keys() == list(schema.get("properties", ()))
+    is_complete = not own.each(*COMBINING) and own.keys() == list(schema.get("properties", ()))
     return {**({"additionalProperties": False} if is_complete else {}), **schema, "type": "object"}
 
 
@@ -193,12 +193,10 @@ class _Arguments:
                 members.append((self._member(lark_string(key), key, one.member(key)), "" if key in required else "?"))
         others = []
         if self._schema.types(*one.member(None)) and (not top or least > 0 or one.each("additionalProperties")):
-            taken = " | ".join(
-                [r"/\s.*|.*\s/", *map(lark_string, dict.fromkeys((*keys, *(self._read_as if top else ()))))]
-            )
-            others = [
-                (self._member(f"/{self._layout.key_character}+/ & ~({taken})", OTHER_KEYS, one.member(None)), "*")
-            ]
+            named = dict.fromkeys((*keys, *(self._read_as if top else ())))
+            taken = " | ".join([r"/\s.*|.*\s/", *map(lark_string, named)])
+            other_key = f"/{self._layout.key_character}+/ & ~({taken})"
+            others = [(self._member(other_key, OTHER_KEYS, one.member(None)), "*")]
         if least > int(bool(others) or len(members) > len(required)):
             raise ValueError("this model's format cannot enforce minProperties here")
         if most is not None and (others or most < len(members)):
@@ -306,11 +304,10 @@ class _Arguments:
         """Return a rule for the items of an array."""
         tables = []
         for part in one.parts.values():
-            items = part.get("items", True)
-            is_tuple = isinstance(items, list)
-            tables.append(
-                [*items, part.get("additionalItems", True)] if is_tuple else [*part.get("prefixItems", ()), items]
-            )
+            if isinstance(items := part.get("items", True), list):
+                tables.append([*items, part.get("additionalItems", True)])
+            else:
+                tables.append([*part.get("prefixItems", ()), items])
         least = max((0, *one.each("minItems")))
         most = min(one.each("maxItems"), default=None)
         last = max((2, *map(len, tables))) - 1

@@ -13,9 +13,9 @@ from megatron_rollout.types import several
 TYPE_NAMES = {
     type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object",
 }  # fmt: skip
-_COMBINING = ("$ref", "allOf", "anyOf", "oneOf")
+COMBINING = ("$ref", "allOf", "anyOf", "oneOf")
 #: A part that is taken out of its schema leaves these behind.
-_LEFT_BEHIND = {*_COMBINING, "$defs", "definitions", "$id", "id", "$schema", "x-guidance"}
+_LEFT_BEHIND = {*COMBINING, "$defs", "definitions", "$id", "id", "$schema", "x-guidance"}
 #: The most parts that are combined for one tool, which takes a fraction of a second.
 _MAX_WORK = 200_000
 
@@ -157,11 +157,7 @@ class ToolSchema:
 def schema_of(value: Any) -> dict[str, Any]:
     """Return a schema without `const` for an array or an object that equals `value`."""
     if isinstance(value, list):
-        return {
-            "type": "array",
-            "prefixItems": [{"const": item} for item in value],
-            "minItems": len(value),
-            "items": False,
-        }
+        items = [{"const": item} for item in value]
+        return {"type": "array", "prefixItems": items, "minItems": len(value), "items": False}
     members = {key: {"const": item} for key, item in value.items()}
     return {"type": "object", "properties": members, "required": list(value), "additionalProperties": False}
