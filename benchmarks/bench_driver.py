@@ -144,9 +144,11 @@ class Manager:
         gc.collect()
         with measured() as figures:
             if with_cells:
-                boxes = slime_manager._splitter().unsplit(args, dict(self.batch))
+                boxes = slime_manager.splitter().unsplit(args, dict(self.batch))
             else:
-                boxes = list(slime_manager.split(args, parallel_config(args.data_parallel_size), dict(self.batch)))
+                boxes = list(
+                    slime_manager.splitter().split(args, parallel_config(args.data_parallel_size), dict(self.batch))
+                )
         return boxes, figures
 
 

@@ -13,9 +13,8 @@ from argparse import Namespace
 from types import SimpleNamespace
 from typing import Any
 
-from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import patch, patched
-from trainer_hooks.frameworks.launch import Framework, launch
+from trainer_hooks.frameworks.launch import Framework, launch, submit_by_shell
 from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
 from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
@@ -78,22 +77,11 @@ def use_trainer_cells(args: Namespace) -> None:
 
 def submit(options: str) -> None:
     """Make Miles' launch scripts submit this launcher, with `options` appended."""
-    (_submit_by_shell if has_rollout_manager() else _submit_by_backend)(options)
-
-
-def _submit_by_shell(options: str) -> None:
+    if not has_rollout_manager():
+        return _submit_by_backend(options)
     from miles.utils.external_utils import command_utils
 
-    def exec_command(command: str, *given: object, **named: object) -> Any:
-        if "ray job submit" in command:
-            job, python, script = command.partition(" -- python3 ")
-            if not python:
-                raise ConfigError(["this Miles does not submit `python3 SCRIPT`; see docs/compatibility.md"])
-            command = f"{job}{python}-m trainer_hooks.miles {script} {options}"
-        return run(command, *given, **named)
-
-    name = "exec_command" if is_package() else "exec_command_cpu"
-    run = patch(command_utils, name, exec_command, reason="Launch scripts submit the launcher.")
+    submit_by_shell(command_utils, "exec_command" if is_package() else "exec_command_cpu", "miles", options)
 
 
 def _submit_by_backend(options: str) -> None:

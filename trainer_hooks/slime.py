@@ -12,13 +12,12 @@ import argparse
 import importlib.util
 import sys
 from collections.abc import Iterable
-from typing import Any
 
-from megatron_rollout.config import ConfigError
-from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.args import common_problems, group_problems
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
-from trainer_hooks.frameworks.launch import Framework, derive_actor, launch
+from trainer_hooks.frameworks.launch import Framework, derive_actor, launch, submit_by_shell
+from trainer_hooks.frameworks.rules import ROLLOUTS, rule_problems
+from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
 from trainer_hooks.frameworks.slime.version import is_v0_4
 
@@ -35,7 +34,7 @@ def use_servers(args: argparse.Namespace) -> None:
     from trainer_hooks.frameworks.slime.watching import with_watch
 
     derive_actor("slime.ray.rollout", "RolloutManager", lambda base: with_megatron_servers(with_watch(base)))
-    if getattr(args, "use_fault_tolerance", False):
+    if option(args, "use_fault_tolerance"):
         importlib.import_module("trainer_hooks.frameworks.slime.update_retry").use_update_retries(args)
 
 
@@ -47,18 +46,8 @@ def use_trainer_cells(args: argparse.Namespace) -> None:
 
 def problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option that Megatron rollouts do not support."""
-    found = common_problems(args)
-    if args.update_weight_mode != "full":
-        found.append(
-            f"--update-weight-mode {args.update_weight_mode}: Megatron servers do not accept weight deltas; use full"
-        )
-    if getattr(args, "update_weight_local_checkpoint_dir", None):
-        found.append(
-            "--update-weight-local-checkpoint-dir: cells read from --update-weight-disk-dir itself; leave it out"
-        )
-    if getattr(args, "update_weight_transport", None) == "p2p":
-        found.append("--update-weight-transport p2p: it writes into SGLang's memory; use nccl")
-    if getattr(args, "sglang_config", None):
+    found = common_problems(args) + rule_problems(args, ROLLOUTS, "slime")
+    if option(args, "sglang_config"):
         found += [f"--sglang-config: {line}" for line in _group_problems(args)]
     return found
 
@@ -80,15 +69,7 @@ def submit(options: str) -> None:
     """Make slime's Python launch scripts submit this launcher with the additional `options`."""
     from slime.utils.external_utils import command_utils
 
-    def exec_command(command: str, *given: object, **named: object) -> Any:
-        if "ray job submit" in command:
-            job, python, script = command.partition(" -- python3 ")
-            if not python:
-                raise ConfigError([f"this slime is not the tested commit {TESTED}: its job is no `python3 SCRIPT`"])
-            command = f"{job}{python}-m trainer_hooks.slime {script} {options}"
-        return run(command, *given, **named)
-
-    run = patch(command_utils, "exec_command", exec_command, reason="Launch scripts submit our launcher.")
+    submit_by_shell(command_utils, "exec_command", "slime", options)
 
 
 def _parsers() -> Iterable[argparse.ArgumentParser]:

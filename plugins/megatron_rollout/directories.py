@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import itertools
 import json
 import os
 import re
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import IO
+from typing import IO, BinaryIO
 
 _LOCK = ".lock"
 # This file lists the files that `publish` wrote into a directory.
@@ -38,18 +39,24 @@ def lock(directory: Path) -> IO[bytes]:
     return file
 
 
-def write_atomically(path: Path, text: str) -> None:
-    """Replace the file at `path` so that a crash leaves either its old or its new contents."""
+@contextlib.contextmanager
+def replacing(path: Path) -> Iterator[BinaryIO]:
+    """Open a file that replaces the one at `path`, so that a crash leaves either its old or its new contents."""
     partial = path.with_name(f"{path.stem}.partial")
     try:
-        with open(partial, "w") as file:
-            file.write(text)
+        with open(partial, "wb") as file:
+            yield file
             file.flush()
             os.fsync(file.fileno())
-    except OSError:
+        os.replace(partial, path)
+    finally:
         partial.unlink(missing_ok=True)  # It would hold the last blocks of a full disk.
-        raise
-    os.replace(partial, path)
+
+
+def write_atomically(path: Path, text: str) -> None:
+    """Replace the file at `path` with `text`. See `replacing`."""
+    with replacing(path) as file:
+        file.write(text.encode())
 
 
 def set_aside(path: Path) -> None:

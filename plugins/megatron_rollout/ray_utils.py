@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import glob
+import importlib
 import os
 import signal
 import socket
@@ -15,14 +16,21 @@ from typing import Any
 from megatron_rollout.patches import patch
 
 
+class _LazyRay:
+    def __getattr__(self, name: str) -> Any:
+        return getattr(importlib.import_module("ray"), name)
+
+
+#: Ray, for modules that commands without it import too. It is imported on first use.
+ray: Any = _LazyRay()
+
+
 def forbid_automatic_start() -> None:
     """Make Ray calls raise once this process has disconnected. By default, each of them would start a new node.
 
     Call this wherever threads or destructors may use Ray later. It does nothing before the first connection, because
     the scripts of slime and Miles rely on Ray to connect by itself.
     """
-    import ray
-
     if ray.is_initialized():
         reason = "A call after Ray's shutdown would start a node that listens on every interface."
         patch("ray._private.auto_init_hook", "enable_auto_connect", False, reason=reason)
@@ -30,8 +38,6 @@ def forbid_automatic_start() -> None:
 
 def get(references: list[Any], timeout_s: float) -> list[Any]:
     """Call `ray.get`, raising the remote exception's own type, or TimeoutError after `timeout_s` seconds."""
-    import ray
-
     try:
         return ray.get(references, timeout=timeout_s)
     except ray.exceptions.GetTimeoutError as error:
@@ -98,8 +104,6 @@ def kill_actors(actors: Sequence[Any], pids: Sequence[int], timeout_s: float = 1
     Raises:
         TimeoutError: Some processes still exist after `timeout_s` seconds.
     """
-    import ray
-
     with contextlib.suppress(ray.exceptions.RaySystemError):  # Ray has shut down, which ends the actors too.
         for actor in actors:
             ray.kill(actor, no_restart=True)

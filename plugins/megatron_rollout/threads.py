@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from concurrent.futures import ThreadPoolExecutor
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from queue import Empty, SimpleQueue
 from types import TracebackType
 
@@ -16,6 +18,29 @@ def take_all[T](queue: SimpleQueue[T], max_wait_s: float) -> list[T]:
         while True:
             items.append(queue.get_nowait())
     return items
+
+
+class Background:
+    """Runs functions in daemon threads, and calls `on_done` after each."""
+
+    def __init__(self, on_done: Callable[[], None] = lambda: None) -> None:
+        self._on_done = on_done
+
+    def __call__[T](self, work: Callable[[], T]) -> Future[T]:
+        outcome: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                outcome.set_result(work())
+            except Exception as error:
+                outcome.set_exception(error)
+            self._on_done()
+
+        threading.Thread(target=run, daemon=True).start()
+        return outcome
+
+
+in_daemon_thread = Background()
 
 
 class Threads(ThreadPoolExecutor):

@@ -19,7 +19,7 @@ from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collec
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 from trainer_hooks.cells.supervision.fleet import OF_LINKS, Cell, Fleet, State
 from trainer_hooks.cells.supervision.health import (
-    _HELD_UP,
+    HELD_UP,
     DeathCause,
     DeathKind,
     death_of,
@@ -147,7 +147,7 @@ class Membership(Fleet):
         for watch in list(self._watches):
             watch.check(self._clock(), self.timeouts.collective_s)
         activities = {cell.heartbeat.activity for cell in self.members if cell.heartbeat is not None and cell.alive}
-        if _HELD_UP not in activities or "working" in activities:
+        if HELD_UP not in activities or "working" in activities:
             self._deadlocked_at = None
         elif self._deadlocked_at is None:
             self._deadlocked_at = self._clock()

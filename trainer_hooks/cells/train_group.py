@@ -23,6 +23,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
+from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.integrity import NonFiniteGradients, diverged
 from trainer_hooks.cells.membership import Membership, last_result
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
@@ -121,8 +122,6 @@ class TrainGroup(Membership):
 
         The list keeps Ray from resolving the reference, so that a rank can report a failed fetch in its vote.
         """
-        import ray
-
         count = len(self.members)
         weights = self._stragglers.weights(self.members) if self._rebalance else None
         shares = list(self._split(data, count) if weights is None else self._split(data, count, weights))

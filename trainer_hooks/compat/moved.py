@@ -100,6 +100,8 @@ NAMES = moved_names(
     compat.frozen.sample -> megatron_rollout.compat.frozen.adapters: adapt
     compat.frozen.slime_engine_watch -> frameworks.servers.actors: failures probe_generation
     frameworks.args -> frameworks.args: add_host_arguments=add_launcher_arguments
+    frameworks.auth -> frameworks.args: token_problems
+    frameworks.ahead -> frameworks.ahead_options: use_rollouts_ahead
     frameworks.cell_group -> frameworks.cell_group: HostCells=FrameworkCells
     frameworks.launch -> frameworks.launch: Host=Framework
     frameworks.miles.options -> frameworks.miles.version: is_typed=is_v0_2
@@ -116,8 +118,10 @@ NAMES = moved_names(
     frameworks.servers.updates -> frameworks.servers.weight_update: LEAVE_BROADCAST_S
     frameworks.slime.cells -> frameworks.servers.engine_guard: EngineLost
     frameworks.slime.cells -> frameworks.slime.actor: SlimeRank install
+    frameworks.slime.manager -> compat.frozen.slime_split: split splitting store
+    frameworks.slime.push -> frameworks.slime.cells: PushingCells=SlimeCells
     frameworks.slime.server -> frameworks.slime.server: MegatronEngine=SlimeServerActor
-    frameworks.slime.weights -> frameworks.servers.engine_guard: EngineGuard EngineLost EngineProxy
+    frameworks.slime.weights -> frameworks.servers.engine_guard: EngineGuard EngineHandles EngineLost EngineProxy
     frameworks.train_actor -> frameworks.train_actor: HostRank=FrameworkRank
     log -> log_schema: DECISIONS Kind SAMPLES SIDES
     miles -> miles: HOST=FRAMEWORK

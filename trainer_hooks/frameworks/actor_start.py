@@ -18,6 +18,7 @@ from ray.actor import ActorHandle
 from megatron_rollout.patches import patch
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
+from trainer_hooks.frameworks.settings import option
 
 
 @dataclass(frozen=True)
@@ -141,6 +142,6 @@ class RayWithSpares:
 def use_engine_spares(module: str, args: Namespace) -> None:
     """Give warm spares to the Megatron servers that the framework's `module` starts, if the run restarts them."""
     restarts = args.max_cell_restarts > 0 if args.num_trainer_cells else args.use_fault_tolerance
-    if restarts and not getattr(args, "no_warm_spares", False) and not args.rollout_external:
+    if restarts and not option(args, "no_warm_spares") and not args.rollout_external:
         with_spares = RayWithSpares(lambda cls: int(hasattr(cls, "stand_by")))
         patch(module, "ray", with_spares, reason="Dead rollout servers are replaced by warm spares.")

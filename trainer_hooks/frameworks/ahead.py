@@ -17,55 +17,24 @@ from typing import TYPE_CHECKING, Any
 import httpx
 import torch
 
-from trainer_hooks.arguments import ahead_problems
-from trainer_hooks.frameworks.args import raise_if, script_is_asynchronous
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
-from trainer_hooks.frameworks.miles.version import is_package
-from trainer_hooks.frameworks.servers.staleness import OWN_ROLLOUTS, ahead_records
+from trainer_hooks.frameworks.servers.staleness import ahead_records
+from trainer_hooks.frameworks.settings import Settings, option
 
 if TYPE_CHECKING:
     from slime.utils.types import Sample
 
 #: How often the requests of one sample may be aborted within a step.
 _ABORTS = 10
-_CANNOT_CONTINUE = (
-    "--max-rollouts-ahead has no effect, because custom generate functions and images cannot be continued"
-)
+CANNOT_CONTINUE = "--max-rollouts-ahead has no effect, because custom generate functions and images cannot be continued"
 _step: ContextVar[_Step] = ContextVar("step")
-
-
-def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None:
-    """Select this module's functions. Raise ConfigError for what cannot run ahead."""
-    problems = ahead_problems(args)
-    for is_wrong, problem in (
-        (args.max_rollouts_ahead < 0, "it must be 0 or more"),
-        (not is_tested, f"this version of {framework} is not supported; see docs/compatibility.md"),
-        (args.rollout_function_path not in OWN_ROLLOUTS, f"it replaces {args.rollout_function_path}; choose one"),
-        (args.partial_rollout, "it replaces --partial-rollout; choose one"),
-        (script_is_asynchronous(), "it needs a weight update after each rollout; use train.py"),
-        (args.update_weights_interval != 1, "it needs --update-weights-interval 1"),
-        (getattr(args, "recompute_logprobs_via_prefill", False), "leave out --recompute-logprobs-via-prefill"),
-    ):
-        problems += [problem] if is_wrong else []
-    raise_if(problems, f"--max-rollouts-ahead {args.max_rollouts_ahead}")
-    if args.custom_generate_function_path or args.multimodal_keys:
-        warnings.warn(_CANNOT_CONTINUE, stacklevel=1)
-        args.max_rollouts_ahead = 0
-        return
-    args.framework_name = framework
-    args.rollout_function_path = f"{__name__}.generate_rollout"
-    if args.use_tis:
-        of_miles = "miles.backends.training_utils." + ("loss" if is_package() else "loss_hub.corrections")
-        losses = of_miles if framework == "miles" else "slime.backends.megatron_utils.loss"
-        args.given_tis_function_path = args.custom_tis_function_path or f"{losses}.vanilla_tis_function"
-        args.custom_tis_function_path = f"{__name__}.tis_with_sample_size"
 
 
 def generate_rollout(args: Namespace, rollout_id: int, data_source: KeepsOpenSamples, evaluation: bool = False) -> Any:
     """Finish a rollout and return it, and advance the later ones. Evaluation keeps the framework's own function."""
     step = _Step(args, data_source)
     if data_source.all_prompts and not any(map(_can_continue, data_source.all_prompts)):
-        warnings.warn(_CANNOT_CONTINUE, stacklevel=1)
+        warnings.warn(CANNOT_CONTINUE, stacklevel=1)
         if data_source.drawn_groups:  # An earlier release has opened them.
             data_source.add_samples(list(data_source.drawn_groups.values()))  # type: ignore[attr-defined]
             data_source.drawn_groups.clear()
@@ -84,7 +53,7 @@ async def finish_sample(args: Namespace, sample: Sample, sampling_params: dict[s
 
 def tis_with_sample_size(args: Namespace, **given: Any) -> tuple[torch.Tensor, object, dict[str, torch.Tensor]]:
     """Call the script's TIS function, and add the metric `ess`: the effective sample size within a micro-batch."""
-    loss, masks, metrics = pkgutil.resolve_name(args.given_tis_function_path)(args=args, **given)
+    loss, masks, metrics = pkgutil.resolve_name(Settings(args).given_tis_function_path)(args=args, **given)
     log_ratio = torch.cat(given["train_log_probs"]).detach() - torch.cat(given["rollout_log_probs"])
     weights = log_ratio.float().exp().clamp(args.tis_clip_low, args.tis_clip)
     ess = (weights.mean().square() / weights.square().mean()).nan_to_num()
@@ -103,7 +72,7 @@ class _Step:
         self.args = args
         self.source = source
         self.rollouts = source.rollouts
-        self.module = importlib.import_module(f"{args.framework_name}.rollout.sglang_rollout")
+        self.module = importlib.import_module(f"{Settings(args).framework}.rollout.sglang_rollout")
         self.state = self.module.GenerateState(args)
         #: The statuses that the framework does not see until it calls `finish_sample`, by the sample's `id`.
         self.statuses: dict[int, Any] = {}
@@ -225,7 +194,7 @@ class _Step:
     async def extend(self, sample: Sample, params: dict[str, Any], end: int) -> None:
         """Generate until the response ends or has `end` tokens. It is ABORTED if it can go on."""
         context = (
-            self.source.server_limits.get("context_length") or vars(self.args).get("sglang_context_length") or math.inf
+            self.source.server_limits.get("context_length") or option(self.args, "sglang_context_length") or math.inf
         )
         stops = self.args.rollout_stop or ()
         # A server cannot see a stop string that began in its prompt, so such a response goes on token by token.

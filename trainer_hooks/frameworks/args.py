@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import math
 import os
+import re
 import sys
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +18,9 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, out_of_range
-from trainer_hooks.frameworks.auth import NO_TOKEN, token_problems
+from trainer_hooks.frameworks.auth import NO_TOKEN, token_of
+from trainer_hooks.frameworks.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
+from trainer_hooks.frameworks.settings import SETTINGS, Settings, option, roles
 
 if TYPE_CHECKING:
     from trainer_hooks.frameworks.server_protocols import ServerGroupConfig
@@ -26,6 +29,7 @@ BACKEND = "megatron"
 
 #: The --sglang-* options that the frameworks read themselves.
 _READ_BY_FRAMEWORKS = ("config", "server-concurrency", "router-")
+_MAY_ASK_FOR_CELLS = (CELLS, "--ft-components")
 
 
 def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
@@ -36,7 +40,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
         if getattr(action, "needs", "") == "--use-fault-tolerance":  # Here, trainer cells always replace what dies.
             action.needs = ""  # type: ignore[attr-defined]
         # Megatron requires all GPUs to divide the batch of its own evaluation, which no framework runs. Cells need not.
-        if action.dest == "eval_global_batch_size" and any(text.startswith("--num-trainer-cells") for text in sys.argv):
+        if action.dest == "eval_global_batch_size" and any(text.startswith(_MAY_ASK_FOR_CELLS) for text in sys.argv):
             action.default = 0
     add = option_group(parser, "Megatron rollouts")
     add("--rollout-python", str, "Python of the servers, which may need another megatron-core (default: the trainer's)")
@@ -59,17 +63,16 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     add("--cell-progress-timeout", positive, hung, 1200.0)
     # The frameworks change SGLang's settings after parsing: only the command line says what the user wants.
     given = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]
-    parser.set_defaults(given_sglang_options=tuple(dict.fromkeys(given)))
+    parser.set_defaults(**{SETTINGS: {"given_sglang_options": tuple(dict.fromkeys(given))}})
     return parser
 
 
 def smallest_cell(args: argparse.Namespace) -> int:
     """Return the number of ranks in one model replica."""
-    layout = {name: getattr(args, f"{name}_model_parallel_size", None) or 1 for name in ("tensor", "pipeline")}
-    ranks = layout["tensor"] * layout["pipeline"] * (getattr(args, "context_parallel_size", None) or 1)
-    experts = (getattr(args, "expert_model_parallel_size", None) or 1) * layout["pipeline"]
-    experts *= getattr(args, "expert_tensor_parallel_size", None) or layout["tensor"]
-    return math.lcm(ranks, experts)
+    tp = option(args, "tensor_model_parallel_size") or 1
+    experts = (option(args, "expert_model_parallel_size") or 1) * (option(args, "expert_tensor_parallel_size") or tp)
+    stage = math.lcm(tp * (option(args, "context_parallel_size") or 1), experts)
+    return stage * int(option(args, "pipeline_model_parallel_size") or 1)
 
 
 def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
@@ -78,101 +81,56 @@ def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
     ranks = smallest_cell(args)
     if problems := out_of_range(add_launcher_arguments(argparse.ArgumentParser()), args):
         return problems
-    for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
+    for role in roles(args):
         gpus = getattr(args, f"{role}_num_nodes") * getattr(args, f"{role}_num_gpus_per_node")
         if gpus % cells or (gpus // cells) % ranks:
             problems.append(
                 f"--num-trainer-cells {cells}: {gpus} GPUs of the {role} (--{role}-num-nodes, --{role}-num-gpus-per-node) "
                 f"do not make {cells} cells of a multiple of {ranks} ranks (TP x PP x CP, EP x ETP x PP)"
             )
-    engine = getattr(args, "rollout_num_gpus_per_engine", 1) or 1
+    engine = option(args, "rollout_num_gpus_per_engine") or 1
     if (
-        getattr(args, "colocate", False)
+        option(args, "colocate")
         and not problems
-        and (args.actor_num_nodes * args.actor_num_gpus_per_node // cells) % engine
+        and args.actor_num_nodes * args.actor_num_gpus_per_node // cells % engine
     ):
         problems.append(
             f"--rollout-num-gpus-per-engine {engine}: with --colocate an engine must lie within one trainer cell"
         )
-    for name, unsupported, hint in (
-        ("release_train", True, "trainer cells keep their processes; leave it out"),
-        ("update_weight_mode", "delta", "any cell must be able to send the complete weights; use full"),
-        ("rollout_data_transport", "nixl", "the driver splits batches; use object-store"),
-        ("rollout_data_transport", "straw", "the driver splits batches; use object-store"),
-        ("update_weight_transport", "p2p", "any cell may have to push to any engine; use nccl"),
-        (
-            "overlap_param_gather",
-            True,
-            "a step cannot be retried while a parameter all-gather is pending; leave it out",
-        ),
-    ):
-        if getattr(args, name, None) == unsupported:
-            value = "" if unsupported is True else f" {unsupported}"
-            problems.append(f"{_flag(name)}{value}: {hint}")
-    if getattr(args, "keep_old_actor", False) and getattr(args, "update_weight_transport", None) == "disk":
-        problems.append(
-            "--keep-old-actor: with --update-weight-transport disk only one cell would update its old actor"
-        )
-    if getattr(args, "stream_optimizer_state_to_disk", False) and cells > 1:
-        problems.append(
-            "--stream-optimizer-state-to-disk: the cells would overwrite each other's files, and no heal could copy "
-            "them; use --optimizer-cpu-offload"
-        )
-    if getattr(args, "use_opd", False) and getattr(args, "opd_type", None) == "megatron":
-        problems.append("--opd-type megatron: a teacher in the trainer's processes is not supported in trainer cells")
-    if getattr(args, "check_weights", False) and not wants_megatron(args):
-        problems.append("--check-weights: SGLang has no checksums to compare; use --rollout-backend megatron")
-    if getattr(args, "check_weights", False) and (
-        args.colocate or getattr(args, "update_weight_transport", None) == "disk"
-    ):
-        problems.append("--check-weights: only weights that are broadcast are compared; leave it out")
-    if "global_aux_loss" in str(getattr(args, "moe_router_load_balancing_type", "")):
-        problems.append(
-            "--moe-router-load-balancing-type global_aux_loss: it reduces inside the forward pass; use aux_loss"
-        )
-    if "quantile_balancing" in str(getattr(args, "moe_router_load_balancing_type", "")):
-        problems.append("--moe-router-load-balancing-type quantile_balancing: cells would drift apart; use aux_loss")
-    return problems
+    return problems + rule_problems(args, CELLS)
 
 
 def wants_megatron(args: argparse.Namespace) -> bool:
     """Return whether the run uses `--rollout-backend megatron`."""
-    return getattr(args, "rollout_backend", None) == BACKEND
+    return option(args, "rollout_backend") == BACKEND
+
+
+def token_problems(args: argparse.Namespace) -> list[str]:
+    """Return one message for each option that cannot be combined with a token."""
+    if (token := token_of(args)) is None:
+        return []
+    problems = rule_problems(args, TOKEN)
+    if not re.fullmatch("[!-~]+", token):
+        problems.append("--rollout-http-token must be printable ASCII without spaces")
+    return problems
 
 
 def common_problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option of both frameworks that Megatron rollouts do not support."""
-
-    def given(name: str, *nothing: object) -> bool:
-        return getattr(args, name, None) not in (None, False, 0, "", *nothing)
-
-    problems = token_problems(args)
-    if given("sglang_dp_size", 1) and not given("sglang_enable_dp_attention"):
-        hint = "a rollout cell is one replica; more GPUs (--rollout-num-gpus) make more cells"
-        problems.append(f"--sglang-dp-size {args.sglang_dp_size}: {hint}")
-    for name, hint in (
-        ("prefill_num_servers", "prefill-decode disaggregation is not supported"),
-        ("fp16", "cells compute in bfloat16 (float32 without GPUs)"),
-        ("multimodal_token_space_processing", "it depends on SGLang's processor; leave it out"),
-    ):
-        if given(name):
-            problems.append(f"{_flag(name)}: {hint}")
-    if given("use_rollout_indexer_replay") and _lacks_indexer(args.hf_checkpoint):
+    problems = token_problems(args) + rule_problems(args, ROLLOUTS)
+    if option(args, "use_rollout_indexer_replay") and _lacks_indexer(args.hf_checkpoint):
         problems.append(f"--use-rollout-indexer-replay: the model of {args.hf_checkpoint} has no sparse attention")
-    if given("multimodal_keys", {}):
+    if option(args, "multimodal_keys"):
         problems += [f"--multimodal-keys: {line}" for line in _image_problems(args)]
-    names = [option.removeprefix("--sglang-") for option in getattr(args, "given_sglang_options", ())]
-    settings = {name: getattr(args, f"sglang_{name.replace('-', '_')}", None) for name in names}
+    names = [flag.removeprefix("--sglang-") for flag in Settings(args).given_sglang_options]
+    settings = {name: option(args, f"sglang_{name.replace('-', '_')}") for name in names}
     theirs = {name: value for name, value in settings.items() if not name.startswith(_READ_BY_FRAMEWORKS)}
     problems += [f"--sglang-{line}" for line in option_problems(theirs)]
-    gpus = getattr(args, "rollout_num_gpus_per_engine", None) or 1
-    pp = getattr(args, "sglang_pp_size", None) or 1
-    pp = getattr(args, "rollout_pipeline_model_parallel_size", None) or pp
-    if (tp := getattr(args, "rollout_tensor_model_parallel_size", None) or max(1, gpus // pp)) * pp != gpus:
+    gpus = option(args, "rollout_num_gpus_per_engine") or 1
+    pp = option(args, "rollout_pipeline_model_parallel_size") or option(args, "sglang_pp_size") or 1
+    if (tp := option(args, "rollout_tensor_model_parallel_size") or max(1, gpus // pp)) * pp != gpus:
         problems.append(f"--rollout-num-gpus-per-engine {gpus}: the rollout layout TP {tp} x PP {pp} needs {tp * pp}")
-    return problems + model_problems(
-        args.hf_checkpoint, max(1, gpus // pp), pp, getattr(args, "sglang_context_length", None)
-    )
+    return problems + model_problems(args.hf_checkpoint, max(1, gpus // pp), pp, option(args, "sglang_context_length"))
 
 
 def _lacks_indexer(checkpoint: str) -> bool:
@@ -184,7 +142,7 @@ def _lacks_indexer(checkpoint: str) -> bool:
 
 def _image_problems(args: argparse.Namespace) -> list[str]:
     problems = [f"{kind} is not supported, only image" for kind in args.multimodal_keys if kind != "image"]
-    default_rollout = getattr(args, "rollout_function_path", None) == "slime.rollout.sglang_rollout.generate_rollout"
+    default_rollout = option(args, "rollout_function_path") == "slime.rollout.sglang_rollout.generate_rollout"
     if default_rollout and args.partial_rollout and not args.custom_generate_function_path:
         problems.append(
             "with --partial-rollout, slime resumes a sample that has images without its partial response; "
@@ -206,7 +164,7 @@ def group_problems(args: argparse.Namespace, group: ServerGroupConfig) -> list[s
         return [f"worker_type {kind}: prefill-decode disaggregation is not supported; use regular"]
 
     def setting(name: str) -> Any:
-        return group.overrides.get(name, getattr(args, f"sglang_{name}", None))
+        return group.overrides.get(name, option(args, f"sglang_{name}"))
 
     problems = setting_problems(group.overrides)
     if (setting("dp_size") or 1) > 1 and not setting("enable_dp_attention"):
@@ -222,16 +180,12 @@ def setting_problems(settings: dict[str, object]) -> list[str]:
     return option_problems({name.replace("_", "-"): value for name, value in settings.items() if value})
 
 
-def _flag(name: str) -> str:
-    return "--" + name.replace("_", "-")
-
-
 def script_is_asynchronous() -> bool:
     """Return whether the script generates while it trains. No option says so, only a name such as train_async.py."""
     return "async" in os.path.basename(sys.argv[0])
 
 
-def raise_if(problems: list[str], what: str = f"--rollout-backend {BACKEND}") -> None:
+def raise_if(problems: list[str], what: str = ROLLOUTS) -> None:
     """Raise a ConfigError that lists `problems`, if there are any."""
     if problems:
         raise ConfigError(f"{what} cannot run this: {line}" for line in problems)

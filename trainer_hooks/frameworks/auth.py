@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import secrets
 from argparse import Namespace
 from typing import Any
@@ -12,6 +11,7 @@ import httpx
 
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.patches import patch
+from trainer_hooks.frameworks.settings import option
 
 NO_TOKEN = "none"
 #: The routes that rollout functions call on a server directly. Other requests, such as those to a reward model, must not
@@ -21,7 +21,7 @@ _DIRECT_ROUTES = ("/abort_request", "/v1/loads", "/get_load", "/flush_cache")
 
 def choose_token(args: Namespace) -> None:
     """Resolve `args.rollout_http_token`. External servers use the token in the environment unless one is given."""
-    if getattr(args, "rollout_external", False) and args.rollout_http_token in ("auto", NO_TOKEN):
+    if option(args, "rollout_external") and args.rollout_http_token in ("auto", NO_TOKEN):
         args.rollout_http_token = os.environ.get(TOKEN_VARIABLE) or NO_TOKEN
     elif args.rollout_http_token == "auto":
         args.rollout_http_token = secrets.token_urlsafe(32)
@@ -29,28 +29,14 @@ def choose_token(args: Namespace) -> None:
 
 def token_of(args: Namespace | None) -> str | None:
     """Return the rollout servers' bearer token, or None if they have none."""
-    token = getattr(args, "rollout_http_token", None)
+    token = option(args, "rollout_http_token")
     return None if token in ("", NO_TOKEN) else token
 
 
-def _uses_miles_router(args: Namespace) -> bool:
+def uses_miles_router(args: Namespace) -> bool:
     """Return whether Miles runs its own router. Newer versions store --use-miles-router as `--router miles`."""
-    router = getattr(args, "router", None)
-    return bool(getattr(args, "use_miles_router", False)) or getattr(router, "value", router) == "miles"
-
-
-def token_problems(args: Namespace) -> list[str]:
-    """Return one message for each option that cannot be combined with a token."""
-    if (token := token_of(args)) is None:
-        return []
-    names = ("use_distributed_post", "sglang_api_key", "sglang_admin_api_key")
-    flags = [f"--{name.replace('_', '-')}" for name in names if getattr(args, name, None)]
-    if _uses_miles_router(args):
-        flags.append("--use-miles-router")
-    problems = [f"{flag}: its requests would lack --rollout-http-token; leave one of them out" for flag in flags]
-    if not re.fullmatch("[!-~]+", token):
-        problems.append("--rollout-http-token must be printable ASCII without spaces")
-    return problems
+    router = option(args, "router")
+    return bool(option(args, "use_miles_router")) or getattr(router, "value", router) == "miles"
 
 
 def authorize_engine_actor(args: Namespace) -> None:

@@ -37,14 +37,16 @@ from trainer_hooks.cells.supervision.restarts import StartLimit
 from trainer_hooks.cells.supervision.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
+from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.saves import Saver
 from trainer_hooks.frameworks.critic_values import publish_values
 from trainer_hooks.frameworks.run import Run, run_of
+from trainer_hooks.frameworks.schedule import schedule_cell
+from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, with_filler
 from trainer_hooks.frameworks.tracking import finish_wandb_on_ranks
-from trainer_hooks.frameworks.train_actor import CellData, CellPlace
-from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
+from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +72,7 @@ class FrameworkCells:
         self._options = options
         self._manager: ActorHandle = None
         self._config: dict[str, int] = {}
-        framework_timeout_s = 60.0 * getattr(args, "distributed_timeout_minutes", 10)
+        framework_timeout_s = 60.0 * (option(args, "distributed_timeout_minutes") or 10)
         self.timeouts = CellTimeouts(
             last_cell_s=framework_timeout_s,
             attempt_s=max(CellTimeouts.attempt_s, framework_timeout_s),
@@ -83,7 +85,7 @@ class FrameworkCells:
             transfer_stall_s=args.cell_progress_timeout,
             heal_s=max(args.cell_start_timeout, args.cell_progress_timeout),
             checkpoint_s=max(args.cell_start_timeout, framework_timeout_s),
-            save_stall_s=getattr(args, "cell_save_timeout", args.cell_start_timeout),
+            save_stall_s=option(args, "cell_save_timeout") or args.cell_start_timeout,
         )
         RayWithThreads.limit_s = self.timeouts.start_s
         self._start_limit = StartLimit(self.timeouts.collective_s, self.timeouts.start_s)
@@ -102,7 +104,7 @@ class FrameworkCells:
         load_own_checkpoint(args, self.role)  # A role may have its own --load and --save.
         self.run.may_start[self.role].set()
         replaceable = args.num_trainer_cells > 1 and args.max_cell_restarts > 0 and self._pg[0] is not None
-        self._spares = WarmSpares(enabled=replaceable and not getattr(args, "no_warm_spares", False))
+        self._spares = WarmSpares(enabled=replaceable and not option(args, "no_warm_spares"))
         self.cells = TrainGroup(
             self.role,
             self._start,
@@ -133,7 +135,7 @@ class FrameworkCells:
         self._give_gpus_back()
         starts = [start for _, of_cell in sorted(self._first_rollouts.items()) for start in of_cell]
         self.next_rollout = starts[0] if args.start_rollout_id is None else args.start_rollout_id
-        if self.role == "critic" or not getattr(args, "use_critic", False):  # The last role decides where to start.
+        if self.role == "critic" or not option(args, "use_critic"):  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
             self.run.request_gpus(args)
         return starts
@@ -161,9 +163,9 @@ class FrameworkCells:
 
     def _block_size(self) -> int:
         """Return how many consecutive ranks must be in one placement group. A colocated server can use only one."""
-        if not getattr(self.args, "colocate", False):
+        if not option(self.args, "colocate"):
             return 1
-        if getattr(self.args, "sglang_config", None):  # Its servers differ in size.
+        if option(self.args, "sglang_config"):  # Its servers differ in size.
             return self.size
         return int(self.args.rollout_num_gpus_per_engine)
 
@@ -211,7 +213,7 @@ class FrameworkCells:
         args.actor_num_gpus_per_node = self.size
         args.world_size = self.size
         args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
-        if getattr(args, "save_debug_train_data", None):  # Each cell saves the data that it trained on.
+        if option(args, "save_debug_train_data"):  # Each cell saves the data that it trained on.
             path = Path(args.save_debug_train_data)
             args.save_debug_train_data = str(path.with_stem(f"{path.stem}-cell{index}"))
         return args
@@ -270,7 +272,7 @@ class FrameworkCells:
     def _give_gpus_back(self) -> None:
         """Finish starting replacements before colocated engines or the other role take over the GPU memory."""
         args = self.args
-        shared = getattr(args, "colocate", False) or (getattr(args, "use_critic", False) and args.offload_train)
+        shared = option(args, "colocate") or (option(args, "use_critic") and args.offload_train)
         while shared and self.run.may_start[self.role].is_set():
             self.cells.gather(wait=True, soon=True)
             with self.cells.changed:
@@ -279,7 +281,7 @@ class FrameworkCells:
 
     def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch) -> None:
         roles = ["actor"]
-        if getattr(self.args, "use_critic", False):
+        if option(self.args, "use_critic"):
             roles = ["critic"] if rollout_id < self.args.num_critic_only_steps else ["actor", "critic"]
         columns = {"reward": batch.get("raw_reward", ()), "response_length": batch["response_lengths"]}
         # Custom rewards need not be numbers.
@@ -313,11 +315,7 @@ class FrameworkCells:
         return _with_loss_weights(shares)
 
     def build_micro_batches(
-        self,
-        batch: Batch,
-        steps: Sequence[Sequence[int]],
-        global_batch_sizes: Sequence[int],
-        filler: int,
+        self, batch: Batch, steps: Sequence[Sequence[int]], global_batch_sizes: Sequence[int], filler: int
     ) -> CellData:
         """Build one cell's micro-batches with the framework's own schedule.
 
@@ -326,6 +324,11 @@ class FrameworkCells:
             global_batch_sizes: The size of each step across all cells.
             filler: The row of the padding sample, which is used when a step has fewer samples than ranks.
         """
+        build, sizes = self._scheduler()
+        return schedule_cell(build, self.args, self._config, batch[STORED], steps, **{sizes: list(global_batch_sizes)})
+
+    def _scheduler(self) -> tuple[BuildDpSchedule, str]:
+        """Return the framework's `build_dp_schedule`, and the entry of its shards for the global batch sizes."""
         raise NotImplementedError
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
@@ -381,7 +384,7 @@ class FrameworkCells:
             self.run.close()
             self.run.tracker.report_exclusions()
         if ray.is_initialized():  # Otherwise the cells ended with Ray.
-            if getattr(self.args, "use_wandb", False):
+            if option(self.args, "use_wandb"):
                 finish_wandb_on_ranks(self.cells)
             self.cells.shutdown()
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.servers.staleness import flattened
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.stored_samples import store_samples
 
 #: Episodes are long, so only the first ones of a rollout share its character budget.
@@ -20,7 +21,7 @@ _SHOWN = 256
 
 def record_episodes(args: Namespace, rollout_id: int, samples: Iterable[object]) -> None:
     """Write the first samples of a rollout below --output-dir. A failure is only logged."""
-    if not (directory := getattr(args, "dashboard_samples_dir", None)):
+    if not (directory := Settings(args).dashboard_samples_dir):
         return
     with optional_file(Path(directory)):  # A sample may hold anything, and this node may lack the directory.
         lines = [_line(args, sample) for sample in itertools.islice(flattened(samples), _SHOWN)]

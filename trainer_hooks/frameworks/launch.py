@@ -25,25 +25,28 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from megatron_rollout import __version__
 from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
+from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.compat._adapters import host_keyword
 from trainer_hooks.failures import needed_directory, reject, reject_usage, suggestion
-from trainer_hooks.frameworks.ahead import use_rollouts_ahead
+from trainer_hooks.frameworks.ahead_options import use_rollouts_ahead
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trainer_cell_problems, wants_megatron
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus, fit_to_cluster
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, restart
-from trainer_hooks.frameworks.checkpoints.resume import _keep_wandb_run, prepare_resume
+from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume
 from trainer_hooks.frameworks.nccl import check_nccl
 from trainer_hooks.frameworks.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.servers.versions import check_version
+from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
 
@@ -161,7 +164,7 @@ def install(framework: Framework) -> None:
             refuse_unknown(sys.argv[1:], args, [*seen, *framework.parsers()], framework.name)
         if args.max_rollouts_ahead:
             use_rollouts_ahead(framework.name, args, is_tested)
-        has_engines = getattr(args, "starts_inference_engines", not getattr(args, "debug_train_only", False))
+        has_engines = getattr(args, "starts_inference_engines", not option(args, "debug_train_only"))
         if wants_megatron(args) and has_engines:
             with _explained(framework):
                 choose_token(args)
@@ -173,7 +176,7 @@ def install(framework: Framework) -> None:
             use_exact_training(framework.name, args)
         elif wants_megatron(args) and has_engines:
             warn_about_rope(args)
-        if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
+        if args.num_trainer_cells is not None and not option(args, "debug_rollout_only"):
             use_trainer_cells(framework, args)
         if is_tested:
             keep_open_samples(args)
@@ -207,7 +210,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
         problems = [f"{framework.name} has no trainer cells yet"]
     raise_if(problems, "--num-trainer-cells")
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
-    args.dashboard_samples_dir = os.path.abspath(f"{args.output_dir}/samples")  # Ray's actors may start elsewhere.
+    Settings(args).dashboard_samples_dir = os.path.abspath(f"{args.output_dir}/samples")  # Actors start elsewhere.
     _cell_runs.append(copy.copy(args))
     try:
         with needed_directory("--output-dir", args.output_dir):
@@ -215,7 +218,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     except OSError as error:
         raise ConfigError([str(error)]) from None
     resumes = prepare_resume(args)
-    _keep_wandb_run(args, resumes)
+    keep_wandb_run(args, resumes)
     if resumes and _is_command(framework) and not framework.keeps_gpus():
         fit_to_cluster(args)
     with _explained(framework):
@@ -251,10 +254,22 @@ def framework_version(framework: Framework) -> str:
     return " ".join(words)
 
 
+def submit_by_shell(command_utils: ModuleType, name: str, framework: str, options: str) -> None:
+    """Make the function `name`, through which a launch script runs `ray job submit`, submit our launcher with `options`."""
+
+    def exec_command(command: str, *given: object, **named: object) -> Any:
+        if "ray job submit" in command:
+            job, python, script = command.partition(" -- python3 ")
+            if not python:
+                raise ConfigError([f"this {framework} does not submit `python3 SCRIPT`; see docs/compatibility.md"])
+            command = f"{job}{python}-m trainer_hooks.{framework} {script} {options}"
+        return run(command, *given, **named)
+
+    run = patch(command_utils, name, exec_command, reason="Launch scripts submit our launcher.")
+
+
 def derive_actor(module: str, name: str, derive: Callable[[type], type]) -> None:
     """Replace the Ray actor class `name` in `module` with the subclass that `derive` returns."""
-    import ray
-
     owner = importlib.import_module(module)
     upstream = getattr(owner, name).__ray_actor_class__
     derived = derive(upstream)

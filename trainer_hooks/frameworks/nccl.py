@@ -7,6 +7,7 @@ import subprocess
 from argparse import Namespace
 
 from megatron_rollout.config import ConfigError
+from trainer_hooks.frameworks.settings import option
 
 _PROBE_S = 300.0
 #: Prints the NCCL version and backend of an environment, unless its packages show that they are those in `sys.argv`.
@@ -38,8 +39,8 @@ def dotted(version: int) -> str:
 
 def always_broadcasts(args: Namespace) -> bool:
     """Return whether every weight update of a run with these options needs NCCL between trainer and servers."""
-    over_nccl = getattr(args, "update_weight_transport", "nccl") == "nccl"
-    return over_nccl and not args.colocate and not getattr(args, "debug_rollout_only", False)
+    over_nccl = option(args, "update_weight_transport") in (None, "nccl")
+    return over_nccl and not args.colocate and not option(args, "debug_rollout_only")
 
 
 def check_nccl(args: Namespace) -> None:
@@ -47,8 +48,8 @@ def check_nccl(args: Namespace) -> None:
 
     An environment that cannot be examined here passes. Each server is checked again once it runs.
     """
-    python = getattr(args, "rollout_python", None)
-    if not python or getattr(args, "rollout_external_engine_addrs", None) or not always_broadcasts(args):
+    python = option(args, "rollout_python")
+    if not python or option(args, "rollout_external_engine_addrs") or not always_broadcasts(args):
         return
     from megatron_rollout.device import nccl_backend, nccl_version  # The framework must import torch first.
 

@@ -28,6 +28,7 @@ from megatron_rollout.packing import pad_length, zigzag_indices
 from megatron_rollout.patches import patch, require
 from megatron_rollout.types import GREEDY_BELOW
 from trainer_hooks.frameworks.rank_process import keep_router_biases_in_float32
+from trainer_hooks.frameworks.settings import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -38,10 +39,10 @@ _UNEXPECTED = ", although the samples come from the current weights; check the w
 
 def install(args: Namespace) -> None:
     """Patch the framework in this process, after running the script's own `--custom-megatron-init-path`."""
-    framework = args.true_on_policy_framework
-    if args.given_megatron_init_path:
-        importlib.import_module(f"{framework}.utils.misc").load_function(args.given_megatron_init_path)(args)
-    _patch_setup(framework)
+    settings = Settings(args)
+    if path := settings.given_megatron_init_path:
+        importlib.import_module(f"{settings.framework}.utils.misc").load_function(path)(args)
+    _patch_setup(settings.framework)
 
 
 def try_patches(framework: str) -> None:
@@ -171,8 +172,8 @@ class _Logprobs:
             if not (largest := float(found)) < 0:
                 result[0][_METRIC] = largest
                 if group.rank() == mpu.get_tensor_model_parallel_rank() == 0:
-                    is_wrong = largest != 0 and args.samples_are_current and (self._has_old_logprobs or step_id == 0)
-                    level, remark = (logging.WARNING, _UNEXPECTED) if is_wrong else (logging.INFO, "")
+                    must_match = Settings(args).samples_are_current and (self._has_old_logprobs or step_id == 0)
+                    level, remark = (logging.WARNING, _UNEXPECTED) if must_match and largest else (logging.INFO, "")
                     logger.log(level, _DIFFERENCE + remark, largest)
         return result
 

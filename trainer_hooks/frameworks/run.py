@@ -24,6 +24,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.checkpoints.resume import History, ledger_of_earlier_logs
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.tracking import RunTracker
 from trainer_hooks.log import EventLog
 
@@ -67,7 +68,7 @@ class Run:
 
     def request_gpus(self, args: Namespace) -> None:
         """If the run has resumed on fewer GPUs than it should have, ask Ray for more."""
-        if gpus := getattr(args, "gpus_to_grow", 0):
+        if gpus := Settings(args).gpus_to_grow:
             self._growth = GpuRequest(gpus)
 
     @contextlib.contextmanager

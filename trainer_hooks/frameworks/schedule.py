@@ -8,12 +8,9 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from megatron_rollout.packing import pad_length
+from trainer_hooks.frameworks.cell_data import CellData
 from trainer_hooks.frameworks.stored_batch import StoredSamples
-from trainer_hooks.frameworks.train_actor import CellData
-from trainer_hooks.frameworks.trainer_protocols import (
-    BuildDpSchedule,
-    DpSchedule,
-)
+from trainer_hooks.frameworks.trainer_protocols import BuildDpSchedule, DpSchedule
 
 
 class _Schedule(NamedTuple):

@@ -21,6 +21,7 @@ from statistics import fmean
 import ray
 
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import LogMetrics
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
@@ -55,7 +56,7 @@ class RankTracker:
         if rollout_id != self._rollout_id:
             return {}
         step = rollout_id
-        if getattr(args, "wandb_always_use_train_step", False):
+        if option(args, "wandb_always_use_train_step"):
             step = rollout_id * args.rollout_batch_size * args.n_samples_per_prompt // args.global_batch_size
         if health:
             try:

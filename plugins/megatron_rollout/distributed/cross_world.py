@@ -23,6 +23,7 @@ from torch.distributed import distributed_c10d
 from megatron_rollout.device import device, enter_thread, on_gpu, release_cached_memory, synchronize
 from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
 from megatron_rollout.patches.gloo import gloo_listens_on
+from megatron_rollout.threads import in_daemon_thread
 
 #: The tag of the receive that `end_waits` posts and no peer answers.
 _ABORT_TAG = 0x5EF1
@@ -289,7 +290,7 @@ class CrossWorldGroup:
             with torch.inference_mode(inference), torch.no_grad():
                 return start()
 
-        started = _in_daemon_thread(run)
+        started = in_daemon_thread(run)
         try:
             while wait([started], _SUPERVISE_S).not_done:
                 self._supervise("connecting to the other ranks")
@@ -311,7 +312,7 @@ class CrossWorldGroup:
             probe.result()
         if self._probe is None and self._store is not None and time.monotonic() > self._next_probe:
             self._next_probe = time.monotonic() + _PROBE_S
-            self._probe = _in_daemon_thread(self._store.num_keys)
+            self._probe = in_daemon_thread(self._store.num_keys)
 
 
 def _posted(work: Any, tensor: torch.Tensor, target: torch.Tensor | None = None) -> Posted:
@@ -389,17 +390,12 @@ def in_thread[T](work: Callable[[], T]) -> Future[T]:
         synchronize()  # The caller uses the result on another stream.
         return result
 
-    return _in_daemon_thread(run)
+    return in_daemon_thread(run)
 
 
-def _in_daemon_thread[T](work: Callable[[], T]) -> Future[T]:
-    outcome: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            outcome.set_result(work())
-        except Exception as error:
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return outcome
+def abort_group(group: Any) -> None:
+    """Unblock this rank's GPU and the live peers, if they wait in a group that has lost a member."""
+    if on_gpu() and "nccl" in group.name():
+        wait([in_thread(group._get_backend(torch.device("cuda")).abort)], _ABORT_S)
+    else:
+        end_waits(group)

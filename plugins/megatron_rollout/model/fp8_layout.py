@@ -21,14 +21,14 @@ from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.quantization import FP8_BLOCK, SCALES
 from megatron_rollout.model.weights import Mapping, WeightMap
 
-_DELTA_INPUT = "self_attention.in_proj.weight"
+DELTA_INPUT = "self_attention.in_proj.weight"
 _DELTA_GATES = (".in_proj_a.weight", ".in_proj_b.weight", ".in_proj_ba.weight")
 _EXPERTS = ("mlp.fc1", "mlp.fc2")
 #: MLA's `linear_kv_up_proj` is left out, because generation absorbs it into queries and outputs head by head.
 _CANDIDATES = (
     *(f"self_attention.linear_{name}.weight" for name in ("qkv", "proj", "q_down_proj", "q_up_proj", "kv_down_proj")),
     *(f"{mlp}.linear_fc{number}.weight" for mlp in ("mlp", "mlp.shared") for number in (1, 2)),
-    _DELTA_INPUT,
+    DELTA_INPUT,
     "self_attention.out_proj.weight",
     "self_attention.indexer.wq_b.weight",
     *_EXPERTS,
@@ -147,6 +147,6 @@ def _new_weight(name: str, old: torch.Tensor, weight_map: WeightMap) -> Fp8Weigh
     weight.scale_rows, weight.model_dtype = math.gcd(FP8_BLOCK, *boundaries), old.dtype
     rows = math.ceil(old.numel() // inputs / weight.scale_rows)
     weight.scale = weight.new_zeros(rows, inputs // FP8_BLOCK, dtype=torch.float32)
-    if name.endswith(_DELTA_INPUT) and (delta := weight_map.architecture.delta):
+    if name.endswith(DELTA_INPUT) and (delta := weight_map.architecture.delta):
         weight.gates = weight.new_empty(len(old) // sum(delta.rows), 2 * delta.group, inputs, dtype=old.dtype)
     return weight

@@ -182,4 +182,4 @@ def test_a_helper_actor_that_dies_with_a_lost_node_is_started_again(monkeypatch)
     monkeypatch.setattr(ray, "get", mock.Mock(side_effect=[ray.exceptions.ActorDiedError(), True]))
     lost, started = (SimpleNamespace(__ray_ready__=mock.Mock()) for _ in range(2))
     kind = mock.Mock(**{"options.return_value.remote.side_effect": [lost, started]})
-    assert hardware._start_near_driver(kind, 1.0) is started
+    assert hardware.start_near_driver(kind, 1.0) is started

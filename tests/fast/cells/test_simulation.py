@@ -101,7 +101,7 @@ def death_behind(error):
 
 #: By name: the safeguard that is replaced, the faults that need it, and the violation that follows without it.
 REVERTED = {
-    "blame only cells that hang": ((health, "_CROSS_CELL", "unknown"), {"hang"}, "healthy cell . is killed: hang"),
+    "blame only cells that hang": ((health, "CROSS_CELL", "unknown"), {"hang"}, "healthy cell . is killed: hang"),
     "exclude only on evidence": (
         (ledger, "_CHANCE", 1.0),
         {"cell_crashes"},

@@ -6,6 +6,12 @@ from argparse import Namespace
 from types import SimpleNamespace
 
 from trainer_hooks.frameworks.episodes import record_episodes
+from trainer_hooks.frameworks.settings import Settings
+
+
+def _args(directory):
+    Settings(args := Namespace()).dashboard_samples_dir = directory
+    return args
 
 
 def _sample(index, reward):
@@ -18,7 +24,7 @@ def _sample(index, reward):
 def test_the_first_samples_of_nested_groups_are_stored(tmp_path):
     rewards = [0, 0.5, None, math.nan, {"score": 1}] * 60
     groups = [[_sample(index, reward)] for index, reward in enumerate(rewards)]
-    record_episodes(Namespace(dashboard_samples_dir=tmp_path / "samples"), 7, groups)
+    record_episodes(_args(tmp_path / "samples"), 7, groups)
     lines = [json.loads(line) for line in (tmp_path / "samples/7.jsonl").read_text().splitlines()]
     assert [line["index"] for line in lines] == list(range(256))
     assert [line["reward"] for line in lines[:5]] == [0, 0.5, None, None, None]
@@ -26,5 +32,5 @@ def test_the_first_samples_of_nested_groups_are_stored(tmp_path):
 
 
 def test_a_node_without_the_directory_only_warns(tmp_path, caplog):
-    record_episodes(Namespace(dashboard_samples_dir=tmp_path / "run/samples"), 7, [_sample(0, 1)])
+    record_episodes(_args(tmp_path / "run/samples"), 7, [_sample(0, 1)])
     assert "cannot be written" in caplog.text and not any(tmp_path.iterdir())

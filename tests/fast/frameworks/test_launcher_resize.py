@@ -7,6 +7,7 @@ import pytest
 import ray
 
 from trainer_hooks.frameworks.checkpoints import resize
+from trainer_hooks.frameworks.settings import Settings
 
 
 def options(**changes):
@@ -61,4 +62,4 @@ def test_a_resume_waits_for_its_gpus_before_it_shrinks(free_at, cells, seconds, 
     resize.fit_to_cluster(args := options(colocate=True))
     assert (args.num_trainer_cells, args.actor_num_nodes, sum(slept), requests) == (cells, cells, seconds, [])
     assert (args.rollout_num_gpus, args.world_size, args.data_parallel_size) == (8 * cells, 8 * cells, 4 * cells)
-    assert getattr(args, "gpus_to_grow", 0) == (8 if cells < 4 else 0)
+    assert Settings(args).gpus_to_grow == (8 if cells < 4 else 0)

@@ -310,7 +310,7 @@ time.sleep(120)
 def test_a_resumed_run_keeps_its_wandb_run_and_one_that_starts_over_does_not(args, monkeypatch):
     def run_id(resumes, **variables):
         monkeypatch.setattr(os, "environ", variables)
-        resume._keep_wandb_run(args, resumes)
+        resume.keep_wandb_run(args, resumes)
         return variables.get("WANDB_RUN_ID")
 
     assert run_id(False) is None

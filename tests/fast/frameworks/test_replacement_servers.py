@@ -11,7 +11,7 @@ from megatron_rollout.serve.args import make_settings, parser
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.actors import ActorServer, GroupLayout
-from trainer_hooks.frameworks.servers.process import _client, server_command
+from trainer_hooks.frameworks.servers.process import server_client, server_command
 
 
 @dataclass
@@ -46,6 +46,6 @@ def test_a_client_for_a_server_of_the_run_loads_no_certificates(monkeypatch):
     """The supervisor makes one for every reading of a weight version, and loading them takes about 0.1 s of CPU time."""
     loads = []
     monkeypatch.setattr(ssl.SSLContext, "load_verify_locations", lambda *given, **named: loads.append(given))
-    with _client("http://127.0.0.1:1", "secret", 1.0) as client:
+    with server_client("http://127.0.0.1:1", "secret", 1.0) as client:
         assert client.headers["Authorization"] == "Bearer secret"
     assert not loads

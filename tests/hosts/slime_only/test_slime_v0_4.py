@@ -13,6 +13,7 @@ from scripts import alone
 from trainer_hooks.chaos.testbed import no_gpu
 from trainer_hooks.frameworks import launch as launcher
 from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime.rollouts import with_megatron_servers
 
 pytestmark = pytest.mark.only("slime")
@@ -204,7 +205,7 @@ def test_slime_sees_the_same_options_after_a_restart_with_other_cells(v0_4):
     first = parser.parse_args(["--num-trainer-cells", "4", "--rollout-backend", "megatron"])
     changed = "--num-trainer-cells 3 --on-cell-failure wait --control-port 1 --no-warm-spares --restart-gpu-wait 1"
     second = parser.parse_args(f"{changed} --heartbeat-misses 9 --output-dir other --rollout-backend megatron".split())
-    second.resumes_run = True
+    Settings(second).resumes_run = True
     assert [v0_4._withhold(args)["num_trainer_cells"] for args in (first, second)] == [4, 3]
     assert first == second
     assert first.rollout_backend == "megatron" and "rollout_http_token" in first

@@ -39,11 +39,11 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     args = SimpleNamespace(global_batch_size=4, balance_data=False, balance_by_flops=False)
     config = dict(dp_size=2, cp_size=1, vpp_size=1, microbatch_group_size_per_vp_stage=1)
     args.use_dynamic_batch_size, args.max_tokens_per_gpu = True, 12_000
-    batch, module, sizes = make_batch(random.Random(count), count), slime_manager.splitting, [4] * len(steps)
+    batch, module, sizes = make_batch(random.Random(count), count), slime_manager.splitter().module, [4] * len(steps)
     expected = schedule_unstored(
-        module, lambda: slime_manager.split(args, config, with_filler(batch)[0]), steps, sizes, count
+        module, lambda: slime_manager.splitter().split(args, config, with_filler(batch)[0]), steps, sizes, count
     )
-    stored = slime_manager.store(args, batch)
+    stored = slime_manager.splitter().store(args, batch)
     assert len(pickle.dumps(stored)) < 1000
     found = schedule.schedule_cell(
         module.build_dp_schedule, args, config, stored[STORED], steps, global_batch_sizes=sizes
@@ -69,7 +69,7 @@ def test_flat_lists_reach_torch_as_arrays_and_other_rows_keep_their_values(monke
         rollout_log_probs=[[-0.1, 0], [float("-inf"), -1e-50], []],
         rollout_ids=[0, 1, 2],
     )
-    stored = slime_manager.store(SimpleNamespace(global_batch_size=3), batch)[STORED]
+    stored = slime_manager.splitter().store(SimpleNamespace(global_batch_size=3), batch)[STORED]
     assert [row for row in converted if isinstance(row, list)] == [[1.0, 0.0]]
     _, columns = stored.shard(range(3)).load(1.0)
     for name, dtype in dict(tokens=torch.long, loss_masks=torch.int, rollout_log_probs=torch.float32).items():

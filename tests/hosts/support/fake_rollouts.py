@@ -23,6 +23,7 @@ from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.launch import install
 from trainer_hooks.frameworks.servers.staleness import VersionCheck
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import Event
 
 AHEAD = "--max-rollouts-ahead 2 --use-tis"
@@ -145,7 +146,7 @@ class Run:
         self.module = framework_module("rollout.sglang_rollout")
         self.args = args = copy(parsed(job, more))
         vars(args).update(sglang_enable_deterministic_inference=True, load=str(directory), save=str(directory))
-        if "given_data_source_path" not in args:
+        if not Settings(args).given_data_source_path:
             keep_open_samples(args)  # It depends on the files in the directory.
         monkeypatch.setattr(type(self.module.GenerateState), "_instances", {})
         for module in (self.module, framework_module("rollout.data_source")):

@@ -28,7 +28,7 @@ from trainer_hooks.cells.ranks.relay import CellVotes, Relay
 from trainer_hooks.cells.ranks.state import replicated_weights
 from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
 from trainer_hooks.cells.supervision.diagnosis import diagnose
-from trainer_hooks.cells.supervision.health import _CROSS_CELL, PROBE, CellTimeouts, first_line
+from trainer_hooks.cells.supervision.health import CROSS_CELL, PROBE, CellTimeouts, first_line
 from trainer_hooks.faults import sketch
 
 T = TypeVar("T")
@@ -306,7 +306,7 @@ class CellRank(CellProcess):
         if self.cells is None or not phases:
             return 0 if self.cells is None else self.progress, "idle", ""
         if self.cells.waiting:
-            return self.progress, "waiting", _CROSS_CELL
+            return self.progress, "waiting", CROSS_CELL
         waiting = self._deciding or self._healing.waiting
         return self.progress, "waiting" if waiting else "working", phases[0]
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from megatron_rollout.ray_utils import get
+from megatron_rollout.ray_utils import get, ray
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.quorum import Vote
 from trainer_hooks.cells.supervision.diagnosis import diagnose
@@ -99,8 +99,6 @@ def blame(kind: DeathKind, detail: str, answers: Mapping[int, Any]) -> DeathCaus
 
 def finished_calls(calls: list[Any], timeout_s: float) -> list[Any]:
     """Wait until one of the calls has finished, and return all that have. Return none at the timeout."""
-    import ray
-
     done, pending = ray.wait(calls, num_returns=1, timeout=max(0.0, timeout_s))
     if done and pending:
         done += ray.wait(pending, num_returns=len(pending), timeout=_BATCH_S * len(pending))[0]

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from megatron_rollout.compat._adapters import old_members
+from megatron_rollout.ray_utils import ray
 from trainer_hooks.ledger import Gpu, Place
 
 logger = logging.getLogger(__name__)
@@ -103,9 +104,7 @@ class Slot:
     @property
     def strategy(self) -> Any:
         """Ray's scheduling strategy for this place."""
-        from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-
-        return PlacementGroupSchedulingStrategy(self.group, self.bundle)
+        return ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(self.group, self.bundle)
 
 
 @old_members("recovery:TableMembers", *_EXCLUDING)
@@ -175,8 +174,6 @@ class SlotTable(Hardware):
 
     def reserve(self, like: Sequence[Slot]) -> list[Slot]:
         """Request a placement group with the bundles of `like`. Ray may not have the hardware for it yet."""
-        import ray
-
         specs = {(slot.group.id, slot.bundle): slot.group.bundle_specs[slot.bundle] for slot in like}
         strategy = "STRICT_PACK" if len({slot.node for slot in like}) == 1 else "PACK"
         spare = ray.util.placement_group(list(specs.values()), strategy)
@@ -190,16 +187,12 @@ class SlotTable(Hardware):
 
     def release(self, slots: list[Slot]) -> None:
         """Withdraw a request for spares, or keep GPUs that the run has used in `idle`."""
-        import ray
-
         if slots[0].address:
             self.idle.append(slots)
         else:
             ray.util.remove_placement_group(slots[0].group)
 
     def refresh(self, *, force: bool = False) -> None:
-        import ray
-
         with self._lock:
             # After Ray has shut down, a query would start a new cluster.
             if not ray.is_initialized() or (not force and time.monotonic() < self._refreshed + _REFRESH_S):
@@ -233,8 +226,6 @@ class SlotTable(Hardware):
 
     def _probe(self, slot: Slot) -> int | None:
         """Return the GPU index of a bundle, or None while a task in that bundle is still looking it up."""
-        import ray
-
         key = slot.group.id, slot.bundle, slot.node
         if key not in self._probes:
             task = ray.remote(num_cpus=0, num_gpus=0.01, scheduling_strategy=slot.strategy)(_own_gpu)
@@ -250,40 +241,30 @@ class SlotTable(Hardware):
 
 def live_nodes() -> dict[str, str]:
     """Return the IP address of each live Ray node, by node ID."""
-    import ray
-
     return {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
 
 
 def has_lost_node(slots: Sequence[Slot]) -> bool:
     """Return whether Ray's node table lacks the node of one of these places."""
-    import ray
-
     return bool(slots) and ray.is_initialized() and not {slot.node for slot in slots} <= live_nodes().keys()
 
 
 def is_placed(slots: Sequence[Slot]) -> bool:
     """Return whether Ray has found a node for each of these places."""
-    import ray
-
     return all(ray.util.placement_group_table(slot.group)["bundles_to_node_id"].get(slot.bundle) for slot in slots)
 
 
 def near_driver() -> Any:
     """Return a scheduling strategy that prefers this node, for actors that should not be lost with a worker node."""
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
     node = ray.get_runtime_context().get_node_id()
-    return NodeAffinitySchedulingStrategy(node, soft=True, _spill_on_unavailable=True)
+    return ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=True, _spill_on_unavailable=True)
 
 
-def _start_near_driver(actor_class: Any, timeout_s: float) -> Any:
+def start_near_driver(actor_class: Any, timeout_s: float) -> Any:
     """Start an actor that needs no resources, and wait until it runs.
 
     Ray has a random node schedule such an actor. If that node is lost and Ray does not know it yet, the actor dies.
     """
-    import ray
 
     def start() -> Any:
         actor = actor_class.options(num_cpus=0, scheduling_strategy=near_driver()).remote()
@@ -314,8 +295,6 @@ def place_of(slots: Iterable[Slot]) -> Place:
 
 def _locate(slots: Sequence[Slot], nodes: dict[str, str]) -> list[Slot]:
     """Fill in the live node that holds each slot's bundle."""
-    import ray
-
     groups = {slot.group.id: slot.group for slot in slots}
     placed = {key: ray.util.placement_group_table(group)["bundles_to_node_id"] for key, group in groups.items()}
     return [
@@ -327,6 +306,4 @@ def _locate(slots: Sequence[Slot], nodes: dict[str, str]) -> list[Slot]:
 
 
 def _own_gpu() -> int:
-    import ray
-
     return int(ray.get_gpu_ids()[0])

@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any
 
 from megatron_rollout.patches import require
-from megatron_rollout.ray_utils import local_pids, process_stat
+from megatron_rollout.ray_utils import local_pids, process_stat, ray
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis
 from trainer_hooks.cells.supervision.hardware import live_nodes
 
@@ -102,8 +102,6 @@ class DeathCause:
 
 def death_of(error: BaseException) -> DeathCause | None:
     """Return the cause of death that `error` indicates, or None if it proves none. A timeout is a hang."""
-    import ray
-
     text = first_line(error)
     if isinstance(error, TimeoutError):
         return DeathCause(DeathKind.HANG, text)
@@ -121,8 +119,6 @@ def death_of(error: BaseException) -> DeathCause | None:
 
 def is_interrupted(answer: object) -> bool:
     """Return whether a call has lost its connection. The actor may be alive, and the call may have run."""
-    import ray
-
     passed_on = isinstance(answer, ray.exceptions.RayTaskError)
     return isinstance(answer, ray.exceptions.ActorUnavailableError) and not passed_on
 
@@ -133,8 +129,6 @@ def is_link_error(answer: object) -> bool:
 
 
 def _was_on_lost_node(error: BaseException) -> bool:
-    import ray
-
     if not (actor := getattr(error, "actor_id", None)) or not ray.is_initialized():
         return False
     actors = require("ray._private.state", "actors", reason="Only Ray's tables tell a lost node from a crash.")
@@ -154,11 +148,11 @@ def first_line(error: BaseException) -> str:
 #: The activity is "idle", "working" or "waiting" for other cells. Some phases have their own timeout.
 Beat = tuple[int, str, str]
 #: The phase of a rank that waits in a cross-cell operation.
-_CROSS_CELL = "cross-cell"
+CROSS_CELL = "cross-cell"
 #: The phase in which two cells test their link with a small all-reduce.
 PROBE = "probe"
 #: The activity of a cell in which some ranks wait for another cell, and the others probably wait for those.
-_HELD_UP = "held up"
+HELD_UP = "held up"
 
 
 class Pulse:
@@ -259,8 +253,6 @@ class Heartbeat:
 
         Call this every `heartbeat_s`. See `Pulse.judge` for `last`.
         """
-        import ray
-
         gone = [rank for rank, pid in self._pids.items() if process_stat(pid) is None]
         if gone:  # Ask Ray for the cause, which may be its memory monitor.
             self._asked = self._actors[gone[0]].beat.remote()
@@ -292,7 +284,7 @@ def _of_cell(beats: Sequence[Beat]) -> Beat:
     """
     counters, activities, phases = zip(*beats, strict=True)
     if "working" in activities:
-        activity = _HELD_UP if _CROSS_CELL in phases else "working"
+        activity = HELD_UP if CROSS_CELL in phases else "working"
     else:
         activity = "waiting" if "waiting" in activities else "idle"
     return sum(counters), activity, phases[0]

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from megatron_rollout import ray_utils
+from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.health import Identity
 
 if TYPE_CHECKING:
@@ -38,8 +39,6 @@ class RemoteExits:
 
     def wait(self, timeout_s: float) -> None:
         """Raise TimeoutError unless all processes are gone within `timeout_s` seconds. It can be called again."""
-        import ray
-
         if not self._pids or not ray.is_initialized():
             return
         for node, pids in self._pids.items():
@@ -70,8 +69,6 @@ class StartingRanks:
 
     def kill(self, nodes: Sequence[str], timeout_s: float) -> None:
         """Kill the actors, and wait up to `timeout_s` seconds for the processes that are known. `nodes` are by rank."""
-        import ray
-
         known: dict[int, Identity] = {}
         if self.actors and ray.is_initialized():
             self.identify()
@@ -90,10 +87,7 @@ class StartingRanks:
 
 
 def _kill_on(node: str, pids: Sequence[int]) -> ObjectRef:
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    place = NodeAffinitySchedulingStrategy(node, soft=False)
+    place = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=False)
     return ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=place)(_kill_here).remote(pids)
 
 

@@ -12,6 +12,7 @@ from typing import Any
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.servers.staleness import flattened
+from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import DataSource, PromptManager
 
 
@@ -34,7 +35,7 @@ def _may_checkpoint(manager: PromptManager, rollout_id: int) -> bool:
     done = rollout_id + 1
     if not (args.save and args.rollout_global_dataset):
         return False
-    if getattr(args, "save_trigger_sentinel", None):  # Miles then saves on request, after any rollout.
+    if option(args, "save_trigger_sentinel"):  # Miles then saves on request, after any rollout.
         return True
     if not args.save_interval:
         return False

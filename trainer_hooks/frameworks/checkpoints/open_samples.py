@@ -17,33 +17,38 @@ from typing import Any
 
 import torch
 
+from megatron_rollout.directories import replacing
 from trainer_hooks.ahead import OpenRollouts, Response
 from trainer_hooks.compat.open_samples import migrate_open_samples
 from trainer_hooks.failures import optional_file
 from trainer_hooks.formats import OPEN_SAMPLES_FORMAT, check_format
 from trainer_hooks.frameworks.checkpoints.directories import path_of
+from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
 
 _FILE = "rollout/open_samples_{}.pickle"
+_WRITE_S = 600.0
 
 
 def keep_open_samples(args: Namespace) -> None:
     """Extend the data source if samples can outlive a rollout in this run, or could in the run that it resumes."""
-    option = vars(args).get
-    is_stock = ".rollout.data_source." in str(option("data_source_path"))  # Another one may save its buffer itself.
+    is_stock = ".rollout.data_source." in str(
+        option(args, "data_source_path")
+    )  # Another one may save its buffer itself.
     # Only the rollout manager of trainer cells tells the data source what the framework's function has returned.
-    is_async = args.num_trainer_cells and "fully_async" in str(option("rollout_function_path"))
-    has_files = any(any(Path(path).glob(_FILE.format("*"))) for path in map(option, ("load", "save")) if path)
-    if args.max_rollouts_ahead or has_files or (is_stock and (is_async or option("partial_rollout"))):
-        args.tracks_drawn_groups = bool(is_async)
-        args.given_data_source_path = args.data_source_path
+    is_async = args.num_trainer_cells and "fully_async" in str(option(args, "rollout_function_path"))
+    folders = filter(None, (option(args, "load"), option(args, "save")))
+    has_files = any(any(Path(folder).glob(_FILE.format("*"))) for folder in folders)
+    if args.max_rollouts_ahead or has_files or (is_stock and (is_async or option(args, "partial_rollout"))):
+        Settings(args).tracks_drawn_groups = bool(is_async)
+        Settings(args).given_data_source_path = args.data_source_path
         args.data_source_path = f"{__name__}.data_source"
 
 
 def data_source(args: Namespace) -> KeepsOpenSamples:
     """Build the script's data source, with `KeepsOpenSamples` in front."""
-    given = pkgutil.resolve_name(args.given_data_source_path)
+    given = pkgutil.resolve_name(Settings(args).given_data_source_path)
     return type(given.__name__, (KeepsOpenSamples, given), {})(args)
 
 
@@ -76,9 +81,9 @@ class KeepsOpenSamples:
     def get_samples(self, num_samples: int) -> list[list[Any]]:
         with self._lock:
             groups = self._base.get_samples(num_samples)
-            for group in groups if self._options.tracks_drawn_groups else ():
+            for group in groups if Settings(self._options).tracks_drawn_groups else ():
                 self.drawn_groups[group[0].index] = copy.deepcopy(group)
-                if getattr(self._options, "fully_async", False):  # Miles drops groups without telling the data source.
+                if option(self._options, "fully_async"):  # Miles drops groups without telling the data source.
                     weakref.finalize(group[0], self.drawn_groups.pop, group[0].index, None)
             return groups
 
@@ -110,8 +115,11 @@ class KeepsOpenSamples:
             self.finish_save()
 
     def finish_save(self) -> None:
+        """Wait for the last save's samples. If storage hangs, a resume from that checkpoint draws them again."""
         if self._writer:
-            self._writer.join()
+            self._writer.join(_WRITE_S)
+            if self._writer.is_alive():
+                logger.warning("The open samples were not written within %g s, and the run goes on.", _WRITE_S)
 
     def _write_and_prune(self, path: Path, state: dict[str, Any], rollout_id: int) -> None:
         """Also delete the files whose checkpoints are gone. That of the previous rollout may be yet to come."""
@@ -191,10 +199,5 @@ def _pickled(value: object) -> tuple[bytes, list[pickle.PickleBuffer]]:
 
 
 def _write(path: Path, state: dict[str, Any]) -> None:
-    partial = path.with_suffix(".partial")
-    try:
-        with open(partial, "wb") as file:
-            pickle.dump(state, file, 5)
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
+    with replacing(path) as file:
+        pickle.dump(state, file, 5)

@@ -21,6 +21,7 @@ from megatron_rollout.patches import patch
 from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.ranks.state import raw_tensor
+from trainer_hooks.frameworks.settings import Settings
 
 if TYPE_CHECKING:
     from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
@@ -90,7 +91,7 @@ class CheckpointRecord:
                 f"rank {dist.get_rank()} has loaded other weights from {args.load} than were saved there. Restore that "
                 "checkpoint, or load an earlier one with --ckpt-step and a new --output-dir"
             )
-        if getattr(args, "resumes_run", False) and position != self._loaded["schedule"]:
+        if Settings(args).resumes_run and position != self._loaded["schedule"]:
             self._position = self._loaded["schedule"]
             logger.warning(
                 "The schedule was loaded at %d samples. It continues at %d, as saved.", position, self._position

@@ -13,7 +13,9 @@ from argparse import Namespace
 from dataclasses import dataclass
 
 from megatron_rollout.placement import connected_ray
+from megatron_rollout.ray_utils import ray
 from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.settings import Settings, option, roles
 
 logger = logging.getLogger(__name__)
 
@@ -39,18 +41,18 @@ def sizes(args: Namespace) -> list[Size]:
     all_cells = args.num_trainer_cells
     all_rollout = args.rollout_num_gpus or 0
     cell_gpus = args.actor_num_nodes * args.actor_num_gpus_per_node // all_cells
-    if getattr(args, "use_critic", False) and is_package():  # The critic of miles-rl has its own GPUs.
+    if option(args, "use_critic") and is_package():  # The critic of miles-rl has its own GPUs.
         cell_gpus *= 2
     has_engines = not (args.debug_train_only or args.rollout_external)
     # These options give each group of engines a fixed number of GPUs.
-    fixed = any(getattr(args, name, None) for name in ("sglang_config", "prefill_num_servers", "eval_num_gpus"))
+    fixed = any(option(args, name) for name in ("sglang_config", "prefill_num_servers", "eval_num_gpus"))
     engine_gpus = args.rollout_num_gpus_per_engine if has_engines and not fixed else all_rollout
-    on_one_node = min(args.rollout_num_gpus_per_engine, getattr(args, "num_gpus_per_node", 8))
+    on_one_node = min(args.rollout_num_gpus_per_engine, option(args, "num_gpus_per_node") or 8)
     found: dict[int, Size] = {}
     cells = all_cells
     rollout = all_rollout
     while cells:
-        generating = rollout + (getattr(args, "eval_num_gpus", 0) or 0) if has_engines else 0
+        generating = rollout + (option(args, "eval_num_gpus") or 0) if has_engines else 0
         gpus = max(cells * cell_gpus, generating) if args.colocate else cells * cell_gpus + generating
         if args.colocate:  # Engines leave together with the cell whose GPUs they share.
             works = gpus == cells * cell_gpus or all_rollout > all_cells * cell_gpus
@@ -87,8 +89,8 @@ def fit_to_cluster(args: Namespace) -> None:
         "the first checkpoint after Ray has more GPUs.",
         size.gpus, full.gpus, size.cells, full.cells, size.rollout_gpus, full.rollout_gpus,
     )  # fmt: skip
-    args.gpus_to_grow = options[options.index(size) - 1].gpus - size.gpus
-    for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
+    Settings(args).gpus_to_grow = options[options.index(size) - 1].gpus - size.gpus
+    for role in roles(args):
         per_node = getattr(args, f"{role}_num_gpus_per_node")
         gpus = getattr(args, f"{role}_num_nodes") * per_node // full.cells * size.cells
         per_node = math.gcd(gpus, per_node)
@@ -104,20 +106,14 @@ class GpuRequest:
     """A pending reservation of GPUs, which also makes an autoscaler add nodes."""
 
     def __init__(self, gpus: int) -> None:
-        import ray
-
         self.group = ray.util.placement_group([{"GPU": 1, "CPU": 1}] * gpus)
 
     def granted(self) -> bool:
         """Return whether Ray has reserved all the GPUs."""
-        import ray
-
         return bool(ray.util.placement_group_table(self.group)["state"] == "CREATED")
 
 
 def _await_gpus(options: list[Size], patience_s: float, limit_s: float) -> Size:
-    import ray
-
     full = options[0]
     began = time.monotonic()
     logger.warning("Waiting up to %g s (--restart-gpu-wait) for the run's %d GPUs.", patience_s, full.gpus)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from megatron_rollout.patches import require
+from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
@@ -35,8 +36,6 @@ class NoLiveEngines(RuntimeError):
 
 def fatal_loss(error: BaseException | None) -> str:
     """Describe the loss of processes behind `error`. Return "" for other errors, which a restart would only repeat."""
-    import ray
-
     while error is not None:
         if isinstance(error, NoLiveCells | NoLiveEngines):
             return first_line(error).partition(": ")[2]
@@ -84,8 +83,6 @@ def grow() -> NoReturn:
 
 
 def _replace_process(command: list[str], variables: dict[str, str]) -> NoReturn:
-    import ray
-
     node = require("ray._private.worker", "_global_node", reason="A restart shuts Ray down only to stop its own node.")
     if not (node and node.is_head()):  # A shutdown can crash the process while another thread calls Ray.
         atexit.unregister(ray.shutdown)

@@ -17,6 +17,8 @@ from megatron_rollout.config import ConfigError
 from megatron_rollout.directories import set_aside, write_atomically
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, finish_times, is_complete, is_torn, track, tracked
+from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import roles as role_names
 from trainer_hooks.ledger import Ledger
 from trainer_hooks.log import Event, EventLog, LogCorrupt, LogInUse, iter_events
 
@@ -27,9 +29,9 @@ _SHARED_SAVE = (
     "`save` in --megatron-config-path, or --critic-save in Miles."
 )
 #: The options that select the checkpoint of a role.
-_LOAD_OPTIONS = ("load", "ckpt_step", "start_rollout_id", "finetune", "no_load_optim", "no_load_rng", "resumes_run")
-#: Their values for the run that this process resumes, by output directory and role.
-_resumed: dict[tuple[Path, str], dict[str, object]] = {}
+_LOAD_OPTIONS = ("load", "ckpt_step", "start_rollout_id", "finetune", "no_load_optim", "no_load_rng")
+#: The options of each role of the run that this process resumes, by output directory and role.
+_resumed: dict[tuple[Path, str], Namespace] = {}
 
 
 class History:
@@ -98,14 +100,14 @@ class History:
 
     def started_from(self, args: Namespace) -> set[int]:
         """Return the rollouts of the training checkpoints in --load that this run continues."""
-        loaded = None if getattr(args, "finetune", False) else tracked(getattr(args, "load", None))
+        loaded = None if option(args, "finetune") else tracked(option(args, "load"))
         if loaded is None:
             return set()
-        loaded = getattr(args, "ckpt_step", None) or loaded
+        loaded = option(args, "ckpt_step") or loaded
         if not self.accepted:
             return {loaded}
         # A run that saves in place has since moved the tracker.
-        in_place = _same_directory(args.load, getattr(args, "save", None)) and self.saved(args.load)
+        in_place = _same_directory(args.load, option(args, "save")) and self.saved(args.load)
         return {min(self.accepted) - 1} & (set(finish_times(args.load)) if in_place else {loaded})
 
     def resume_point(self, args: Namespace) -> int | None:
@@ -115,7 +117,7 @@ class History:
         only the critic trains.
         """
         roles = _roles(args)
-        saved = {role: self.saved(getattr(own, "save", None)) for role, own in roles.items()}
+        saved = {role: self.saved(option(own, "save")) for role, own in roles.items()}
         if _overwrite_each_other(roles) and saved["actor"]:
             return None
         found = {role: saved[role] | self.started_from(own) for role, own in roles.items()}
@@ -131,8 +133,8 @@ class History:
 
     def _expects_checkpoint(self, args: Namespace) -> bool:
         """Return whether a checkpoint was complete, or one was due and the directory that the run created is gone."""
-        directory = getattr(args, "save", None)
-        interval = getattr(args, "save_interval", None)
+        directory = option(args, "save")
+        interval = option(args, "save_interval")
         if self.has_checkpoint or not (directory and interval):
             return self.has_checkpoint
         return any((rollout + 1) % interval == 0 for rollout in self.trained) and not Path(directory).is_dir()
@@ -147,17 +149,15 @@ class History:
         if "critic" in roles and any(self.saved(own.save) for own in roles.values()):
             directories = " and ".join(str(own.save) for own in roles.values())
             return f"The actor and the critic have no checkpoint of the same rollout in {directories}, and {lost}."
-        if self._expects_checkpoint(args) and all(
-            tracked(getattr(own, "save", None)) is None for own in roles.values()
-        ):
+        if self._expects_checkpoint(args) and all(tracked(option(own, "save")) is None for own in roles.values()):
             return f"The run should have a checkpoint, but --save {args.save} shows none. Check that storage and try again."
-        latest = tracked(getattr(args, "save", None))
+        latest = tracked(option(args, "save"))
         if latest is not None and latest > max(trained, default=-1) and self._has_saved_to(args.save):
             return (
                 f"--save {args.save} has no checkpoint of this run that its event log covers, because the log ends "
                 f"before rollout {latest}. To continue from that one, pass --load {args.save} and a new --output-dir."
             )
-        if getattr(args, "save", None) and getattr(args, "save_interval", None):
+        if option(args, "save") and option(args, "save_interval"):
             remedy = f"Lower --save-interval (now {args.save_interval}) to save earlier"
             return f"--save {args.save} has no checkpoint of this run yet, and {lost}. {remedy}."
         return (
@@ -189,7 +189,7 @@ def prepare_resume(args: Namespace) -> bool:
     """
     path = Path(args.output_dir) / "events.jsonl"
     roles = _roles(args)
-    for warning in {_weakness(own) for own in roles.values() if getattr(own, "save", None)} - {""}:
+    for warning in {_weakness(own) for own in roles.values() if option(own, "save")} - {""}:
         logger.warning(warning)
     if not path.exists():
         if _overwrite_each_other(roles):
@@ -205,7 +205,7 @@ def prepare_resume(args: Namespace) -> bool:
     if history.first is not None and history.first.get("generates", True):
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
     if (rollout := history.resume_point(args)) is None:
-        directories = [getattr(own, "save", None) for own in roles.values()]
+        directories = [option(own, "save") for own in roles.values()]
         if history.trained or any(map(history._has_saved_to, directories)):
             if history._expects_checkpoint(args) or any(map(_holds_checkpoints, directories)):
                 raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
@@ -215,7 +215,7 @@ def prepare_resume(args: Namespace) -> bool:
         return False
     for role, own in roles.items():
         _select_checkpoint(own, history, rollout)
-        _resumed[path.parent.resolve(), role] = {name: vars(own)[name] for name in vars(own).keys() & _LOAD_OPTIONS}
+        _resumed[path.parent.resolve(), role] = own
     if "critic" in roles and hasattr(args, "critic_load"):
         args.critic_load = roles["critic"].load  # Miles' ranks read this instead of the role's --load.
     # The rollout manager saves and loads the dataset position by the command line's options, not by a role's.
@@ -223,7 +223,7 @@ def prepare_resume(args: Namespace) -> bool:
     position = args.save if is_own and args.save else args.load
     load_own_checkpoint(args, "actor")
     logger.warning("Resuming the run in %s after rollout %d, from %s.", args.output_dir, rollout, args.load)
-    if (interval := getattr(args, "ref_update_interval", None)) and rollout + 1 >= interval:
+    if (interval := option(args, "ref_update_interval")) and rollout + 1 >= interval:
         logger.warning(
             "The reference model is that of --ref-load again until after rollout %d, because checkpoints do not hold the "
             "one that --ref-update-interval has moved.",
@@ -235,17 +235,17 @@ def prepare_resume(args: Namespace) -> bool:
 
 def _weakness(args: Namespace) -> str:
     """Say what a restart from a role's checkpoints would lose, or return ""."""
-    if getattr(args, "no_save_optim", False):
+    if option(args, "no_save_optim"):
         return "--no-save-optim: a restart from a checkpoint resets the optimizer's moments and master weights."
-    on_gpu = getattr(args, "use_precision_aware_optimizer", False) and not args.optimizer_cpu_offload
+    on_gpu = option(args, "use_precision_aware_optimizer") and not args.optimizer_cpu_offload
     if on_gpu and args.dist_ckpt_optim_fully_reshardable:
         return "--dist-ckpt-optim-fully-reshardable: Megatron cannot restart the precision-aware optimizer from it."
     return ""
 
 
-def _keep_wandb_run(args: Namespace, resumes: bool) -> None:
+def keep_wandb_run(args: Namespace, resumes: bool) -> None:
     """Make the framework's `wandb.init` continue the W&B run of the earlier drivers. A user's own run ID stays."""
-    if not getattr(args, "use_wandb", False) or getattr(args, "wandb_run_id", None) or "WANDB_RUN_ID" in os.environ:
+    if not option(args, "use_wandb") or option(args, "wandb_run_id") or "WANDB_RUN_ID" in os.environ:
         return
     path = Path(args.output_dir, "wandb_run_id")
     with contextlib.suppress(OSError):  # The framework then opens a new W&B run.
@@ -258,7 +258,9 @@ def _keep_wandb_run(args: Namespace, resumes: bool) -> None:
 
 def load_own_checkpoint(args: Namespace, role: str) -> None:
     """Point a role's options at the checkpoint that `prepare_resume` has chosen for it, if any."""
-    vars(args).update(_resumed.get((Path(args.output_dir).resolve(), role), {}))
+    if own := _resumed.get((Path(args.output_dir).resolve(), role)):
+        vars(args).update({name: value for name, value in vars(own).items() if name in _LOAD_OPTIONS})
+        Settings(args).resumes_run = Settings(own).resumes_run
 
 
 def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
@@ -267,7 +269,7 @@ def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
     If the role has saved since, its tracker file is moved back. --ckpt-step would also apply to the reference model, and
     would leave the tracker on a checkpoint that the resumed run overwrites.
     """
-    saved = history.saved(getattr(args, "save", None))
+    saved = history.saved(option(args, "save"))
     in_place = bool(saved) and _same_directory(args.load, args.save)
     if rollout in saved or (in_place and rollout in history.started_from(args)):
         track(args.save, rollout)
@@ -275,7 +277,7 @@ def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
         args.ckpt_step = None
         args.start_rollout_id = None
         args.finetune = False
-        args.resumes_run = True
+        Settings(args).resumes_run = True
         args.no_load_optim = args.no_save_optim
         args.no_load_rng = args.no_save_rng
         return
@@ -298,10 +300,10 @@ def miles_critic_options(args: Namespace) -> Namespace:
 
 def _roles(args: Namespace) -> dict[str, Namespace]:
     """Return a copy of the options for each role. A role can have its own --load and --save."""
-    names = ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",)
+    names = role_names(args)
     if "critic" in names and hasattr(args, "critic_save"):
         return {"actor": copy.copy(args), "critic": miles_critic_options(args)}
-    if not getattr(args, "megatron_config_path", None):
+    if not option(args, "megatron_config_path"):
         return {role: copy.copy(args) for role in names}
     from slime.utils.arguments import parse_megatron_role_args
 

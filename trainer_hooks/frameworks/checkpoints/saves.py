@@ -14,6 +14,7 @@ from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
+from trainer_hooks.frameworks.settings import option
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -45,7 +46,7 @@ class Saver:
         self._pending: _Save | None = None
         self._last_rollout: int | None = None
         self._had_directory = False
-        if getattr(args, "save", None) and getattr(args, "save_interval", None):
+        if option(args, "save") and option(args, "save_interval"):
             with contextlib.suppress(OSError):  # A restart can then tell missing storage from a missing checkpoint.
                 Path(args.save).mkdir(parents=True, exist_ok=True)
                 self._had_directory = True
@@ -79,7 +80,7 @@ class Saver:
         if previous is not None and not self._record(previous) and previous.cell is not cell:
             self._report_loss(previous)
         save = _Save(rollout_id, self._last_step(), cell, began)
-        if not self._record(save) and getattr(self._args, "async_save", False) and not force_sync:
+        if not self._record(save) and option(self._args, "async_save") and not force_sync:
             self._pending = save
         return results
 
@@ -112,7 +113,7 @@ class Saver:
         """Return the directories that grow during a save. It first waits for the pending one."""
         rollouts = {rollout_id} if self._pending is None else {rollout_id, self._pending.rollout_id}
         directories = [str(checkpoint_dirs.path_of(self._args.save or "", rollout)) for rollout in rollouts]
-        if exported := getattr(self._args, "save_hf", None):
+        if exported := option(self._args, "save_hf"):
             directories.append(exported.format(rollout_id=rollout_id))
         return directories
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from miles.ray.rollout import train_data_conversion
 from miles.utils import object_store
 
-from trainer_hooks.frameworks import schedule
 from trainer_hooks.frameworks.cell_group import FrameworkCells
 from trainer_hooks.frameworks.miles import store as miles_store
-from trainer_hooks.frameworks.stored_batch import STORED
-from trainer_hooks.frameworks.train_actor import CellData
-from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule
 
 
 class ObjectStoreCells(FrameworkCells):
@@ -26,13 +22,5 @@ class ObjectStoreCells(FrameworkCells):
     def store(self, batch: Batch) -> Batch:
         return miles_store.store(self.args, batch)
 
-    def build_micro_batches(
-        self,
-        batch: Batch,
-        steps: Sequence[Sequence[int]],
-        global_batch_sizes: Sequence[int],
-        filler: int,
-    ) -> CellData:
-        build = train_data_conversion.build_dp_schedule
-        sizes = list(global_batch_sizes)
-        return schedule.schedule_cell(build, self.args, self._config, batch[STORED], steps, num_rollouts=sizes)
+    def _scheduler(self) -> tuple[BuildDpSchedule, str]:
+        return train_data_conversion.build_dp_schedule, "num_rollouts"

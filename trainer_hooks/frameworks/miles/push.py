@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import torch
 from ray.actor import ActorHandle
 
 from megatron_rollout.fault_injection import fault_point
@@ -78,7 +77,4 @@ class PushingRank(FrameworkRank):
 
     def leave_engines(self) -> None:
         """Destroy the broadcast group. NCCL completes this only when the engines destroy theirs too."""
-        group = self.weight_updater._model_update_groups
-        self.weight_updater._model_update_groups = None
-        if group is not None:
-            torch.distributed.destroy_process_group(group)
+        self._guard.disconnect()

@@ -17,10 +17,11 @@ from miles.ray.specs.inference import InferenceControllerSpec, InferenceEngineSp
 
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, wants_megatron
-from trainer_hooks.frameworks.auth import _uses_miles_router, token_of
+from trainer_hooks.frameworks.auth import token_of, uses_miles_router
 from trainer_hooks.frameworks.launch import Framework
-from trainer_hooks.frameworks.miles.options import _problems_with, _read_with, engine_command
+from trainer_hooks.frameworks.miles.options import engine_command, problems_with, read_with
 from trainer_hooks.frameworks.servers.process import server_command
+from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +32,7 @@ def adapt(tested: Framework) -> Framework:
 
 
 def _read(parse: Callable[[], Any]) -> tuple[Namespace, object]:
-    flat, parsed = _read_with(parse, _refuse_fault_tolerance, _take_our_options)
+    flat, parsed = read_with(parse, _refuse_fault_tolerance, _take_our_options)
     flat.sglang = parsed.sglang
     return flat, parsed
 
@@ -61,8 +62,8 @@ def _refuse_fault_tolerance(args: Namespace) -> None:
 
 
 def _problems(args: Namespace) -> list[str]:
-    found = _problems_with(args, lambda args: args.sglang.models)
-    if vars(args).get("opd_topk_per_position") and not _uses_miles_router(args):  # Its router is not probed.
+    found = problems_with(args, lambda args: args.sglang.models)
+    if option(args, "opd_topk_per_position") and not uses_miles_router(args):  # Its router is not probed.
         logger.warning("--opd-topk-per-position: sglang-router 0.3.2 drops its request field; add --use-miles-router")
     if args.true_on_policy:
         found.append("--true-on-policy: Miles 0.2.0 cannot pass it to its trainer; use Miles v0.1.0 or leave it out")

@@ -11,7 +11,7 @@ import threading
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -20,13 +20,15 @@ import ray
 from ray.actor import ActorHandle
 
 from megatron_rollout import ray_utils
+from megatron_rollout.threads import Background
 from trainer_hooks.cells.supervision.hardware import Slot, describe_gpus
 from trainer_hooks.cells.supervision.health import Identity, first_line
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
-from trainer_hooks.frameworks.servers.process import _client
+from trainer_hooks.frameworks.servers.process import server_client
 from trainer_hooks.frameworks.servers.states import Memory, Probe, ServerProcess
+from trainer_hooks.frameworks.settings import Settings, option
 
 #: Timeouts in seconds for a short command, and for each stage of copying the weights from another server.
 _COMMAND_S = 30.0
@@ -36,26 +38,6 @@ _GRACE_S = {True: 0.25, False: 2.0}
 #: The frameworks' first port, and the last one below the kernel's ephemeral ports.
 _FIRST_PORT = 15000
 _LAST_PORT = 32000
-
-
-class Background:
-    """Runs functions in daemon threads, and calls `on_done` after each."""
-
-    def __init__(self, on_done: Callable[[], None]) -> None:
-        self._on_done = on_done
-
-    def __call__[T](self, work: Callable[[], T]) -> Future[T]:
-        outcome: Future[T] = Future()
-
-        def run() -> None:
-            try:
-                outcome.set_result(work())
-            except Exception as error:
-                outcome.set_exception(error)
-            self._on_done()
-
-        threading.Thread(target=run, daemon=True).start()
-        return outcome
 
 
 class GroupLayout:
@@ -184,7 +166,7 @@ class ActorServer:
         entries: list[object] = [False] * len(group.all_engines)
         entries[self._span] = [self._layout.vacant_entry() for _ in range(group.nodes_per_engine)]
         args = copy.copy(group.args)
-        args.server_awaits_weights = not getattr(args, "debug_skip_weight_update", False)
+        Settings(args).server_awaits_weights = not option(args, "debug_skip_weight_update")
         placement = slots[0].group, bundles, gpus
         # Without a router address, the server does not register while it has the initial weights.
         return dataclasses.replace(group, args=args, all_engines=entries, pg=placement, router_ip="")
@@ -222,7 +204,7 @@ class ActorServer:
         """Ask a Megatron server. SGLang's route for this differs between its versions."""
         if self._is_megatron and self._address:
             token = token_of(self._group.args)
-            with contextlib.suppress(httpx.HTTPError), _client(self._address, token, 2.0) as client:
+            with contextlib.suppress(httpx.HTTPError), server_client(self._address, token, 2.0) as client:
                 return str(client.get("/get_weight_version").raise_for_status().json()["weight_version"])
         return None
 

@@ -11,6 +11,7 @@ import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
+from contextlib import AbstractContextManager
 from types import ModuleType, SimpleNamespace
 from typing import Any, Protocol
 
@@ -19,12 +20,9 @@ import torch
 import torch.distributed as dist
 from ray.actor import ActorHandle
 
-from megatron_rollout.device import on_gpu, release_cached_memory
-from megatron_rollout.distributed.cross_world import end_waits, in_thread, outlives_peers
-from megatron_rollout.patches import patch
-
-#: Seconds to wait for NCCL to abort a communicator.
-_ABORT_S = 5.0
+from megatron_rollout.device import release_cached_memory
+from megatron_rollout.distributed.cross_world import abort_group, in_thread, outlives_peers
+from megatron_rollout.patches import patch, patched
 
 
 class _WeightUpdater(Protocol):
@@ -57,6 +55,24 @@ class EngineProxy:
         if self.handle is None or name == "continue_generation":
             return SimpleNamespace(remote=lambda *_, **__: ray.put(None))
         return getattr(self.handle, name)
+
+
+class EngineHandles:
+    """Stands in for the rollout manager in the framework's `update_weights`, and reports only one cell's engines."""
+
+    def __init__(self, found: tuple[object, ...]) -> None:
+        self._found = found
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        answer = self._found if name == "get_updatable_engines_and_lock" else None
+        return SimpleNamespace(remote=lambda: ray.put(answer))
+
+
+def rotating_once(args: Namespace, is_retry: bool) -> AbstractContextManager[object]:
+    """Return the context of a try to update the weights. Only the first rotates the backups of --keep-old-actor."""
+    return patched(args, "keep_old_actor", args.keep_old_actor and not is_retry, reason="A retry keeps the old actor.")
 
 
 class EngineGuard:
@@ -121,12 +137,8 @@ class EngineGuard:
 
     def abort(self) -> None:
         """Unblock the live engines, and this rank's GPU, if they wait in the broadcast group."""
-        if (group := getattr(self._updater, "_model_update_groups", None)) is None:
-            return
-        if on_gpu() and "nccl" in group.name():
-            wait([in_thread(group._get_backend(torch.device("cuda")).abort)], _ABORT_S)
-        else:
-            end_waits(group)
+        if (group := getattr(self._updater, "_model_update_groups", None)) is not None:
+            abort_group(group)
 
     def disconnect(self, engines: Sequence[ActorHandle] = ()) -> None:
         """Destroy the broadcast group on this rank and on `engines`. NCCL needs both ends to do so at the same time."""

@@ -15,6 +15,7 @@ from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link
 from trainer_hooks.frameworks.servers.router import recording_routers
 from trainer_hooks.frameworks.servers.service import ServerService
+from trainer_hooks.frameworks.settings import option
 
 #: Seconds between two looks at whether any server can still come back.
 _POLL_S = 1.0
@@ -68,9 +69,11 @@ class SupervisingManager(WatchingManager):
     def recover_updatable_engines(self) -> None:
         """Do nothing, because the supervisor restarts servers."""
 
-    def _version_to_check(self) -> int | None:
-        """Return the servers' weight version, or None if the samples are read from a file."""
-        return None if getattr(self.args, "load_debug_rollout_data", None) else self._service.version
+    def _checked(self, rollout_id: int, first_version: int, found: Sequence[Any]) -> Sequence[Any]:
+        if not option(self.args, "load_debug_rollout_data"):
+            self._service.check_samples(rollout_id, found[0], first_version)
+        record_episodes(self.args, rollout_id, found[0])
+        return found
 
 
 class BlockingManager(SupervisingManager):
@@ -93,12 +96,7 @@ class BlockingManager(SupervisingManager):
             self._service.end_generation()
 
     def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
-        first_version = self._version_to_check()
-        found: Sequence[Any] = super()._get_rollout_data(rollout_id)  # type: ignore[misc]
-        if first_version is not None:
-            self._service.check_samples(rollout_id, found[0], first_version)
-        record_episodes(self.args, rollout_id, found[0])
-        return found
+        return self._checked(rollout_id, self._service.version, super()._get_rollout_data(rollout_id))  # type: ignore[misc]
 
 
 class AsyncManager(SupervisingManager):
@@ -109,7 +107,7 @@ class AsyncManager(SupervisingManager):
 
     async def eval(self, rollout_id: int, *more: object, **named: object) -> object:
         evaluation = super().eval(rollout_id, *more, **named)  # type: ignore[misc]
-        if getattr(self.args, "eval_uses_snapshots", False):  # It runs beside training, on other servers.
+        if option(self.args, "eval_uses_snapshots"):  # It runs beside training, on other servers.
             return await evaluation
         return await self._generating(evaluation)
 
@@ -130,9 +128,4 @@ class AsyncManager(SupervisingManager):
             await asyncio.to_thread(self._service.end_generation)
 
     async def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
-        first_version = self._service.version
-        found: Sequence[Any] = await super()._get_rollout_data(rollout_id)  # type: ignore[misc]
-        if first_version is not None:
-            self._service.check_samples(rollout_id, found[0], first_version)
-        record_episodes(self.args, rollout_id, found[0])
-        return found
+        return self._checked(rollout_id, self._service.version, await super()._get_rollout_data(rollout_id))  # type: ignore[misc]

@@ -15,6 +15,7 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
+from types import ModuleType
 from typing import Any
 
 import httpx
@@ -23,11 +24,13 @@ from megatron_rollout.config import ENGINE_FLAGS
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.flags import server_words
 from megatron_rollout.model.exact.agreement import compare_in_job
-from trainer_hooks.frameworks.auth import token_of
+from megatron_rollout.patches import patch, require
+from trainer_hooks.frameworks.auth import authorize_engine_actor, token_of
 from trainer_hooks.frameworks.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.states import EXIT_S
 from trainer_hooks.frameworks.servers.versions import compare_version
+from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +53,7 @@ _NEED_A_COPY = (
 
 def server_command(args: Namespace) -> list[str]:
     """Return the server's command line up to SGLang's flags: environment, interpreter and `--rollout-*` flags."""
-    python = getattr(args, "rollout_python", None)
+    python = option(args, "rollout_python")
     unset = [TOKEN_VARIABLE]
     unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
     command = ["env", *(word for name in unset for word in ("-u", name))]
@@ -58,16 +61,16 @@ def server_command(args: Namespace) -> list[str]:
     command += [python or sys.executable, "-m", _MODULE, "--end-with-parent", *server_words(ENGINE_FLAGS, args)]
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
         command += ["--rollout-pipeline-model-parallel-size", str(stages)]
-    if timeout := getattr(args, "rollout_request_timeout", None):
+    if timeout := option(args, "rollout_request_timeout"):
         command += ["--request-timeout", str(timeout)]
-    if getattr(args, "server_awaits_weights", False):  # The supervisor sets this.
+    if Settings(args).server_awaits_weights:  # The supervisor sets this.
         command += ["--await-weights"]
     return command + ["--discard-weights-on-sleep"] * _updates_all_after_sleep(args)
 
 
 def _updates_all_after_sleep(args: Namespace) -> bool:
     """Return whether the framework sends every weight to every server after each sleep."""
-    return bool(getattr(args, "offload_rollout", False)) and not any(getattr(args, name, None) for name in _NEED_A_COPY)
+    return bool(option(args, "offload_rollout")) and not any(option(args, name) for name in _NEED_A_COPY)
 
 
 def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *given: object, **named: object) -> str:
@@ -84,7 +87,7 @@ def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *
     return shlex.join([*command, *words[words.index("sglang.launch_server") + 1 :]])
 
 
-def _client(url: str, token: str | None, timeout_s: float) -> httpx.Client:
+def server_client(url: str, token: str | None, timeout_s: float) -> httpx.Client:
     """Return a client for a server that this run has started."""
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     return httpx.Client(base_url=url, headers=headers, timeout=timeout_s, trust_env=False, verify=_NO_CERTIFICATES)
@@ -118,7 +121,7 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
     if problem:
         if args is not None and always_broadcasts(args):
             raise RuntimeError(f"{problem}. {remedy}")
-        if getattr(args, "num_trainer_cells", None) and getattr(args, "update_weight_transport", "nccl") == "nccl":
+        if option(args, "num_trainer_cells") and option(args, "update_weight_transport") in (None, "nccl"):
             problem += ", and the run will end if a trainer cell has to update the servers of a dead cell"
         logger.warning("%s. %s", problem, remedy)
 
@@ -204,7 +207,7 @@ class Server:
 
     def wait_until_healthy(self, url: str, api_key: str | None) -> None:
         """Wait until the server generates. Raise RuntimeError if it exits first, as it does after its startup timeout."""
-        with _client(url, api_key, 30.0) as client:
+        with server_client(url, api_key, 30.0) as client:
             while self.is_alive():
                 try:
                     if client.get("/health_generate").status_code == httpx.codes.OK:
@@ -271,6 +274,23 @@ class ServerActor:
         return self.process.call(command, deadline_s, **arguments)
 
 
+def use_our_server(sglang_engine: ModuleType, args: Namespace, start: Callable[[Any], Server]) -> None:
+    """Make the framework's module call `start` where it would launch SGLang. Call this in the engine actor."""
+
+    class ServerArgs(sglang_engine.ServerArgs):  # type: ignore[name-defined]
+        def __post_init__(self) -> None: ...
+
+    authorize_engine_actor(args)
+    patch(sglang_engine, "ServerArgs", ServerArgs, reason="SGLang would look for a GPU, and adapt the options to it.")
+    patch(sglang_engine, "launch_server_process", start, reason="Start the Megatron server instead of SGLang.")
+
+
+def require_port_search(engine: type) -> None:
+    """Check the method of the framework's engine actor that `ServerActor` overrides."""
+    reason = "Engines claim their ports, so that no other job on the node chooses them."
+    require(engine, "_get_current_node_ip_and_free_port", params=("start_port", "consecutive"), reason=reason)
+
+
 def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Server:
     """Start a server from SGLang's `ServerArgs` and further `flags`. On its first node, wait until it generates."""
     defaults = type(options)(model_path="")
@@ -285,6 +305,6 @@ def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Se
     server = Server([*server_command(args), *flags], asked, ServerActor.standby)
     if options.node_rank == 0:
         server.wait_until_healthy(url := f"http://{options.host}:{options.port}", options.api_key)
-        if getattr(args, "true_on_policy", False):  # A replacement may run on another type of GPU.
+        if option(args, "true_on_policy"):  # A replacement may run on another type of GPU.
             check_backend(url, options.api_key, args)
     return server

@@ -16,8 +16,9 @@ from typing import Any
 import httpx
 
 from megatron_rollout.patches import patch, patched
-from trainer_hooks.frameworks.auth import _uses_miles_router, token_of
-from trainer_hooks.frameworks.servers.actors import Background
+from megatron_rollout.threads import Background
+from trainer_hooks.frameworks.auth import token_of, uses_miles_router
+from trainer_hooks.frameworks.settings import option
 
 _REQUEST_S = 5.0
 
@@ -33,7 +34,7 @@ class RouterProcess:
 
 def extend_retries(args: Namespace) -> None:
     """Make sglang-router retry for 5 s instead of 0.4 s, unless the user has chosen. It may choose the dead server again."""
-    if (vars(args).get("router_retry_max_retries"), vars(args).get("router_retry_max_backoff_ms")) == (5, 30_000):
+    if (option(args, "router_retry_max_retries"), option(args, "router_retry_max_backoff_ms")) == (5, 30_000):
         args.router_retry_max_retries, args.router_retry_max_backoff_ms = 12, 1000
 
 
@@ -93,7 +94,7 @@ class HttpRouter:
         self._worker_types = worker_types
         self._background = background
         self._http = httpx.Client(base_url=url, timeout=_REQUEST_S, trust_env=False)
-        self._has_workers_route = not _uses_miles_router(args)
+        self._has_workers_route = not uses_miles_router(args)
         self._left_to_health_check: set[str] = set()
 
     @property

@@ -12,6 +12,7 @@ import httpx
 
 from megatron_rollout.types import FIELDS_PROBE
 from trainer_hooks.frameworks.server_protocols import ServedModel
+from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
 
@@ -66,8 +67,7 @@ def _dropped_fields(url: str, body: dict[str, object]) -> list[str]:
 
 def _needs(args: Namespace) -> Iterator[tuple[str, str, str]]:
     """Yield (option, route, field) for the fields that no flag of the servers replaces. Only Miles has such options."""
-    options = vars(args)
-    if options.get("use_session_server"):
+    if option(args, "use_session_server"):
         yield from (("--use-session-server", _CHAT, field) for field in ("input_ids", "return_meta_info"))
-    if options.get("opd_topk_per_position") and args.opd_top_k_strategy in ("only-teacher", "union", "xor"):
+    if option(args, "opd_topk_per_position") and args.opd_top_k_strategy in ("only-teacher", "union", "xor"):
         yield "--opd-topk-per-position", _GENERATE, "token_ids_logprob_positions"

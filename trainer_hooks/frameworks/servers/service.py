@@ -14,18 +14,12 @@ import httpx
 import ray
 from ray.actor import ActorHandle
 
+from megatron_rollout.threads import Background
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.server_protocols import RolloutManager, ServedModel
-from trainer_hooks.frameworks.servers.actors import (
-    ActorLauncher,
-    ActorServer,
-    Background,
-    GroupLayout,
-    failures,
-    probe_generation,
-)
+from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer, GroupLayout, failures, probe_generation
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
 from trainer_hooks.frameworks.servers.router import HttpRouter, RouterProcess, hold_requests

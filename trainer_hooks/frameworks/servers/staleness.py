@@ -14,6 +14,7 @@ from typing import Any
 
 from trainer_hooks.audit.staleness import find_stale, is_allowed
 from trainer_hooks.frameworks.server_protocols import GeneratedSample
+from trainer_hooks.frameworks.settings import Settings, option
 
 OWN_ROLLOUTS = (
     "slime.rollout.sglang_rollout.generate_rollout",
@@ -53,8 +54,8 @@ class VersionCheck:
         self._versions_of = versions_of
         self.within_rollout = (
             args.rollout_function_path in OWN_ROLLOUTS
-            and str(getattr(args, "given_data_source_path", args.data_source_path)).startswith(_OWN_DATA_SOURCES)
-            and not any(getattr(args, name, None) for name in _KEEP_SAMPLES)
+            and str(Settings(args).given_data_source_path or args.data_source_path).startswith(_OWN_DATA_SOURCES)
+            and not any(option(args, name) for name in _KEEP_SAMPLES)
         )
         self._allows_initial = serves_frozen_models
         self._labels_agree = False

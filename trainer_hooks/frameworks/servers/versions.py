@@ -7,6 +7,7 @@ import subprocess
 from argparse import Namespace
 
 from megatron_rollout import __version__
+from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +22,7 @@ def compare_version(place: str, version: str) -> None:
 
 def check_version(args: Namespace) -> None:
     """Examine `--rollout-python` on this node before any server starts, since an older one may refuse its flags."""
-    if python := getattr(args, "rollout_python", None):
+    if python := option(args, "rollout_python"):
         with contextlib.suppress(OSError, subprocess.SubprocessError):  # It may exist only on the servers' nodes.
             command = [python, "-E", "-P", "-c", "from megatron_rollout import __version__; print(__version__)"]
             found = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout

@@ -21,6 +21,7 @@ from trainer_hooks.frameworks.run import Run
 from trainer_hooks.frameworks.servers.control import RolloutServer
 from trainer_hooks.frameworks.servers.pool import ServerPool
 from trainer_hooks.frameworks.servers.update_loop import repeat_update
+from trainer_hooks.frameworks.settings import option
 
 #: Seconds within which a server gives up a broadcast whose sender has vanished.
 LEAVE_BROADCAST_S = 150.0
@@ -79,7 +80,7 @@ class WeightUpdate:
     def __init__(
         self, args: Namespace, run: Run, cells: TrainGroup, pool: ServerPool, pairing: Pairing, sender: Sender
     ) -> None:
-        self.version = max(getattr(args, "update_weight_start_version", 0), run.history.version)
+        self.version = max(option(args, "update_weight_start_version") or 0, run.history.version)
         self._args = args
         self._run = run
         self._cells = cells
@@ -204,7 +205,8 @@ class WeightUpdate:
             log("weights", side="trainer", cell=cell, model="actor", checksum=combined(checksums))
             for number, handle in live.items():
                 with suppress(ray.exceptions.RayError):  # The next call to the server reports its death.
-                    checksums = ray.get(handle.check_weights.remote(action="checksum"))["checksums"]
+                    asked = handle.check_weights.remote(action="checksum")
+                    checksums = ray.get(asked, timeout=self._cells.timeouts.progress_s)["checksums"]
                     log("weights", side="rollout", cell=number, model="actor", checksum=combined(checksums))
         cause = {} if error is None else {"cause": first_line(error)}
         for number in live:

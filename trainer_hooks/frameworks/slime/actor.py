@@ -21,8 +21,14 @@ from megatron_rollout.refit.checksums import tensor_checksum
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks import hooks
 from trainer_hooks.frameworks.padding import allow_masked_samples
-from trainer_hooks.frameworks.servers.engine_guard import EngineGuard, EngineLost, EngineProxy
-from trainer_hooks.frameworks.slime.weights import CellLock, EngineHandles
+from trainer_hooks.frameworks.servers.engine_guard import (
+    EngineGuard,
+    EngineHandles,
+    EngineLost,
+    EngineProxy,
+    rotating_once,
+)
+from trainer_hooks.frameworks.slime.weights import CellLock
 from trainer_hooks.frameworks.stored_batch import read_shards
 from trainer_hooks.frameworks.train_actor import FrameworkRank, OverCells
 from trainer_hooks.frameworks.trainer_protocols import DataIterator
@@ -160,19 +166,17 @@ class SlimeRank(FrameworkRank):
         """Make slime's `update_weights` ask `manager` for the engines, and send `version + 1` through `updater`."""
         own_manager = self.rollout_manager
         own_updater = self.weight_updater
-        keep_old_actor = self.args.keep_old_actor
-        if own_updater.weight_version > version:  # This is a retry, and the first try has rotated the backups.
-            self.args.keep_old_actor = False
+        is_retry = own_updater.weight_version > version
         own_updater.weight_version = version
         self.rollout_manager = manager
         self.weight_updater = updater
         try:
-            yield
+            with rotating_once(self.args, is_retry):
+                yield
         finally:
             self._engine_lock.unlock()
             self.rollout_manager = own_manager
             self.weight_updater = own_updater
-            self.args.keep_old_actor = keep_old_actor
             own_updater.weight_version = version
 
     def leave_engines(self) -> None:

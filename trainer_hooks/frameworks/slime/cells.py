@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import copy
 from argparse import Namespace
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from ray.actor import ActorHandle
 from slime.ray import actor_group, placement_group, rollout
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.frameworks import schedule
-from trainer_hooks.frameworks.cell_group import RayWithThreads
+from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.launch import derive_actor, tie_to_driver
+from trainer_hooks.frameworks.servers.updates import UpdatingCells
+from trainer_hooks.frameworks.servers.weight_update import Sender, WeightUpdate
 from trainer_hooks.frameworks.slime import manager as slime_manager
 from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.batches import Splitter
-from trainer_hooks.frameworks.slime.push import PushingCells
-from trainer_hooks.frameworks.stored_batch import STORED
-from trainer_hooks.frameworks.train_actor import CellData, cell_actor
-from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
+from trainer_hooks.frameworks.slime.push import DiskUpdate, SlimeSender
+from trainer_hooks.frameworks.train_actor import cell_actor
+from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
 
-class SlimeCells(PushingCells):
+class SlimeCells(UpdatingCells):
     """Replaces slime's `RayTrainGroup`."""
 
     def __init__(self, args: Namespace, *arguments: Any, actor_cls: type | None = None, **options: object) -> None:
@@ -31,12 +31,19 @@ class SlimeCells(PushingCells):
 
         super().__init__(copy.copy(args), *arguments, **options)
         self.actor_class = cell_actor(self._rank_class(), actor_cls or MegatronTrainRayActor)
+        self.groups: dict[int, actor_group.RayTrainGroup] = {}
+
+    def _sender(self) -> Sender:
+        return SlimeSender(self, self.groups)
+
+    def _update_class(self) -> type[WeightUpdate]:
+        return DiskUpdate if self.args.update_weight_transport == "disk" else WeightUpdate
 
     def _rank_class(self) -> type[SlimeRank]:
         return SlimeRank
 
     def _splitter(self) -> Splitter:
-        return slime_manager._splitter()
+        return slime_manager.splitter()
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[Any]:
         starts = super().create(rollout_manager)
@@ -55,19 +62,11 @@ class SlimeCells(PushingCells):
     def store(self, batch: Batch) -> Batch:
         return self._splitter().store(self.args, batch)
 
-    def build_micro_batches(
-        self,
-        batch: Batch,
-        steps: Sequence[Sequence[int]],
-        global_batch_sizes: Sequence[int],
-        filler: int,
-    ) -> CellData:
-        build = self._splitter().module.build_dp_schedule
-        sizes = list(global_batch_sizes)
-        return schedule.schedule_cell(build, self.args, self._config, batch[STORED], steps, global_batch_sizes=sizes)
+    def _scheduler(self) -> tuple[BuildDpSchedule, str]:
+        return self._splitter().module.build_dp_schedule, "global_batch_sizes"
 
 
-def _install(cells: type[SlimeCells], derive_manager: Callable[[type], type]) -> None:
+def install_cells(cells: type[SlimeCells], derive_manager: Callable[[type], type]) -> None:
     require(
         "slime.ray.train_actor.TrainRayActor",
         "_get_current_node_ip_and_free_port",
@@ -82,4 +81,4 @@ def _install(cells: type[SlimeCells], derive_manager: Callable[[type], type]) ->
 
 def use_trainer_cells(args: Namespace) -> None:
     """Patch slime in the driver, so that its training scripts create trainer cells."""
-    _install(SlimeCells, slime_manager.keep_batches_whole)
+    install_cells(SlimeCells, slime_manager.keep_batches_whole)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Sequence
 
 from slime.ray import rollout
 from slime.utils.misc import Box
@@ -16,24 +15,13 @@ from trainer_hooks.frameworks.slime.request_migration import RequestMigration
 from trainer_hooks.frameworks.slime.watching import with_watch
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
-#: The module in which slime's split looks up its micro-batch schedule.
-splitting = rollout
 #: slime's own class. The launcher later replaces it in its module with a subclass that does not split.
 _UPSTREAM = next(base for base in rollout.RolloutManager.__ray_actor_class__.__mro__[::-1] if hasattr(base, "generate"))
 
 
-def _splitter() -> Splitter:
+def splitter() -> Splitter:
+    """Return slime's own split of a batch."""
     return Splitter(rollout, _UPSTREAM._split_train_data_by_dp)
-
-
-def split(args: Namespace, config: dict[str, int], batch: Batch) -> Sequence[Box]:
-    """See `Splitter.split`."""
-    return _splitter().split(args, config, batch)
-
-
-def store(args: Namespace, batch: Batch) -> Batch:
-    """See `Splitter.store`."""
-    return _splitter().store(args, batch)
 
 
 def replaces_engines(args: Namespace) -> bool:
@@ -63,4 +51,4 @@ class _CellManager(BlockingManager):
             self._service.on_join = migration.rebalance
 
     def _split_train_data_by_dp(self, data: Batch) -> list[Box]:
-        return _splitter().unsplit(self.args, data)
+        return splitter().unsplit(self.args, data)

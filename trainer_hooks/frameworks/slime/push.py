@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import ray
@@ -12,31 +11,20 @@ from slime.ray.actor_group import RayTrainGroup
 
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.frameworks.servers.control import RolloutServer
+from trainer_hooks.frameworks.servers.engine_guard import EngineHandles
 from trainer_hooks.frameworks.servers.updates import UpdatingCells
 from trainer_hooks.frameworks.servers.weight_update import Assignment, Sender, Sent, WeightUpdate
-from trainer_hooks.frameworks.slime.weights import EngineHandles
 
 
-class PushingCells(UpdatingCells):
-    """The part of `SlimeCells` that sends weights. `groups` has slime's own train group for each cell."""
+class SlimeSender(Sender):
+    """`groups` has slime's own train group for each cell."""
 
-    def __init__(self, args: Namespace, *arguments: Any, **options: Any) -> None:
-        super().__init__(args, *arguments, **options)
-        self.groups: dict[int, RayTrainGroup] = {}
-
-    def _sender(self) -> Sender:
-        return _SlimeSender(self)
-
-    def _update_class(self) -> type[WeightUpdate]:
-        return _DiskUpdate if self.args.update_weight_transport == "disk" else WeightUpdate
-
-
-class _SlimeSender(Sender):
     group_name = "slime"
     is_independent = True
 
-    def __init__(self, owner: PushingCells) -> None:
+    def __init__(self, owner: UpdatingCells, groups: Mapping[int, RayTrainGroup]) -> None:
         self.owner = owner
+        self.groups = groups
 
     def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
         """Each rank reconnects by itself when its servers change."""
@@ -55,13 +43,13 @@ class _SlimeSender(Sender):
         return owner.cells.by_cell(list(assigned), push, owner.timeouts.checkpoint_s)
 
 
-class _DiskUpdate(WeightUpdate):
+class DiskUpdate(WeightUpdate):
     """One cell writes the weights for all servers, through slime's own train group. Nothing is connected."""
 
-    _sender: _SlimeSender
+    _sender: SlimeSender
 
     def _send_to(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
-        group = self._sender.owner.groups[cells[0].index]
+        group = self._sender.groups[cells[0].index]
         group._disk_weight_version = self.version
         # slime would ask the rollout manager, which lists dead servers too and does not answer during a rollout.
         handles, *columns = _columns([one for one in servers if one.handle is not None])

@@ -30,6 +30,7 @@ import httpx
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.servers.partial_response import PartialResponse, known, updated
+from trainer_hooks.frameworks.settings import option
 
 if TYPE_CHECKING:
     from slime.utils.types import Sample
@@ -108,7 +109,7 @@ class RequestMigration:
         @functools.wraps(sglang_rollout.generate)
         async def generate_across_servers(args: Namespace, sample: Sample, sampling_params: dict[str, Any]) -> Any:
             # A saved response has no top logprobs, which score centering needs.
-            if getattr(args, "use_score_centering", False) or not _continuable(sample, sampling_params):
+            if option(args, "use_score_centering") or not _continuable(sample, sampling_params):
                 return await generate(args, sample, sampling_params)
             state = sglang_rollout.GenerateState(args)
             given = dict(sampling_params)

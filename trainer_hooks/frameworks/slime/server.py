@@ -10,37 +10,30 @@ import ray
 from ray.actor import ActorHandle
 from slime.backends.sglang_utils import sglang_engine as upstream
 
-from megatron_rollout.patches import patch, require
-from trainer_hooks.frameworks.auth import authorize_engine_actor
-from trainer_hooks.frameworks.servers.process import Server, ServerActor, check_backend, start_server
-
-require(
-    upstream.SGLangEngine,
-    "_get_current_node_ip_and_free_port",
-    params=("start_port", "consecutive"),
-    reason="Engines claim their ports, so that no other job on the node chooses them.",
+from trainer_hooks.frameworks.servers.process import (
+    Server,
+    ServerActor,
+    check_backend,
+    require_port_search,
+    start_server,
+    use_our_server,
 )
+from trainer_hooks.frameworks.settings import option
 
-
-class _SlimeServerArgs(upstream.ServerArgs):
-    """SGLang's server options without its post-processing, which needs a GPU."""
-
-    def __post_init__(self) -> None: ...
+require_port_search(upstream.SGLangEngine)
 
 
 class SlimeServerActor(ServerActor, upstream.SGLangEngine):
     """slime's engine actor, which starts a Megatron server instead of SGLang."""
 
     def init(self, *given: object, **named: object) -> Any:
-        authorize_engine_actor(self.args)
-        patch(upstream, "ServerArgs", _SlimeServerArgs, reason="SGLang would adapt the options to its own kernels.")
-        patch(upstream, "launch_server_process", self._start, reason="slime starts Megatron servers.")
+        use_our_server(upstream, self.args, self._start)
         return super().init(*given, **named)
 
     def _start(self, options: upstream.ServerArgs) -> Server:
         # slime asks for nuclei in each request, but the router drops that field.
-        flags = ["--enable-return-top-p-token-ids"] * (getattr(self.args, "rollout_top_p", 1.0) != 1.0)
-        flags += ["--enable-score-centering"] * bool(getattr(self.args, "use_score_centering", False))
+        flags = ["--enable-return-top-p-token-ids"] * (option(self.args, "rollout_top_p") not in (None, 1.0))
+        flags += ["--enable-score-centering"] * bool(option(self.args, "use_score_centering"))
         return start_server(self.args, options, flags)
 
 

@@ -17,7 +17,7 @@ from slime.ray import actor_group, placement_group
 from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.servers.engine_guard import EngineGuard, EngineProxy
+from trainer_hooks.frameworks.servers.engine_guard import EngineGuard, EngineProxy, rotating_once
 from trainer_hooks.frameworks.servers.update_loop import repeat_update
 
 #: The deaths that one weight update survives, since slime has no restart budget.
@@ -49,14 +49,10 @@ class GuardedActor:
 
     def update_weights(self) -> str:
         """Run slime's update. Return the first failure of a server, or ""."""
-        kept = self.args.keep_old_actor
         self._guard.error = None
-        self.args.keep_old_actor = kept and not self._repeats  # The first try has rotated the backups.
-        try:
-            super().update_weights()  # type: ignore[misc]
-        finally:
-            self.args.keep_old_actor = kept
+        with rotating_once(self.args, self._repeats):
             self._repeats = False
+            super().update_weights()  # type: ignore[misc]
         return "" if self._guard.error is None else first_line(self._guard.error)
 
     def repeat_update(self) -> None:

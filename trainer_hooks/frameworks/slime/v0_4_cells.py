@@ -23,9 +23,10 @@ from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, Se
 from trainer_hooks.frameworks.servers.pool import ServerPool
 from trainer_hooks.frameworks.servers.staleness import VersionCheck
 from trainer_hooks.frameworks.servers.states import Place, ServerEvent
+from trainer_hooks.frameworks.settings import SETTINGS
 from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.batches import Splitter
-from trainer_hooks.frameworks.slime.cells import SlimeCells, _install
+from trainer_hooks.frameworks.slime.cells import SlimeCells, install_cells
 
 _SPLITTER = Splitter(batch_builder, batch_builder.BatchBuilder.split_by_dp)
 
@@ -232,12 +233,12 @@ def _withhold(args: Namespace) -> dict[str, object]:
     """Remove and return the options that concern only cells. slime reuses servers only if all others are unchanged."""
     groups = [one for one in add_launcher_arguments(ArgumentParser())._action_groups if "cells" in str(one.title)]
     names = [action.dest for group in groups for action in group._group_actions]
-    return {name: vars(args).pop(name) for name in (*names, "dashboard_samples_dir", "resumes_run") if name in args}
+    return {name: vars(args).pop(name) for name in (*names, SETTINGS) if name in args}
 
 
 def use_trainer_cells(args: Namespace) -> None:
     """Patch slime in the driver, so that its training scripts create trainer cells."""
-    _install(_Cells, _with_borrowed_engines)
+    install_cells(_Cells, _with_borrowed_engines)
     _Cells.withheld = _withhold(args)
     args.rollout_global_dataset = True  # This version always saves the dataset position, and has dropped the option.
     _end_cells_first()

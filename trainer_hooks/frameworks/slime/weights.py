@@ -1,25 +1,11 @@
-"""Stand-ins for the actors that slime's weight updater calls, so that each cell updates only its own engines."""
+"""A stand-in for the lock actor of slime's weight updater, so that the cells do not wait for each other."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any
 
 import ray
 import torch.distributed as dist
-
-
-class EngineHandles:
-    """Stands in for the rollout manager in slime's `update_weights`, and reports only one cell's engines."""
-
-    def __init__(self, found: tuple[object, ...]) -> None:
-        self._found = found
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        answer = self._found if name == "get_updatable_engines_and_lock" else None
-        return SimpleNamespace(remote=lambda: ray.put(answer))
 
 
 class CellLock:

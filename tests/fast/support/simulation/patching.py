@@ -60,6 +60,7 @@ def simulated(verbose=False):
     """Return the context in which `world.simulate` can be called."""
     real = {"time": time, "threading": threading, "queue": queue}
     packages = ("trainer_hooks.cells", "trainer_hooks.frameworks", "trainer_hooks.log", "trainer_hooks.run_health")
+    packages += ("megatron_rollout.threads",)
     with contextlib.ExitStack() as stack:
 
         def replace(owner, **values):

@@ -13,7 +13,7 @@ from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.cells.supervision.hardware import _start_near_driver
+from trainer_hooks.cells.supervision.hardware import start_near_driver
 from trainer_hooks.cells.supervision.health import DeathKind, first_line
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.args import wants_megatron
@@ -72,7 +72,7 @@ class _MilesSender(Sender):
     def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
         owner = self._owner
         if reconnect:  # A dead cell may still hold the previous lock.
-            self._lock = _start_near_driver(Lock, owner.timeouts.start_s)
+            self._lock = start_near_driver(Lock, owner.timeouts.start_s)
 
         def push(cell: Cell, actor: ActorHandle) -> ray.ObjectRef:
             own = [server for server in assigned[cell] if server.handle is not None]

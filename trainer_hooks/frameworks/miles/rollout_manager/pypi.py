@@ -26,6 +26,7 @@ from trainer_hooks.frameworks.miles.rollout_manager.cells import (
     use_group,
 )
 from trainer_hooks.frameworks.padding import allow_masked_samples
+from trainer_hooks.frameworks.servers.engine_guard import EngineHandles
 from trainer_hooks.frameworks.stored_batch import STORED, Put, read_shards, redirected_puts, store_batch
 from trainer_hooks.frameworks.train_actor import CellData, FrameworkRank, OverCells, cell_actor
 from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
@@ -75,10 +76,7 @@ class PypiRank(PushingRank):
     def push(self, version: int, engines: Engines, rollout_manager: ActorHandle) -> None:
         """Send the weights as `version + 1`. Miles gets a stand-in for its manager, which may be busy with a rollout."""
         with self._guarded(engines) as guarded, self.pushing(version):
-            self.rollout_manager = SimpleNamespace(
-                get_updatable_engines_and_lock=SimpleNamespace(remote=lambda: ray.put(guarded)),
-                clear_updatable_num_new_engines=SimpleNamespace(remote=lambda: ray.put(None)),
-            )
+            self.rollout_manager = EngineHandles(guarded)
             self.update_weights()
 
 
@@ -118,11 +116,7 @@ class PypiCells(ManagedCells):
         return store_batch(batch, _package)
 
     def build_micro_batches(
-        self,
-        batch: Batch,
-        steps: Sequence[Sequence[int]],
-        global_batch_sizes: Sequence[int],
-        filler: int,
+        self, batch: Batch, steps: Sequence[Sequence[int]], global_batch_sizes: Sequence[int], filler: int
     ) -> CellData:
         lengths = batch[STORED].lengths
         ranks = self._config["dp_size"]

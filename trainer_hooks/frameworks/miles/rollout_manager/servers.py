@@ -11,46 +11,29 @@ from miles.backends.sglang_utils import sglang_engine
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks.actor_start import use_engine_spares
-from trainer_hooks.frameworks.auth import authorize_engine_actor, authorize_rollout_functions
+from trainer_hooks.frameworks.auth import authorize_rollout_functions
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.server_protocols import RolloutManager
 from trainer_hooks.frameworks.servers.actors import probe_generation
-from trainer_hooks.frameworks.servers.process import Server, ServerActor, start_server
+from trainer_hooks.frameworks.servers.process import (
+    Server,
+    ServerActor,
+    require_port_search,
+    start_server,
+    use_our_server,
+)
 from trainer_hooks.frameworks.servers.router_fields import check_router
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
-require(
-    sglang_engine.SGLangEngine,
-    "_get_current_node_ip_and_free_port",
-    params=("start_port", "consecutive"),
-    reason="Engines claim their ports, so that no other job on the node chooses them.",
-)
-
-
-class _MilesServerArgs(sglang_engine.ServerArgs):
-    """The options exactly as Miles gives them. SGLang would adapt them to its kernels and look for a GPU."""
-
-    def __post_init__(self) -> None: ...
+require_port_search(sglang_engine.SGLangEngine)
 
 
 class MilesServerActor(ServerActor, sglang_engine.SGLangEngine):
     """Miles' engine actor, which starts a Megatron server instead of SGLang."""
 
     def init(self, *given: object, **named: object) -> Any:
-        authorize_engine_actor(self.args)
-        patch(
-            sglang_engine,
-            "ServerArgs",
-            _MilesServerArgs,
-            reason="SGLang must not adapt the options to its own kernels.",
-        )
-        patch(
-            sglang_engine,
-            "launch_server_process",
-            self._start,
-            reason="Start the Megatron server instead of SGLang.",
-        )
+        use_our_server(sglang_engine, self.args, self._start)
         return super().init(*given, **named)
 
     def _start(self, options: sglang_engine.ServerArgs) -> Server:

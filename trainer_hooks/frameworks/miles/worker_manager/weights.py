@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
@@ -21,15 +21,14 @@ from miles.ray.rollout.inference_controller import UpdatableEngines
 from miles.utils import async_utils
 
 from megatron_rollout.device import on_gpu, release_cached_memory
-from megatron_rollout.distributed.cross_world import in_thread, outlives_peers, survive_peer_failures
+from megatron_rollout.distributed.cross_world import abort_group, outlives_peers, survive_peer_failures
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.args import wants_megatron
+from trainer_hooks.frameworks.servers.engine_guard import rotating_once
 from trainer_hooks.frameworks.servers.process import one_ends
 
 #: The timeout for the rendezvous and for each bucket. It equals the servers' timeout.
 _TIMEOUT_S = 120.0
-#: How long NCCL may take to abort before its communicator is abandoned.
-_ABORT_S = 5.0
 
 survive_peer_failures()  # Each train actor imports this module before Miles creates its world.
 
@@ -47,14 +46,10 @@ class Actor(MegatronTrainRayActor):
         if self._servers is None:
             self._servers = Servers(self.weight_updater, ours=wants_megatron(self.args))
         self._servers.begin([engine.server_url for engine in info.rollout_engines])
-        kept = self.args.keep_old_actor
         is_retry = self._updated_after == self._last_rollout_id
-        self.args.keep_old_actor = kept and not is_retry  # A retry must not rotate the old-actor backups again.
         self._updated_after = self._last_rollout_id
-        try:
+        with rotating_once(self.args, is_retry):
             return super().update_weights(info)
-        finally:
-            self.args.keep_old_actor = kept
 
 
 class Servers:
@@ -74,13 +69,8 @@ class Servers:
             patch(async_utils, "wait_futures", self.wait, reason="Ignore the failed calls of a dead server.")
             patch(broadcast, "init_process_group", self.join, reason="Bound the rendezvous with the servers.")
             send = functools.partial(self.send, broadcast.update_weights_from_distributed)
-            patch(broadcast, "update_weights_from_distributed", send, reason="Stop sending once a server is dead.")
-            patch(
-                update_weight_from_tensor,
-                "update_weights_from_distributed",
-                send,
-                reason="Stop sending once a server is dead.",
-            )
+            for module in (broadcast, update_weight_from_tensor):
+                patch(module, "update_weights_from_distributed", send, reason="Stop sending once a server is dead.")
             if adapter := getattr(updater, "_update_lora_weight_implementation", None):
                 send = functools.partial(self.send, adapter)
                 patch(updater, "_update_lora_weight_implementation", send, reason="Stop sending once a server is dead.")
@@ -137,6 +127,6 @@ class Servers:
         if group is None:
             return
         if on_gpu():  # A broadcast without a receiver would block the GPU forever.
-            wait([in_thread(group._get_backend(torch.device("cuda")).abort)], _ABORT_S)
+            abort_group(group)
         with contextlib.suppress(ValueError):  # Miles may have destroyed it already.
             torch.distributed.destroy_process_group(group)

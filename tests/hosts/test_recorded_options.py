@@ -1,0 +1,25 @@
+"""The options that this framework's parser leaves in `args` are those that tests/fast/frameworks/test_rules.py relies on.
+
+With WRITE_OPTIONS=1, the test records them instead.
+"""
+
+import os
+import sys
+
+import pytest
+from conftest import HERE, HERE_IS
+from framework_modules import framework_module
+
+from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.train_host import live_options
+from trainer_hooks.frameworks.args import add_launcher_arguments
+
+
+@pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles")
+def test_the_recorded_options_exist(dense, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["train.py", *options(dense, *live_options(dense), generates=True)])
+    found = vars(framework_module("utils.arguments").parse_args(add_launcher_arguments))
+    path = HERE / f"stored/options_{HERE_IS}.txt"
+    if os.environ.get("WRITE_OPTIONS"):
+        path.write_text("\n".join(sorted(found)) + "\n")
+    assert set(path.read_text().split()) - found.keys() == set()

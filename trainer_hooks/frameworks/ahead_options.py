@@ -1,0 +1,39 @@
+"""`--max-rollouts-ahead` in the launcher: what it rejects, and which of the framework's functions it replaces."""
+
+from __future__ import annotations
+
+import warnings
+from argparse import Namespace
+
+from trainer_hooks.arguments import ahead_problems
+from trainer_hooks.frameworks import ahead
+from trainer_hooks.frameworks.args import raise_if, script_is_asynchronous
+from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.rules import AHEAD, rule_problems
+from trainer_hooks.frameworks.servers.staleness import OWN_ROLLOUTS
+from trainer_hooks.frameworks.settings import Settings
+
+
+def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None:
+    """Select the functions of `ahead`. Raise ConfigError for what cannot run ahead."""
+    problems = ahead_problems(args) + rule_problems(args, AHEAD)
+    for is_wrong, problem in (
+        (args.max_rollouts_ahead < 0, "it must be 0 or more"),
+        (not is_tested, f"this version of {framework} is not supported; see docs/compatibility.md"),
+        (args.rollout_function_path not in OWN_ROLLOUTS, f"it replaces {args.rollout_function_path}; choose one"),
+        (script_is_asynchronous(), "it needs a weight update after each rollout; use train.py"),
+    ):
+        problems += [problem] if is_wrong else []
+    raise_if(problems, f"--max-rollouts-ahead {args.max_rollouts_ahead}")
+    if args.custom_generate_function_path or args.multimodal_keys:
+        warnings.warn(ahead.CANNOT_CONTINUE, stacklevel=1)
+        args.max_rollouts_ahead = 0
+        return
+    settings = Settings(args)
+    settings.framework = framework
+    args.rollout_function_path = f"{ahead.__name__}.generate_rollout"
+    if args.use_tis:
+        of_miles = "miles.backends.training_utils." + ("loss" if is_package() else "loss_hub.corrections")
+        losses = of_miles if framework == "miles" else "slime.backends.megatron_utils.loss"
+        settings.given_tis_function_path = args.custom_tis_function_path or f"{losses}.vanilla_tis_function"
+        args.custom_tis_function_path = f"{ahead.__name__}.tis_with_sample_size"

@@ -1,0 +1,185 @@
+"""The options of slime and Miles that our features reject. docs/reference/rejected_options.md is generated from this."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable
+from typing import NamedTuple
+
+from trainer_hooks.frameworks.settings import option
+
+ROLLOUTS = "--rollout-backend megatron"
+CELLS = "--num-trainer-cells"
+ON_POLICY = "--true-on-policy"
+AHEAD = "--max-rollouts-ahead"
+TOKEN = "--rollout-http-token"
+#: The framework of the rules that hold in both.
+BOTH = ""
+_NO_TOKEN = f"its requests would lack {TOKEN}; leave one of them out"
+
+
+class Rule(NamedTuple):
+    """An option that must be off.
+
+    Attributes:
+        flag: Its name, followed by a value if only that one is rejected.
+        allowed: Further values that it may have.
+        when: Whether the rule applies to a run. The remedy names that condition.
+    """
+
+    flag: str
+    remedy: str
+    allowed: tuple[object, ...] = ()
+    when: Callable[[Namespace], object] = lambda args: True
+
+    @property
+    def name(self) -> str:
+        """The option's attribute in `args`."""
+        return self.flag.split()[0].removeprefix("--").replace("-", "_")
+
+    def problem(self, args: Namespace) -> str:
+        """Return the message for a run that breaks this rule, or ""."""
+        value = option(args, self.name)
+        value = getattr(value, "value", value)  # Miles has enums.
+        if rejected := self.flag.partition(" ")[2]:
+            is_broken = rejected in (value if isinstance(value, list) else [value])
+        else:
+            is_broken = bool(value) and value not in self.allowed
+        shown = f"{self.flag} {value}" if self.allowed else self.flag
+        return f"{shown}: {self.remedy}" if is_broken and self.when(args) else ""
+
+
+def _is_separate(args: Namespace) -> bool:
+    return not args.colocate
+
+
+def _writes_weights(args: Namespace) -> bool:
+    return bool(option(args, "update_weight_transport") == "disk")
+
+
+def _sends_adapter(args: Namespace) -> bool:
+    return not option(args, "lora_train_only")
+
+
+def _all(flags: str, remedy: str) -> list[Rule]:
+    return [Rule(flag, remedy) for flag in flags.split()]
+
+
+#: By feature and framework. Rules that depend on the model or on several numbers are code in the launcher's other files.
+RULES: dict[tuple[str, str], list[Rule]] = {
+    (ROLLOUTS, BOTH): [
+        Rule(
+            "--sglang-dp-size",
+            "without attention DP, a rollout cell is one replica; more GPUs (--rollout-num-gpus) make more cells",
+            allowed=(1,),
+            when=lambda args: not option(args, "sglang_enable_dp_attention"),
+        ),
+        Rule("--prefill-num-servers", "prefill-decode disaggregation is not supported"),
+        Rule("--fp16", "cells compute in bfloat16 (float32 without GPUs)"),
+        Rule("--multimodal-token-space-processing", "it depends on SGLang's processor; leave it out"),
+    ],
+    (ROLLOUTS, "slime"): [
+        Rule("--update-weight-mode", "Megatron servers do not accept weight deltas; use full", ("full",)),
+        Rule("--update-weight-local-checkpoint-dir", "cells read from --update-weight-disk-dir itself; leave it out"),
+        Rule("--update-weight-transport p2p", "it writes into SGLang's memory; use nccl"),
+    ],
+    (ROLLOUTS, "miles"): [
+        Rule(
+            "--update-weight-transfer-mode",
+            "use broadcast, or --colocate",
+            ("broadcast", "broadcast_packed"),
+            _is_separate,
+        ),
+        Rule("--cluster-backend", "the launcher supports only Ray workers; use ray", ("ray",)),
+        Rule("--worker-comm-backend", "the launcher supports only Ray workers; use ray", ("ray",)),
+        Rule("--rollout-external", "the servers of --rollout-external-engine-addrs would replace the cells"),
+        Rule("--recompute-logprobs-via-prefill", "it needs SGLang's kernels; leave it out"),
+        Rule("--check-weight-update-allow-quant-error", "checksums are exact; drop it and --check-weight-update-equal"),
+        Rule("--use-output-store", "the servers return all outputs inline; leave it out"),
+        Rule("--rollout-routed-expert-format", "cells keep experts in bfloat16; leave it out"),
+        Rule("--multi-lora", "a cell serves one adapter; train one at a time", when=_sends_adapter),
+        Rule(
+            "--lora-adapter-path", "servers load no adapter files; merge it into --hf-checkpoint", when=_sends_adapter
+        ),
+        Rule("--check-lora-weight-equal", "the servers have no adapter checksums; leave it out", when=_sends_adapter),
+    ],
+    (CELLS, BOTH): [
+        Rule("--release-train", "trainer cells keep their processes; leave it out"),
+        Rule("--update-weight-mode delta", "any cell must be able to send the complete weights; use full"),
+        Rule("--rollout-data-transport nixl", "the driver splits batches; use object-store"),
+        Rule("--rollout-data-transport straw", "the driver splits batches; use object-store"),
+        Rule("--update-weight-transport p2p", "any cell may have to push to any engine; use nccl"),
+        Rule("--overlap-param-gather", "a step cannot be retried while parameters are gathered; leave it out"),
+        Rule("--keep-old-actor", "with weights on disk, only one cell updates its old actor", when=_writes_weights),
+        Rule(
+            "--stream-optimizer-state-to-disk",
+            "several cells would overwrite each other's files, and no heal could copy them; use --optimizer-cpu-offload",
+            when=lambda args: args.num_trainer_cells > 1,
+        ),
+        Rule(
+            "--opd-type megatron",
+            "cells cannot hold the teacher; use sglang",
+            when=lambda args: option(args, "use_opd"),
+        ),
+        Rule(
+            "--check-weights",
+            f"only weights that are broadcast to servers of {ROLLOUTS} are compared; leave it out",
+            when=lambda args: option(args, "rollout_backend") != "megatron" or args.colocate or _writes_weights(args),
+        ),
+        Rule("--moe-router-load-balancing-type global_aux_loss", "it reduces inside the forward pass; use aux_loss"),
+        Rule("--moe-router-load-balancing-type quantile_balancing", "cells would drift apart; use aux_loss"),
+    ],
+    (CELLS, "miles"): [
+        *_all(
+            "--keep-old-actor --multi-lora --lora-rank --enable-witness --check-weights --control-server-port "
+            "--rematerialize-param-from-master-weight",
+            "trainer cells do not support this in Miles; leave it out",
+        ),
+        Rule("--train-backend", "trainer cells are Megatron instances; use megatron", ("megatron",)),
+        Rule("--worker-comm-backend", "trainer cells are Ray actors; use ray", ("ray",)),
+        Rule("--update-weight-transfer-mode", "any cell may have to send to any engine; use broadcast", ("broadcast",)),
+        Rule("--indep-dp", "these are Miles' own trainer cells; leave it out"),
+        Rule(
+            "--offload-train",
+            "without --colocate, offloaded weights cannot be sent; use --no-offload-train",
+            when=lambda args: not (args.colocate or args.debug_train_only),
+        ),
+    ],
+    (ON_POLICY, BOTH): [
+        *_all("--fp8 --fp4", "only bfloat16 and float32 are covered; leave it out"),
+        *_all("--lora-rank --multi-lora", "LoRA is not covered; train all weights"),
+        Rule("--multimodal-keys", "images are not covered; leave it out"),
+        Rule("--sglang-config", "its other models would get the policy's restrictions; serve them separately"),
+        *_all("--attention-dropout --hidden-dropout", "rollouts have no dropout; set it to 0"),
+        Rule("--moe-input-jitter-eps", "rollouts have no jitter; leave it out"),
+        Rule("--moe-expert-capacity-factor", "rollouts drop no tokens; leave it out"),
+        Rule("--fp32-residual-connection", "rollouts keep the residual in the model's dtype; leave it out"),
+        *_all("--use-rollout-routing-replay --use-routing-replay", "the experts are equal without it; leave it out"),
+        Rule("--true-on-policy-contract", "it selects SGLang's kernels; leave it out"),
+        Rule("--overlap-param-gather", "the exact forward pass does not wait for the parameters; leave it out"),
+        Rule("--use-megatron-fsdp", "the exact forward pass needs whole parameters; leave it out"),
+        Rule("--overlap-moe-expert-parallel-comm", "it bypasses the layers' forward pass; leave it out"),
+        Rule("--hybrid-context-parallel", "all sequences must have the same CP size; leave it out"),
+        Rule("--fine-grained-activation-offloading", "activations are recomputed instead; leave it out"),
+        Rule("--train-backend", "only Megatron's layers are covered; use megatron", ("megatron",)),
+        Rule("--cuda-graph-impl", "Megatron's CUDA graphs are not covered; use none", ("none",)),
+        Rule(
+            "--allgather-cp", "CP must split in zigzag; leave it out", when=lambda args: args.context_parallel_size > 1
+        ),
+        Rule("--rollout-attention-backend", "only our own kernel is exact; use auto", ("auto", "triton")),
+    ],
+    (AHEAD, BOTH): [
+        Rule("--partial-rollout", "running ahead replaces it; choose one"),
+        Rule("--update-weights-interval", "each rollout must be followed by a weight update; use 1", (1,)),
+        Rule("--recompute-logprobs-via-prefill", "it would hide the older weights' logprobs; leave it out"),
+    ],
+    (TOKEN, BOTH): [
+        *_all("--use-distributed-post --sglang-api-key --sglang-admin-api-key --use-miles-router", _NO_TOKEN),
+        Rule("--router miles", _NO_TOKEN),
+    ],
+}
+
+
+def rule_problems(args: Namespace, feature: str, framework: str = BOTH) -> list[str]:
+    """Return one message for each rule of `RULES[feature, framework]` that the options break."""
+    return [problem for rule in RULES[feature, framework] if (problem := rule.problem(args))]

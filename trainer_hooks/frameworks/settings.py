@@ -1,0 +1,51 @@
+"""How the adapters read the framework's optional options from `args`, and keep values of their own there."""
+
+from __future__ import annotations
+
+from typing import Any
+
+#: The attribute of `args` that holds `Settings`.
+SETTINGS = "megatron_rollout_settings"
+
+
+def option(args: object, name: str) -> Any:
+    """Return an option that a framework or a version may lack, or None. A test finds each name in their parsers."""
+    return getattr(args, name, None)
+
+
+def roles(args: object) -> tuple[str, ...]:
+    """Return the roles that the run trains."""
+    return ("actor", "critic") if option(args, "use_critic") else ("actor",)
+
+
+class Settings:
+    """A view of the values that travel with `args` to other processes.
+
+    They are one plain dictionary, so a checkpoint, which holds `args`, opens without the plugin. An assignment replaces that
+    dictionary, and therefore does not change earlier copies of `args`.
+    """
+
+    framework = ""
+    #: The --sglang-* options on the command line, and the values that Miles has derived from other options.
+    given_sglang_options: tuple[str, ...] = ()
+    derived_sglang_options: dict[str, object] | None = None
+    #: The script's own values of the paths that we have replaced.
+    given_data_source_path = ""
+    given_megatron_init_path = ""
+    given_tis_function_path = ""
+    dashboard_samples_dir = ""
+    gpus_to_grow = 0
+    resumes_run = False
+    samples_are_current = False
+    server_awaits_weights = False
+    tracks_drawn_groups = False
+
+    def __init__(self, args: object) -> None:
+        vars(self).update(option(args, SETTINGS) or {}, _args=args)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if not hasattr(Settings, name):
+            raise AttributeError(f"there is no setting {name}")
+        args = vars(self)["_args"]
+        setattr(args, SETTINGS, (option(args, SETTINGS) or {}) | {name: value})
+        vars(self)[name] = value
