@@ -10,6 +10,7 @@ pending requests with that error.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import os
@@ -267,15 +268,8 @@ class StepLoop(threading.Thread):
             error = caught
         if not self._alone:
             error = self._cause(command.name, error)
-        answer = command.future
-        if answer is None:
-            return
-        if error is not None:
-            answer.set_exception(error)
-        elif isinstance(result, Future):
-            result.add_done_callback(lambda done: _pass_on(done, answer))
-        else:
-            answer.set_result(result)
+        if command.future is not None:
+            _settle(command.future, error or result)
 
     def _cause(self, name: str, error: Exception | None) -> Exception | None:
         """Gather the errors of all ranks, and return the one to report.
@@ -300,12 +294,8 @@ class StepLoop(threading.Thread):
         self._adapters.pop(output.request_id, None)
         with self._lock:
             future, _ = self._samples.pop(output.request_id, (None, None))
-        if future is None:  # Only the leader has a future.
-            return
-        if error is None:
-            future.set_result(output)
-        else:
-            future.set_exception(error)
+        if future is not None:  # Only the leader has a future.
+            _settle(future, error or output)
 
     def _resolve_all(self, error: EngineFailed) -> None:
         with self._lock:
@@ -327,17 +317,11 @@ class StepLoop(threading.Thread):
                 time.sleep(0.1)  # Let the message reach the store before the connection closes.
             finally:  # This must run even if the store died with the leader.
                 os._exit(1)
-        self._resolve_all(EngineFailed(self._first_cause(cause)))
-
-    def _first_cause(self, cause: str) -> str:
-        """Prefer a follower's error, which is more informative than the leader's failed collective."""
-        if self._alone:
-            return cause
-        try:
-            self.store.wait(["engine-error"], timedelta(seconds=1))
-            return f"{self.store.get('engine-error').decode()} (the leader saw {cause})"
-        except RuntimeError:  # No follower has reported an error.
-            return cause
+        if not self._alone:  # A follower's error is more informative than the leader's failed collective.
+            with contextlib.suppress(RuntimeError):  # No follower has reported an error.
+                self.store.wait(["engine-error"], timedelta(seconds=1))
+                cause = f"{self.store.get('engine-error').decode()} (the leader saw {cause})"
+        self._resolve_all(EngineFailed(cause))
 
 
 def _seeded(request: GenerationRequest) -> GenerationRequest:
@@ -347,8 +331,11 @@ def _seeded(request: GenerationRequest) -> GenerationRequest:
     return replace(request, sampling=replace(request.sampling, seed=secrets.randbits(63)))
 
 
-def _pass_on(done: Future[Any], to: Future[Any]) -> None:
-    if (error := done.exception()) is not None:
-        to.set_exception(error)
+def _settle(future: Future[Any], outcome: object) -> None:
+    """Complete `future` with a result, with an error, or with the outcome of another future once it has one."""
+    if isinstance(outcome, Future):
+        outcome.add_done_callback(lambda done: _settle(future, done.exception() or done.result()))
+    elif isinstance(outcome, BaseException):
+        future.set_exception(outcome)
     else:
-        to.set_result(done.result())
+        future.set_result(outcome)
