@@ -27,7 +27,7 @@ from megatron_rollout.types import CellFailed, EngineFailed, GenerationOutput, G
 
 if TYPE_CHECKING:
     from megatron_rollout.http.app import ServerHandle
-    from megatron_rollout.http.calls import Frontend, LeaderClient
+    from megatron_rollout.http.calls import Frontend
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.rank.step_loop import StepLoop
 
@@ -46,7 +46,6 @@ class RolloutWorker(CellProcess):
         self.loop: StepLoop | None = None
         self._store: dist.Store | None = None
         self._server: ServerHandle | None = None
-        self._http: LeaderClient | None = None
         self._frontend: Frontend | None = None
         self._cell = 0
 
@@ -105,12 +104,12 @@ class RolloutWorker(CellProcess):
         For a wildcard host, the URL contains this node's address. `port` is reserved for this cell, or 0 for any free one.
         """
         from megatron_rollout.http.app import build_app, serve
-        from megatron_rollout.http.calls import LeaderClient
+        from megatron_rollout.http.leader import LeaderClient
 
         if self._server is None:
-            self._http = LeaderClient(self._loop(), cell=self._cell)
+            client = LeaderClient(self._loop(), cell=self._cell)
             sock = bind_socket(settings.host, port, reserved=port != 0)
-            app = build_app(self._http, settings)
+            app = build_app(client, settings)
             self._frontend = app.state.frontend
             self._server = serve(app, sock)
         host = self._server.host
@@ -118,14 +117,14 @@ class RolloutWorker(CellProcess):
 
     def expect_version(self, version: int) -> None:
         """Reject HTTP generation requests until this cell has weights of at least `version`."""
-        if self._http is not None:
-            self._http.expected_version = max(self._http.expected_version, version)
+        if self._frontend is not None:
+            self._frontend.client.expected_version = max(self._frontend.client.expected_version, version)
 
     def captured(self, media: bool = False) -> list[GenerationOutput]:
         """Return the outputs that the leader served over HTTP since the last call."""
-        if self._http is None:
+        if self._frontend is None:
             raise RuntimeError("this cell serves no HTTP")
-        return self._http.capture(media)
+        return self._frontend.client.capture(media)
 
     # -- requests (leader) ----------------------------------------------------------------------------------------
 
