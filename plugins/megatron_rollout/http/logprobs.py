@@ -1,4 +1,4 @@
-"""Prompt logprobs and top-p nuclei in the SGLang API: request fields, validation and `meta_info` entries.
+"""Logprobs and top-p nuclei in the SGLang API: request fields, validation and `meta_info` entries.
 
 A token's *nucleus* is the set of tokens from which it was drawn, after top-k, top-p, min-p and any grammar. The
 fields are `Rows` and `Base64`, which are formatted while the reply is sent.
@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from pydantic import Field
 
+from megatron_rollout.http.calls import Sample
 from megatron_rollout.http.encoding import Base64, Rows, joined, packed
 from megatron_rollout.http.errors import bad_field
 from megatron_rollout.http.protocol import RequestModel, json_logprob
@@ -104,12 +105,42 @@ def prompt_scoring(asked: LogprobFields, length: int, vocab_size: int, max_new_t
     return scoring
 
 
+def logprob_fields(sample: Sample, asked: LogprobFields, tokens: TokenText, *, top_p_ids: bool) -> dict[str, Any]:
+    """Return the logprobs and nuclei of a sample's `meta_info`. `top_p_ids` adds the nuclei in slime's format."""
+    fields: dict[str, Any] = {}
+    output = sample.output
+    sampling = sample.request.sampling
+    logprobs: Iterable[float | None] = sample.logprobs
+    if top_p_ids:
+        fields |= lazy_top_p_fields(sample.nuclei)
+        logprobs = sample.nucleus_logprobs  # slime's trainer renormalizes over the nucleus too.
+        if output is not None and sampling.return_nucleus_distribution:
+            fields["top_p_log_probs"] = Base64(joined(output.nucleus_distributions))
+    if asked.return_flat_raw_sampling_mask or asked.sampling_logprobs_mode == "support":
+        fields |= {} if output is None else _final_mask_fields(output, asked)
+    elif asked.return_sampling_mask or asked.sampling_logprobs_mode:
+        fields |= lazy_sampling_mask_fields(sample.nuclei) if asked.return_sampling_mask else {}
+        fields["output_token_sampling_logprobs"] = sample.nucleus_logprobs
+    if not asked.return_logprob:
+        return fields
+    texts = tokens if asked.return_text_in_logprobs else None
+    fields["output_token_logprobs"] = _long_entries(zip(sample.ids, logprobs, strict=True), texts)
+    fields["output_token_logprobs_length"] = len(sample.ids)
+    if asked.top_logprobs_num and sampling.pack_top_logprobs:
+        fields |= {} if output is None else _packed_top_fields(output, asked)
+    elif asked.top_logprobs_num:
+        fields["output_top_logprobs"] = Rows(entries(top, texts) for top in sample.tops)
+    if output is not None:
+        fields |= lazy_prompt_fields(output, sampling.prompt_scoring, asked, texts)
+    return fields
+
+
 def entries(row: Row, texts: TokenText | None) -> list[tuple[float | None, int, str | None]]:
     """Format pairs as SGLang's `[logprob, token id, text or null]`."""
     return [(logprob, token, None if texts is None else texts.text(token)) for token, logprob in row]
 
 
-def long_entries(row: Row, texts: TokenText | None) -> Rows:
+def _long_entries(row: Row, texts: TokenText | None) -> Rows:
     """Like `entries`, for a pair per token of a prompt or a response."""
     return Rows((logprob, token, None if texts is None else texts.text(token)) for token, logprob in row)
 
@@ -141,9 +172,8 @@ def lazy_prompt_fields(
     fields: dict[str, Any] = {"input_token_logprobs": []}
     if output.prompt_logprobs is not None:
         own = chain([None], map(json_logprob, output.prompt_logprobs[scoring.start :]))
-        fields["input_token_logprobs"] = long_entries(
-            zip(output.prompt_ids[scoring.start - 1 :], own, strict=True), texts
-        )
+        pairs = zip(output.prompt_ids[scoring.start - 1 :], own, strict=True)
+        fields["input_token_logprobs"] = _long_entries(pairs, texts)
     if top_k := asked.top_logprobs_num:
         if asked.return_flat_raw_top_logprobs:
             flat = [output.prompt_top_ids], [output.prompt_top_logprobs]
@@ -175,7 +205,7 @@ def _flat_table(
     }
 
 
-def packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[str, Any]:
+def _packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[str, Any]:
     """Return a response's top logprobs as SGLang's flat arrays if they are asked for, and otherwise as slime's."""
     top_k = asked.top_logprobs_num
     shape = len(output.packed_top_logprobs), top_k
@@ -190,7 +220,7 @@ def packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[st
     }
 
 
-def final_mask_fields(output: GenerationOutput, asked: SamplerFields) -> dict[str, Any]:
+def _final_mask_fields(output: GenerationOutput, asked: SamplerFields) -> dict[str, Any]:
     """Return the forms of the sampling mask that only a finished response has: flat, or with whole distributions."""
     whole = asked.sampling_logprobs_mode == "support"
     if not asked.return_flat_raw_sampling_mask:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
 
@@ -12,21 +12,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
-from megatron_rollout.http.encoding import Base64, Rows, joined, sliced
+from megatron_rollout.http.encoding import Base64, Rows, sliced
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import images_per_prompt
-from megatron_rollout.http.logprobs import (
-    LogprobFields,
-    SamplerFields,
-    entries,
-    final_mask_fields,
-    lazy_prompt_fields,
-    lazy_sampling_mask_fields,
-    lazy_top_p_fields,
-    long_entries,
-    packed_top_fields,
-    prompt_scoring,
-)
+from megatron_rollout.http.logprobs import LogprobFields, SamplerFields, logprob_fields, prompt_scoring
 from megatron_rollout.http.protocol import RequestModel, SamplingFields, ThinkingBudget, parse
 from megatron_rollout.http.structured import Constraint
 from megatron_rollout.http.tokenization import Prompt, split_prompts
@@ -270,8 +259,9 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
         "dp_rank": None,
         "weight_version": version_name(frontend.version_of(sample)),
     }
+    logprobs = logprob_fields(sample, asked, frontend.tokens, top_p_ids=_wants_top_p_ids(frontend, asked))
     if output is None:
-        return meta | _logprob_fields(frontend, sample, asked)
+        return meta | logprobs
     spans = pairwise([*output.weight_versions, (len(output.output_ids), None)])
     meta["weight_versions"] = [
         {"version": version_name(version), "start": start, "end": end} for (start, version), (end, _) in spans
@@ -292,7 +282,7 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
         meta["indexer_topk_num_layers"] = frontend.client.architecture.num_layers
     if output.drafts.steps:
         meta |= _speculation_fields(output.drafts, len(sample.ids))
-    return meta | _logprob_fields(frontend, sample, asked)
+    return meta | logprobs
 
 
 def _speculation_fields(drafts: DraftCounts, tokens: int) -> dict[str, float]:
@@ -304,35 +294,6 @@ def _speculation_fields(drafts: DraftCounts, tokens: int) -> dict[str, float]:
         **dict.fromkeys(("spec_num_correct_drafts", "spec_accepted_drafts", "spec_accept_token_num"), drafts.accepted),
         **dict.fromkeys(("spec_num_proposed_drafts", "spec_proposed_drafts", "spec_draft_token_num"), drafts.proposed),
     }
-
-
-def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
-    fields: dict[str, Any] = {}
-    output = sample.output
-    sampling = sample.request.sampling
-    logprobs: Iterable[float | None] = sample.logprobs
-    if _wants_top_p_ids(frontend, asked):
-        fields |= lazy_top_p_fields(sample.nuclei)
-        logprobs = sample.nucleus_logprobs  # slime's trainer renormalizes over the nucleus too.
-        if output is not None and sampling.return_nucleus_distribution:
-            fields["top_p_log_probs"] = Base64(joined(output.nucleus_distributions))
-    if asked.return_flat_raw_sampling_mask or asked.sampling_logprobs_mode == "support":
-        fields |= {} if output is None else final_mask_fields(output, asked)
-    elif asked.return_sampling_mask or asked.sampling_logprobs_mode:
-        fields |= lazy_sampling_mask_fields(sample.nuclei) if asked.return_sampling_mask else {}
-        fields["output_token_sampling_logprobs"] = sample.nucleus_logprobs
-    if not asked.return_logprob:
-        return fields
-    texts = frontend.tokens if asked.return_text_in_logprobs else None
-    fields["output_token_logprobs"] = long_entries(zip(sample.ids, logprobs, strict=True), texts)
-    fields["output_token_logprobs_length"] = len(sample.ids)
-    if asked.top_logprobs_num and sampling.pack_top_logprobs:
-        fields |= {} if output is None else packed_top_fields(output, asked)
-    elif asked.top_logprobs_num:
-        fields["output_top_logprobs"] = Rows(entries(top, texts) for top in sample.tops)
-    if output is not None:
-        fields |= lazy_prompt_fields(output, sampling.prompt_scoring, asked, texts)
-    return fields
 
 
 def check_experts(frontend: Frontend, asked: RoutingReplayFields, prompt_length: int) -> None:
