@@ -278,7 +278,6 @@ class Frontend:
 
     async def answer(self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[], Any]) -> Response:
         """Generate all samples, then respond with `reply()`. Raises as `_generate` does."""
-        self._check_prompt_tables(samples)
         async for _ in self._generate(request, call_id, samples):
             pass
         async for sample in self._pacer.paced(samples):
@@ -291,16 +290,6 @@ class Frontend:
     async def reply(self, content: Any) -> Response:
         """Respond with JSON of any size, without holding up the step loop or other calls."""
         return await self._pacer.reply(content, protocol.SEND_TIMEOUT_S)
-
-    def _check_prompt_tables(self, samples: list[Sample]) -> None:
-        """Raise RequestError 400 if a call asks for too many top and chosen-token prompt logprobs."""
-        count = sum(s.request.sampling.prompt_scoring.table_size(len(s.request.prompt_ids)) for s in samples)
-        if count > (limit := self.max_prompt_logprobs_per_call):
-            raise RequestError(
-                400,
-                f"top_logprobs_num and token_ids_logprob ask for {count} prompt logprobs, more than the {limit} of one "
-                "call; raise logprob_start_len or use token_ids_logprob_positions (Miles: --opd-topk-per-position)",
-            )
 
     async def stream(
         self,
@@ -316,7 +305,6 @@ class Frontend:
 
         `cumulative` says that each event repeats the response so far, which makes events rarer.
         """
-        self._check_prompt_tables(samples)
         for sample in samples:
             sample.decoder = tokenization.TextStream(self.tokens, sample.shown, self.client.architecture.eos_token_ids)
 
@@ -341,6 +329,21 @@ class Frontend:
         events = make_events()
         return protocol.EventStream(await anext(events), events, self._pacer)  # An early failure still sets the status.
 
+    def _check_admission(self, call_id: str, samples: list[Sample]) -> None:
+        count = sum(s.request.sampling.prompt_scoring.table_size(len(s.request.prompt_ids)) for s in samples)
+        if count > (limit := self.max_prompt_logprobs_per_call):
+            raise RequestError(
+                400,
+                f"top_logprobs_num and token_ids_logprob ask for {count} prompt logprobs, more than the {limit} of one "
+                "call; raise logprob_start_len or use token_ids_logprob_positions (Miles: --opd-topk-per-position)",
+            )
+        self.check_serving()
+        in_flight, limit = self.samples_in_flight, self.max_samples_in_flight
+        if in_flight + len(samples) > limit:
+            raise RequestError(503, f"{in_flight} samples are in flight, and the limit is {limit}; retry later")
+        if call_id in self.calls:
+            raise bad_field("rid", f"{call_id!r} is in flight already")
+
     async def _generate(
         self, request: Request, call_id: str, samples: list[Sample], pause_s: Callable[[], float] | None = None
     ) -> AsyncGenerator[list[Sample]]:
@@ -349,15 +352,10 @@ class Frontend:
         If the generator exits early, the unfinished samples are aborted.
 
         Raises:
-            RequestError: The call id is in use or the adapter is not loaded (400), a sample failed (500), the cell is full
-                or not serving (503), or the engine has stalled (504).
+            RequestError: The call is too large, its id is in use or its adapter is not loaded (400), a sample failed
+                (500), the cell is full or not serving (503), or the engine has stalled (504).
         """
-        self.check_serving()
-        in_flight, limit = self.samples_in_flight, self.max_samples_in_flight
-        if in_flight + len(samples) > limit:
-            raise RequestError(503, f"{in_flight} samples are in flight, and the limit is {limit}; retry later")
-        if call_id in self.calls:
-            raise bad_field("rid", f"{call_id!r} is in flight already")
+        self._check_admission(call_id, samples)
         inbox: Inbox[tuple[Sample, TokenDelta | Future[GenerationOutput]] | RequestError] = Inbox()
 
         def post(sample: Sample, item: TokenDelta | Future[GenerationOutput]) -> None:
