@@ -126,7 +126,10 @@ class Pacer:
         remaining = iter(items)
         while True:
             if self._spent_s >= _SLICE_S:
-                await self._rest()
+                async with self._turn:
+                    if self._spent_s >= _SLICE_S:  # The call before this one may have left some of its slice.
+                        await asyncio.sleep(_SLICE_S if self._is_stepping() else 0)
+                        self._spent_s = 0.0
             started = time.perf_counter()
             try:
                 item = next(remaining)
@@ -134,12 +137,6 @@ class Pacer:
                 return
             yield item
             self._spent_s += time.perf_counter() - started
-
-    async def _rest(self) -> None:
-        async with self._turn:
-            if self._spent_s >= _SLICE_S:  # The call before this one may have left some of its slice.
-                await asyncio.sleep(_SLICE_S if self._is_stepping() else 0)
-                self._spent_s = 0.0
 
     async def chunks(self, pieces: Iterable[bytes]) -> AsyncGenerator[bytes]:
         """Join pieces into chunks that are worth a system call."""
