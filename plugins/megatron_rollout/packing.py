@@ -10,7 +10,7 @@ those positions, so no data has to be shifted between CP ranks. Nothing in this 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -114,13 +114,10 @@ def length_sorted_bins(lengths: Sequence[int], budget: int) -> list[list[int]]:
         The bins, each a sorted list of indices into `lengths`. A sequence over the budget gets its own bin.
     """
     bins: list[list[int]] = []
-    room = 0
     for i in sorted(range(len(lengths)), key=lambda i: (-lengths[i], i)):
-        if room == 0:
+        if not bins or (len(bins[-1]) + 1) * max(1, lengths[bins[-1][0]]) > budget:  # A bin's first sequence sets S.
             bins.append([])
-            room = max(1, budget // max(1, lengths[i]))
         bins[-1].append(i)
-        room -= 1
     return [sorted(members) for members in bins]
 
 
@@ -258,9 +255,8 @@ class PackedBatch:
         """
         return [packed[0, start : start + n] for _, start, n in self._predictors(response_lengths)]
 
-    def _predictors(self, response_lengths: Sequence[int]) -> list[tuple[int, int, int]]:
-        """Return (row, first predictor position, response length) for each sequence."""
-        out = []
+    def _predictors(self, response_lengths: Sequence[int]) -> Iterator[tuple[int, int, int]]:
+        """Yield (row, first predictor position, response length) for each sequence."""
         for row, start, length in self.spans():
             n = int(response_lengths[row])
             if n > 0 and n >= length:
@@ -268,8 +264,7 @@ class PackedBatch:
                     f"row {row}: a response of {n} tokens in a sequence of {length} leaves no prompt token that "
                     f"predicts its first"
                 )
-            out.append((row, start + max(length - n - 1, 0), n))
-        return out
+            yield row, start + max(length - n - 1, 0), n
 
 
 def pack_sequences(

@@ -163,11 +163,9 @@ def _split_by_weight(step: Sequence[int], lengths: Sequence[int], weights: Seque
     order = sorted(step, key=lambda i: lengths[i])
     speeds, loads = np.asarray(weights, dtype=float), np.zeros(len(weights))
     parts: list[list[int]] = [[] for _ in weights]
-    for shard, i in zip(np.argsort(-speeds, kind="stable"), reversed(order[: len(parts)]), strict=False):
-        parts[shard].append(i)
-        loads[shard] += lengths[i]
-    for i in reversed(order[len(parts) :]):
-        shard = int(np.argmin((loads + lengths[i]) / speeds))
+    empty = np.argsort(-speeds, kind="stable").tolist()  # The shards without a sample, fastest first.
+    for i in chain(reversed(order[: len(parts)]), reversed(order[len(parts) :])):
+        shard = empty.pop(0) if empty else int(np.argmin((loads + lengths[i]) / speeds))
         parts[shard].append(i)
         loads[shard] += lengths[i]
     return [sorted(part) for part in parts]
@@ -249,11 +247,9 @@ def _fits(length: int, row: int, column: Any) -> bool:
 
 def _index_problems(data: Mapping[str, Any], num_samples: int) -> Iterator[str]:
     """Yield sample indices that occur in two rollouts and would be trained twice. Segments may share an index."""
-    if data.get("sample_indices") is None:
-        return
     rollouts = _rollout_ids(data, num_samples)
     first: dict[Hashable, int] = {}
-    for i, index in enumerate(_as_list(data["sample_indices"])):
+    for i, index in enumerate(_as_list(data.get("sample_indices"))):
         if index is not None and rollouts[first.setdefault(index, i)] != rollouts[i]:
             yield f"column 'sample_indices': index {index} at samples {first[index]} and {i}, which are two rollouts"
 
@@ -319,12 +315,6 @@ def forward_flops(args: Any, lengths: Sequence[int]) -> list[int]:
     Raises:
         ValueError: `args` lacks the model's dimensions.
     """
-    per_token, per_pair = _flops_coefficients(args)
-    return [per_token * length + per_pair * length**2 for length in map(int, lengths)]
-
-
-def _flops_coefficients(args: Any) -> tuple[int, int]:
-    """Return the forward FLOPs per token, and per pair of tokens."""
     needed = ("hidden_size", "num_layers", "num_attention_heads")
     missing = [f"--{name.replace('_', '-')}" for name in needed if not getattr(args, name, None)]
     if missing:
@@ -338,7 +328,9 @@ def _flops_coefficients(args: Any) -> tuple[int, int]:
 
     projections = 2 * hidden * head_dim * (2 * heads + 2 * key_heads)
     mlp = 2 * hidden * ffn_hidden * (3 if getattr(args, "swiglu", False) else 2)
-    return layers * (projections + mlp) + 2 * hidden * vocabulary, 2 * layers * heads * head_dim
+    per_token = layers * (projections + mlp) + 2 * hidden * vocabulary
+    per_pair = 2 * layers * heads * head_dim
+    return [per_token * length + per_pair * length**2 for length in map(int, lengths)]
 
 
 # -- steps --------------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from megatron_rollout.compat.frozen.sharding.partitions import SIZES
-from megatron_rollout.sharding import _flops_coefficients
+from megatron_rollout.sharding import forward_flops
 
 COSTS = ("tokens", "flops")
 
@@ -30,7 +30,9 @@ class FlopsCost:
     @classmethod
     def from_args(cls, args: Any) -> FlopsCost:
         """Build the cost model from Megatron's options. Raise ValueError listing any that are missing."""
-        return cls(*_flops_coefficients(args))
+        one, two = forward_flops(args, [1, 2])  # Two lengths determine both coefficients.
+        quadratic = two // 2 - one
+        return cls(one - quadratic, quadratic)
 
 
 @dataclass(frozen=True)
