@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.driver.cell import CellDead, RolloutCell
 from megatron_rollout.driver.routers import Router, StaticRouter
 from megatron_rollout.seeds import derive_seed
@@ -53,6 +54,7 @@ def _log_down(index: int, cause: str) -> None:
     logger.warning("rollout cell %d is down: %s", index, cause)
 
 
+@old_members("status:_DispatcherMembers", "completed")
 class Dispatcher:
     """Send requests to cells as a router decides, and collect their outputs.
 
@@ -81,17 +83,11 @@ class Dispatcher:
         self._keep_partial = keep_partial and isinstance(router, Router)
         self._lock = threading.RLock()
         self._samples: dict[str, _Sample] = {}
-        self._completed: Counter[int] = Counter()
+        self._completed: Counter[int] = Counter()  # The finished samples of each cell, for `completed`.
         self._closed = False
         self._unseeded = itertools.count()
         for cell in cells:
             self.attach(cell)
-
-    @property
-    def completed(self) -> dict[int, int]:
-        """The number of samples that each cell has finished."""
-        with self._lock:
-            return dict.fromkeys(self.cells, 0) | self._completed
 
     # -- requests -------------------------------------------------------------------------------------------------
 

@@ -28,6 +28,8 @@ _CONTROL_S = 600.0
 _QUIET_S, _HEALTH_S = 60.0, 30.0
 #: Maximum concurrent requests, with one thread each. `Generation` sends fewer than this.
 _MAX_CONCURRENT_REQUESTS = 4096
+#: The sampling parameters that SGLang takes under the same name and with the same value.
+_SAME_OPTIONS = ("temperature", "top_p", "ignore_eos", "repetition_penalty", "frequency_penalty", "presence_penalty")
 
 
 class ServerRefused(RuntimeError):
@@ -202,16 +204,11 @@ def payload(request: GenerationRequest) -> dict[str, Any]:
         "rid": request.request_id,
         "input_ids": [*request.prompt_ids, *request.output_ids],
         "sampling_params": {
-            "temperature": sampling.temperature,
-            "top_p": sampling.top_p,
+            **{name: getattr(sampling, name) for name in _SAME_OPTIONS},
             "top_k": sampling.top_k or -1,
             "max_new_tokens": sampling.max_new_tokens - len(request.output_ids),
             "stop": list(sampling.stop),
             "stop_token_ids": list(sampling.stop_token_ids),
-            "ignore_eos": sampling.ignore_eos,
-            "repetition_penalty": sampling.repetition_penalty,
-            "frequency_penalty": sampling.frequency_penalty,
-            "presence_penalty": sampling.presence_penalty,
             "min_new_tokens": max(sampling.min_new_tokens - len(request.output_ids), 0),
             "no_stop_trim": True,
             **{name: value for name, value in optional.items() if value is not None},

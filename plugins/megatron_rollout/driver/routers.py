@@ -130,12 +130,10 @@ class Router:
     def _with_its_group(self, request: GenerationRequest, least: int) -> int:
         if request.group is None:
             return least
-        cell = self._groups.get(request.group, least)
+        cell = self._groups.pop(request.group, least)
         if not self._open(cell) or self.tokens[cell] - self.tokens[least] > self._max_imbalance:
             cell = least
-        # Evict the least recently used group.
-        self._groups[request.group] = cell
-        self._groups.move_to_end(request.group)
+        self._groups[request.group] = cell  # It is now the last, so the least recently used group is evicted first.
         if len(self._groups) > _REMEMBERED_GROUPS:
             self._groups.popitem(last=False)
         return cell

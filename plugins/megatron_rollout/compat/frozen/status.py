@@ -1,4 +1,4 @@
-"""b584427's `RolloutCell.status`."""
+"""b584427's `RolloutCell.status` and `Dispatcher.completed`."""
 
 from __future__ import annotations
 
@@ -24,6 +24,14 @@ class _CellMembers:
     def status(self: Any, timeout_s: float = 10.0) -> CellStatus:
         """Ask the leader for its status. Raises CellDead if it does not answer within `timeout_s`."""
         return self._ask(self.leader.status.remote(), timeout_s)
+
+
+class _DispatcherMembers:
+    @property
+    def completed(self: Any) -> dict[int, int]:
+        """The number of samples that each cell has finished."""
+        with self._lock:
+            return dict.fromkeys(self.cells, 0) | self._completed
 
 
 def _status_of(loop: Any) -> CellStatus:
