@@ -32,7 +32,8 @@ MODULES = moved_modules(
     compat.sharding.adapters -> compat.frozen.adapters
     cross_world -> distributed.cross_world
     dispatch -> driver.dispatch
-    driver -> nemo_rl: batches images
+    driver.batches -> nemo_rl.batches
+    driver.images -> nemo_rl.batches
     driver.nemo_rl_setup -> nemo_rl.setup
     engine -> engine.cache: cache_size context kv_cache memory prefix_cache
     engine -> model: architecture checkpoint weights

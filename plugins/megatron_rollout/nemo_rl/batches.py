@@ -16,12 +16,15 @@ from typing import Any
 
 import torch
 
+from megatron_rollout.model.vision.processor import ImageProcessor
 from megatron_rollout.sharding import take_rows
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, several
 
 _OVERRIDES = ("temperature", "top_p", "top_k", "max_new_tokens")
 _PARTIAL = ("partial_ids", "partial_logprobs", "partial_versions")
 _PER_ROW = ("stop_strings", "stop_token_ids", "seeds", *_OVERRIDES, *_PARTIAL)
+#: The names of the image column. The last two are NeMo RL's.
+_IMAGES = ("images", "vllm_multi_modal_data", "vllm_images")
 
 
 def requests_of(
@@ -80,6 +83,44 @@ def requests_of(
         spans = tuple((int(start), int(version)) for start, version in versions)
         requests.append(GenerationRequest(f"{prefix}-{i}", prompt, sampling, group, partial, logprobs, spans))
     return requests
+
+
+def with_images(
+    requests: list[GenerationRequest], data: Mapping[str, Any], processor: ImageProcessor, max_tokens: int
+) -> list[GenerationRequest]:
+    """Return the requests with their rows' images. A row has None, an image, a list, or those under the key "image".
+
+    Raises:
+        ValueError: An image is invalid or does not match its prompt, or the batch has only processed pixels.
+    """
+    name = next((name for name in _IMAGES if data.get(name) is not None), None)
+    if name is None:
+        if data.get("pixel_values") is not None:
+            raise ValueError("pixel_values are not read; add the images themselves in the column 'images'")
+        return requests
+    if len(data[name]) != len(requests):
+        raise ValueError(f"column {name!r} has {len(data[name])} rows, input_ids has {len(requests)}")
+    result = []
+    for row, (request, entry) in enumerate(zip(requests, data[name], strict=True)):
+        try:
+            if sources := _image_sources(entry):
+                ids, images = processor(request.prompt_ids, sources, max_tokens)
+                group = "-".join([str(request.group), *(image.digest[:4].hex() for image in images)])
+                request = replace(request, prompt_ids=tuple(ids), images=images, group=group)
+        except ValueError as error:
+            raise ValueError(f"sample {row}: {error}") from error
+        result.append(request)
+    return result
+
+
+def _image_sources(entry: Any) -> list[Any]:
+    if isinstance(entry, Mapping):
+        if others := sorted(entry.keys() - {"image"}):
+            raise ValueError(f"{', '.join(others)} inputs are not supported, only image")
+        entry = entry.get("image")
+    if entry is None:
+        return []
+    return list(entry) if isinstance(entry, list | tuple) else [entry]
 
 
 def aborted_rows(data: Mapping[str, Any], output: Mapping[str, Any]) -> tuple[list[int], dict[str, Any]]:

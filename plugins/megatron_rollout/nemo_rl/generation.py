@@ -16,8 +16,7 @@ from megatron_rollout.driver.cell import MakeActors
 from megatron_rollout.generation import GenerationFailed, describe_failure
 from megatron_rollout.model.vision.processor import ImageProcessor
 from megatron_rollout.nemo_rl import setup
-from megatron_rollout.nemo_rl.batches import batch_of, requests_of
-from megatron_rollout.nemo_rl.images import with_images
+from megatron_rollout.nemo_rl.batches import batch_of, requests_of, with_images
 from megatron_rollout.nemo_rl.refit import RefitGeneration
 from megatron_rollout.placement import Cluster
 from megatron_rollout.sharding import take_rows
@@ -48,7 +47,7 @@ class MegatronGeneration(RefitGeneration):
         policy: For colocated generation, a function that returns the running actors of a trainer cell, or a policy
             whose `worker_group` has them in cell order.
         name_prefix: Prefix of the Ray actor names.
-        processor: The model's transformers processor. With it, batches may have images (see `nemo_rl.images`).
+        processor: The model's transformers processor. With it, batches may have images (see `with_images`).
         skip_weight_load: Start the engines and HTTP servers at the first refit instead of loading the checkpoint.
         reserved_http_server_ports: The ports returned by `reserve_http_server_addresses`.
         weights_path: The checkpoint that the trainer resumes. It is not read, so a refit must bring its weights.

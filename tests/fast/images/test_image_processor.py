@@ -13,7 +13,7 @@ from megatron_rollout.model.vision import processor as limits
 from megatron_rollout.model.vision.cache import ImageCache
 from megatron_rollout.model.vision.encoder import model_inputs
 from megatron_rollout.model.vision.processor import ImageProcessor
-from megatron_rollout.nemo_rl.images import with_images
+from megatron_rollout.nemo_rl.batches import with_images
 from megatron_rollout.types import GenerationRequest
 
 PROMPT = [1, START, PAD, END, 2]
