@@ -17,7 +17,6 @@ from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from copy import copy, deepcopy
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 from megatron_rollout.directories import write_atomically
 from trainer_hooks.ahead import OpenRollouts
@@ -203,6 +202,17 @@ class Checkpoints:
             how = "the same command resumes from it" if "output_dir" in self.args.given else _hint(found)
             note(f"the latest checkpoint is {found[-1]}; {how}")
 
+    def _settle(self, *, wait: bool) -> None:
+        """Collect the result of the save in progress, and raise its error if saves keep failing."""
+        writing = self._writing
+        if writing is None or not (wait or writing.done()):
+            return
+        self._writing = None
+        error = writing.exception()
+        self._failures = 0 if error is None else self._failures + 1
+        if error is not None and death_of(error) is None and self._failures >= _FAILURES:
+            raise error
+
     def _begin(self, rollout_id: int) -> None:
         """Start a checkpoint, and return once the state has been copied. Raises the error of a failed copy."""
         self._await_spill()
@@ -211,9 +221,7 @@ class Checkpoints:
         def save() -> None:
             with self._saving:
                 if not self._ending:
-                    complete_it = self._copy(rollout_id)
-                    copied.set_result(None)
-                    complete_it()
+                    self._save(rollout_id, copied)
 
         writing = self._thread.submit(save)
         next(as_completed([copied, writing]))
@@ -221,8 +229,8 @@ class Checkpoints:
             writing.result()
         self._writing = writing
 
-    def _copy(self, rollout_id: int) -> Callable[[], None]:
-        """Let a cell of each role copy its state and begin to write it. Return the function that completes the save."""
+    def _save(self, rollout_id: int, copied: Future[None]) -> None:
+        """Let a cell of each role copy its state, set `copied`, and publish the checkpoint once the files are written."""
         partial = self.directory / f"rollout-{rollout_id:07d}.partial"
         shutil.rmtree(partial, ignore_errors=True)
         began = time.monotonic()
@@ -242,23 +250,7 @@ class Checkpoints:
             "open": self._open_json.result(),
             "steps": {role: self.actor.arbiter.committed.get(role) for role in self.groups},
         }
-        return lambda: self._complete(partial, state, savings, began)
-
-    def _settle(self, *, wait: bool) -> None:
-        """Collect the result of the save in progress, and raise its error if saves keep failing."""
-        writing = self._writing
-        if writing is None or not (wait or writing.done()):
-            return
-        self._writing = None
-        error = writing.exception()
-        self._failures = 0 if error is None else self._failures + 1
-        if error is not None and death_of(error) is None and self._failures >= _FAILURES:
-            raise error
-
-    def _complete(
-        self, partial: Path, state: dict[str, Any], savings: dict[str, Callable[[], dict[str, str]]], began: float
-    ) -> None:
-        """Wait for the rank files, publish the checkpoint, and delete older checkpoints and spill files."""
+        copied.set_result(None)
         try:
             files = {role: digests() for role, digests in savings.items()}
             write_atomically(partial / STATE, json.dumps({**state, "files": files}, indent=1))
@@ -278,10 +270,9 @@ class Checkpoints:
             version=state["version"],
             seconds=time.monotonic() - began,
         )
-        found = complete(self.directory)
-        for old in found[: -self.args.save_retain]:
+        for old in complete(self.directory)[: -self.args.save_retain]:
             shutil.rmtree(old)
-        oldest = found[-self.args.save_retain :][0]  # The fallback if newer checkpoints are damaged.
+        oldest = complete(self.directory)[0]  # The fallback if newer checkpoints are damaged.
         self.spill.forget_through(int(oldest.name.split("-")[1]))
 
 
