@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -264,9 +265,7 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
         if name not in args.given:
             setattr(args, name, getattr(args, name.partition("_")[2]))
     if args.trainer_cell_size is None:
-        args.trainer_cell_size = (
-            args.tensor_model_parallel_size * args.pipeline_model_parallel_size * args.context_parallel_size
-        )
+        args.trainer_cell_size = math.prod(_sizes(args, "").values())
     return args
 
 

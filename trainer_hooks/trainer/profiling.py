@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from megatron_rollout.directories import write_atomically
 from megatron_rollout.driver.cell import RolloutCell
@@ -16,9 +16,7 @@ from megatron_rollout.ray_utils import get
 from megatron_rollout.tracing import Span, take_spans
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.failures import optional_file
-
-if TYPE_CHECKING:
-    from trainer_hooks.trainer.step.driver import ModelGroup
+from trainer_hooks.trainer.step.driver import ModelGroup
 
 logger = logging.getLogger(__name__)
 
@@ -32,8 +30,7 @@ class Profile:
     def __init__(self, args: argparse.Namespace) -> None:
         self._start, self._end = args.profile_step_start, args.profile_step_end
         self._wanted = args.profile
-        self._colocated = args.colocate
-        self._megatron_rollouts = args.rollout_backend == "megatron"
+        self._args = args
         self.path = Path(args.output_dir) / "timeline.json"
 
     def resumed(self, rollout_id: int) -> None:
@@ -61,9 +58,9 @@ class Profile:
 
         processes = []
         for role, group in groups.items():
-            kind = "critic cell" if role == "critic" else "cell" if self._colocated else "trainer cell"
+            kind = "critic cell" if role == "critic" else "cell" if self._args.colocate else "trainer cell"
             processes += [(f"{kind} {c.index}, rank {r}", a) for c in group.live for r, a in enumerate(c.actors)]
-        if self._megatron_rollouts and not self._colocated:
+        if self._args.rollout_backend == "megatron" and not self._args.colocate:
             cells = sorted(rollouts.items())
             processes += [(f"rollout cell {i}, rank {r}", a) for i, c in cells for r, a in enumerate(c.actors)]
         answers = [(name, actor.take_timeline.remote()) for name, actor in processes]

@@ -13,7 +13,6 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
 
 from trainer_hooks.compat.stored_runs import legacy_conversation
 from trainer_hooks.trainer.prompt_values import column_of
@@ -114,7 +113,7 @@ def _parse(lines: list[str], source: str, keys: Sequence[str]) -> tuple[_Header,
 def _headers(lines: list[str], source: str, keys: Sequence[str]) -> list[_Header]:
     """Return the readings of the first line that names the most of `keys`, with the most columns."""
     found = []
-    for index, line in enumerate(islice(lines, _HEADER_LINES)):
+    for index, line in enumerate(lines[:_HEADER_LINES]):
         for delimiter in _DELIMITERS:
             names = _names(next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), []), keys)
             if names and not re.fullmatch(r'"?sep=.\W*', line):

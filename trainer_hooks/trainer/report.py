@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from rich.console import Console
@@ -20,9 +20,7 @@ from megatron_rollout.tracing import span
 from trainer_hooks.failures import optional_file
 from trainer_hooks.stored_samples import store_samples
 from trainer_hooks.trainer.advice import SignalWatch
-
-if TYPE_CHECKING:
-    from trainer_hooks.trainer.data import Sample
+from trainer_hooks.trainer.data import Sample
 
 _CRITIC_METRICS = ("train/critic-value_loss", "rollout/explained_variance")
 _MISMATCH_METRICS = ("train_rollout_logprob_abs_diff", "train_rollout_kl")

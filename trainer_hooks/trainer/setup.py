@@ -8,6 +8,7 @@ import os
 import tempfile
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -151,16 +152,12 @@ def use_task(args: argparse.Namespace, parent: Path | None = None) -> None:
     task = Path(parent or args.output_dir) / "task"
     options = task_options(task) if _has_own_task(args) else _write_task(args, task)
     options |= args.task_defaults["ppo" if args.use_critic else "grpo"]
-    given = set(args.given)
-    if args.custom_rm_path:
-        given.add("rm_type")
-    if args.global_batch_size:
-        given.add("num_steps_per_rollout")
-    if args.actor_num_gpus:
-        given.add("num_trainer_cells")
-    for name in options.keys() - given:
-        setattr(args, name, options[name])
-    if "num_rollout" not in given:  # The run covers the rollouts that other options name.
+    replaced_by = dict(rm_type=args.custom_rm_path, num_steps_per_rollout=args.global_batch_size)
+    replaced_by["num_trainer_cells"] = args.actor_num_gpus
+    for name in options.keys() - args.given:
+        if not replaced_by.get(name):
+            setattr(args, name, options[name])
+    if "num_rollout" not in args.given:  # The run covers the rollouts that other options name.
         named = [parse_fault(text).rollout + 1 for text in args.inject_fault]
         args.num_rollout = max(args.num_rollout, args.profile_step_end if args.profile else 0, *named)
     if problems := list(model_problems(args)):
@@ -264,24 +261,19 @@ def read_tokenizer(args: argparse.Namespace) -> Any:
 
 def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, PromptData | None, list[Prompt]]:
     """Read the training, evaluation and warm-up prompts. Raise OSError or ValueError for unusable files."""
-
-    def read(path: str, option: str, **more: Any) -> PromptData:
-        return PromptData(
-            path,
-            option=option,
-            input_key=args.input_key,
-            label_key=args.label_key,
-            metadata_key=args.metadata_key,
-            tool_key=args.tool_key,
-            metadata_columns=args.metadata_columns if args.custom_rm_path else (),
-            legacy_reading=args.load is not None and loaded_state(args)["data"]["legacy_reading"],
-            tokenizer=tokenizer if args.apply_chat_template else None,
-            template_kwargs=args.apply_chat_template_kwargs,
-            **more,
-        )
-
-    order = dict(shuffle=args.rollout_shuffle, seed=args.rollout_seed, day=first_day(args))
-    prompts = read(args.prompt_data, "--prompt-data", n_samples_per_prompt=args.n_samples_per_prompt, **order)
+    read = partial(
+        PromptData,
+        input_key=args.input_key,
+        label_key=args.label_key,
+        metadata_key=args.metadata_key,
+        tool_key=args.tool_key,
+        metadata_columns=args.metadata_columns if args.custom_rm_path else (),
+        legacy_reading=args.load is not None and loaded_state(args)["data"]["legacy_reading"],
+        tokenizer=tokenizer if args.apply_chat_template else None,
+        template_kwargs=args.apply_chat_template_kwargs,
+    )
+    order: dict[str, Any] = dict(shuffle=args.rollout_shuffle, seed=args.rollout_seed, day=first_day(args))
+    prompts = read(args.prompt_data, n_samples_per_prompt=args.n_samples_per_prompt, **order)
     lengths = (len(prompt_ids(tokenizer, prompt.prompt)) for prompt in prompts.prompts)
     # If the files are missing, transformers creates an empty tokenizer.
     if (first := next(lengths)) == 0:
@@ -290,9 +282,9 @@ def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, 
         )
     if (limit := args.rollout_max_context_len) < first and all(limit < length for length in lengths):
         raise ValueError(f"--prompt-data {args.prompt_data}: every prompt is longer than the context of {limit} tokens")
-    held_out = read(args.eval_prompt_data, "--eval-prompt-data") if args.eval_prompt_data else None
+    held_out = read(args.eval_prompt_data, option="--eval-prompt-data") if args.eval_prompt_data else None
     warms_up = args.warmup_data and args.warmup_steps and args.num_rollout
-    return prompts, held_out, read(args.warmup_data, "--warmup-data").prompts if warms_up else []
+    return prompts, held_out, read(args.warmup_data, option="--warmup-data").prompts if warms_up else []
 
 
 def train_spec(args: argparse.Namespace) -> TrainSpec:

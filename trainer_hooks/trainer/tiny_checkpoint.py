@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 PAD, EOS, UNKNOWN = "<pad>", "<eos>", "<unk>"
+_SPECIAL = {"pad_token": PAD, "eos_token": EOS, "unk_token": UNKNOWN}
 #: The config fields that each `model_type` needs in addition to its sizes.
 KINDS: dict[str, dict[str, Any]] = {
     "llama": {},
@@ -81,8 +82,7 @@ def make_checkpoint(
         model = transformers.AutoModelForCausalLM.from_config(config)
     directory = Path(directory)
     _tokenizer(vocabulary, chat_template).save_pretrained(str(directory))
-    special = {"pad_token": PAD, "eos_token": EOS, "unk_token": UNKNOWN}
-    (directory / "special_tokens_map.json").write_text(json.dumps(special, indent=2) + "\n")
+    (directory / "special_tokens_map.json").write_text(json.dumps(_SPECIAL, indent=2) + "\n")
     transformers.utils.logging.disable_progress_bar()
     model.save_pretrained(directory)
     return directory
@@ -95,9 +95,7 @@ def _tokenizer(vocabulary: list[str], chat_template: str | None) -> Any:
     tokenizer = Tokenizer(models.WordLevel({token: i for i, token in enumerate(vocabulary)}, unk_token=UNKNOWN))
     tokenizer.pre_tokenizer = pre_tokenizers.Split(Regex(r"[\s\S]"), "isolated")
     tokenizer.decoder = decoders.Fuse()
-    fast = transformers.PreTrainedTokenizerFast(
-        tokenizer_object=tokenizer, pad_token=PAD, eos_token=EOS, unk_token=UNKNOWN
-    )
+    fast = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, **_SPECIAL)
     fast.chat_template = chat_template
     return fast
 
