@@ -71,6 +71,7 @@ MODULES = moved_modules(
     hosts.slime_manager -> frameworks.slime.manager
     hosts.slime_request_migration -> frameworks.slime.request_migration
     hosts.slime_weights -> frameworks.slime.weights
+    trainer.checkpoint_shapes -> trainer.checkpoint_files
     training -> trainer.step: advantages forward logprobs losses microbatches objectives routing_replay worker
     training.group -> trainer.step.driver
     training.rank -> trainer.step.training_rank
@@ -128,6 +129,7 @@ NAMES = moved_names(
     slime -> slime: HOST=FRAMEWORK
     slime -> frameworks.slime.version: keeps_engines=is_v0_4
     trainer.checkpoint -> trainer.checkpoint_files: check_checkpoints first_day goes_on loaded_state
+    trainer.data -> trainer.prompt_files: split_slice
     trainer.report -> trainer.profiling: Profile chrome_trace
     trainer.step.forward -> trainer.step.microbatches: COLUMNS MicroBatch micro_batches
     trainer.step.forward -> trainer.step.objectives: OBJECTIVES Result policy_objective response_logprobs

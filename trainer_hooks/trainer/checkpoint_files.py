@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 import json
 import logging
+import math
 from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from copy import copy
@@ -15,12 +17,13 @@ from typing import Any
 
 import torch
 
+from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.model.weights import WeightMap, hf_shapes
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, check_digest
 from trainer_hooks.compat.stored_runs import migrate_data_position, migrate_rank_state, migrate_run_state
 from trainer_hooks.formats import CHECKPOINT_FORMAT, check_format
 from trainer_hooks.log import iter_events
-from trainer_hooks.trainer.checkpoint_shapes import weight_mismatches
 from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.spill import Spill
 
@@ -188,6 +191,33 @@ def _check_weights(args: argparse.Namespace, directory: Path, files: list[str], 
     stages = [_mapped_rank(directory / files[stage * len(files) // pp])["model"] for stage in range(pp)]
     if mismatch := next(weight_mismatches(stages, read_architecture(source), tp, critic=critic), None):
         raise ValueError(f"--load: {directory} was saved with {mismatch}; use its model and options")
+
+
+def weight_mismatches(
+    stages: Sequence[Mapping[str, torch.Tensor]], model: Architecture, tp: int, *, critic: bool = False
+) -> Iterator[str]:
+    """Describe how saved weights differ from `model`. `stages` has the state dict of one rank per pipeline stage."""
+    layers = [len({name.split(".")[2] for name in stage if name.startswith("decoder.layers.")}) for stage in stages]
+    if sum(layers) != model.num_layers:
+        yield f"num_layers {sum(layers)} (now {model.num_layers})"
+        return
+    if model.tied_embeddings and not critic and "output_layer.weight" in stages[0]:
+        yield "untied embeddings (now tied)"
+    missing = hf_shapes(model).keys() - ({model.family.head} if critic else set())
+    for index, stage in enumerate(stages):
+        weights = WeightMap(model, tp, 0, sum(layers[:index]), value_head=critic)
+        for name, shard in stage.items():
+            try:
+                mapping = weights.mapping(name)
+            except KeyError:
+                yield f"{name}, which this model lacks"
+                continue
+            missing.difference_update(mapping.tensors)
+            size = sum(math.prod(shape) * mapping.copies.get(part, 1) for part, shape in mapping.tensors.items())
+            size //= tp if mapping.whole or mapping.dim is not None else 1
+            if shard.numel() != size:
+                yield f"{shard.numel()} values per rank in {name} (now {size})"
+    yield from (f"no {name}" for name in sorted(missing))
 
 
 def _mapped_rank(path: Path) -> dict[str, Any]:

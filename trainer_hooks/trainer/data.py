@@ -24,7 +24,6 @@ from typing import Any
 from megatron_rollout.compat._adapters import old_arguments, old_members
 from trainer_hooks.compat import _adapters as _old
 from trainer_hooks.trainer.prompt_files import read_records
-from trainer_hooks.trainer.prompt_files import split_slice as split_slice
 from trainer_hooks.trainer.prompt_values import column_of, decoded
 
 logger = logging.getLogger(__name__)

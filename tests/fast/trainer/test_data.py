@@ -17,7 +17,8 @@ from tokenizers.decoders import Fuse
 from tokenizers.models import WordLevel
 from transformers import PreTrainedTokenizerFast
 
-from trainer_hooks.trainer.data import PromptData, Sample, on_day, response_text, split_slice
+from trainer_hooks.trainer.data import PromptData, Sample, on_day, response_text
+from trainer_hooks.trainer.prompt_files import split_slice
 
 
 @pytest.fixture
