@@ -60,25 +60,6 @@ def parser() -> argparse.ArgumentParser:
     """Build the parser. Many flags have both SGLang's name and the trainer's."""
     made = _Parser(prog="megatron-rollout-server", description=__doc__.splitlines()[0], allow_abbrev=False)
     made.add_argument("--version", action="version", version=f"megatron-rollout {__version__}")
-    _add_model_and_layout(made)
-    add_speculation_flags(made)
-    for flag in ENGINE_FLAGS:
-        flag.add_to(made, "Engine", "server")
-    _add_http(made)
-    add = option_group(made, "Process")
-    add("--base-gpu-id", int, "The first GPU of this node's ranks, among the visible ones.", 0)
-    add("--gpu-id-step", int, "The distance between the GPUs of two ranks.", 1)
-    add("--nnodes", int, "Number of nodes that the server spans.", 1)
-    add("--node-rank", int, "Rank of this node.", 0)
-    add("--dist-init-addr --nccl-init-addr", str, "HOST:PORT for the rendezvous of the nodes.")
-    add("--random-seed --seed", int, "Process RNG seed (default: 1). For repeatable samples, give requests a seed.", 1)
-    add("--gated-launch-port", int, "Use no GPU memory until this port receives POST /gate/activate.")
-    add("--end-with-parent", None, "Exit when the parent process exits.")
-    add("--faults-from-stdin", None, argparse.SUPPRESS)
-    return made
-
-
-def _add_model_and_layout(made: argparse.ArgumentParser) -> None:
     add = option_group(made, "Model and memory")
     add("--model-path --model --hf-checkpoint", str, "Checkpoint directory, or its Hub name.", required=True)
     add("--tokenizer-path --tokenizer", str, "Tokenizer directory or Hub name (default: the checkpoint's tokenizer).")
@@ -100,9 +81,9 @@ def _add_model_and_layout(made: argparse.ArgumentParser) -> None:
     add("--enable-dp-attention", None, "With --dp-size, the form of --attn-dp-size before SGLang 1.0.")
     add("--dp-size --dp --data-parallel-size", int, "Number of groups for --enable-dp-attention.", 1)
     add("--ep-size --ep --expert-parallel-size", int, "Ignored. MoE experts are sharded across the TP ranks.", 1)
-
-
-def _add_http(made: argparse.ArgumentParser) -> None:
+    add_speculation_flags(made)
+    for flag in ENGINE_FLAGS:
+        flag.add_to(made, "Engine", "server")
     add = option_group(made, "HTTP")
     add("--host", str, "Address to listen on. Protect any other than loopback with --api-key.", "127.0.0.1")
     add("--port", int, "Port to listen on (default: any free port).", 0)
@@ -119,6 +100,17 @@ def _add_http(made: argparse.ArgumentParser) -> None:
     add("--enable-return-top-p-token-ids", None, "Return each token's nucleus if top_p < 1, as slime expects.")
     add("--enable-score-centering", None, "Return binary top logprobs and those of each nucleus, as slime expects.")
     add("--scale-prompt-logprobs", None, "Apply the sampling temperature to prompt logprobs too. SGLang does not.")
+    add = option_group(made, "Process")
+    add("--base-gpu-id", int, "The first GPU of this node's ranks, among the visible ones.", 0)
+    add("--gpu-id-step", int, "The distance between the GPUs of two ranks.", 1)
+    add("--nnodes", int, "Number of nodes that the server spans.", 1)
+    add("--node-rank", int, "Rank of this node.", 0)
+    add("--dist-init-addr --nccl-init-addr", str, "HOST:PORT for the rendezvous of the nodes.")
+    add("--random-seed --seed", int, "Process RNG seed (default: 1). For repeatable samples, give requests a seed.", 1)
+    add("--gated-launch-port", int, "Use no GPU memory until this port receives POST /gate/activate.")
+    add("--end-with-parent", None, "Exit when the parent process exits.")
+    add("--faults-from-stdin", None, argparse.SUPPRESS)
+    return made
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:

@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Sequence
 
-from megatron_rollout.config import ConfigError
 from megatron_rollout.serve.args import parse, parser
 from megatron_rollout.serve.rank_process import CellEnded, RankProcess, kill_ranks
 from megatron_rollout.serve.standby import inherited_ranks
@@ -40,7 +39,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if not (started := inherited_ranks()) and not given.gated_launch_port and "torch" not in sys.modules:
             started = [RankProcess.start(reads_stdin=given.faults_from_stdin)]
         run_cell(started[0].call(parse, argv) if started else parse(argv), started)
-    except (CellEnded, ConfigError, ValueError, OSError) as error:
+    except (CellEnded, ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
     finally:
         kill_ranks(started)

@@ -5,15 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.engine.cache.cache_size import cache_size, kv_bytes_per_sample
 from megatron_rollout.engine.sampler.memory import sampling_bytes
 from megatron_rollout.model.architecture import Architecture, MoEConfig
-
-if TYPE_CHECKING:
-    from megatron_rollout.model.weights import Mapping
 
 _BFLOAT16_BYTES = 2
 _FP8_BYTES = 1 + 4 / 128**2  # Each block has a float32 scale.
@@ -40,7 +36,7 @@ def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
     With attention DP, `tp` is the size of one group, here and in the functions below.
     """
     from megatron_rollout.model.fp8_layout import fp8_parameters  # These are imported late, because they load torch.
-    from megatron_rollout.model.tensor_names import layer_mappings, outer_mappings
+    from megatron_rollout.model.tensor_names import Mapping, layer_mappings, outer_mappings
 
     a = architecture.over(tp)
 

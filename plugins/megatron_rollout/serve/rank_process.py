@@ -88,7 +88,6 @@ class RankProcess:
             self.pipe.send((function, args))
             if not self.pipe.poll(START_S):
                 raise CellEnded(f"a rank did not finish its imports within {START_S:g} s")
-            result: T
             result, problem = self.pipe.recv()
         except (EOFError, ConnectionError):
             raise CellEnded(f"a rank exited during startup ({self.ending()})") from None

@@ -157,9 +157,8 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
         if http:
             print(f"The server is ready: {summary}", file=sys.stderr, flush=True)
             print(http.url, flush=True)
-        while all(rank.process.poll() is None for rank in ranks):
+        while not (ended := [rank for rank in ranks if rank.process.poll() is not None]):
             time.sleep(_POLL_S)
-        ended = [rank for rank in ranks if rank.process.poll() is not None]
         gone = min(ended, key=lambda rank: rank.process.returncode)  # A rank killed by a signal is the root cause.
         raise CellEnded(f"rank {gone.number} of cell 0 is gone ({gone.ending()})")
     finally:  # Free the GPU memory before exiting.
