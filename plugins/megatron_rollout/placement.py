@@ -44,7 +44,9 @@ def start_ray(**options: Any) -> None:
         try:
             reason = "Ray's API server queries cloud metadata addresses, even without a dashboard."
             no_api_server = patched("ray._private.node.Node", "start_api_server", lambda node, **_: None, reason=reason)
-            with no_api_server, _loopback_only() if local else contextlib.nullcontext():
+            reason = "Make a local Ray node listen on loopback only."  # By default, it accepts work on every interface.
+            loopback_only = patched("ray._private.ray_constants", "ENABLE_RAY_CLUSTER", False, reason=reason)
+            with no_api_server, loopback_only if local else contextlib.nullcontext():
                 ray.init(log_to_driver=False, logging_level="ERROR", include_dashboard=False, **options)
             if callable(handler) and threading.current_thread() is threading.main_thread():
                 signal.signal(signal.SIGTERM, handler)  # Restore the caller's handler, which Ray replaced.
@@ -75,15 +77,6 @@ def connected_ray() -> Iterator[None]:
         yield
     finally:
         ray.shutdown()
-
-
-@contextlib.contextmanager
-def _loopback_only() -> Iterator[None]:
-    """Bind a starting node to the loopback address. By default, Ray accepts work on every interface."""
-    from ray._private import ray_constants
-
-    with patched(ray_constants, "ENABLE_RAY_CLUSTER", False, reason="Make a local Ray node listen on loopback only."):
-        yield
 
 
 def _kill_ray_children() -> None:
