@@ -11,9 +11,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from megatron.core.pipeline_parallel import get_forward_backward_func
-from megatron.core.pipeline_parallel.utils import is_pp_last_stage
 
 from megatron_rollout.device import device
+from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.model.layers.moe import Router
 from trainer_hooks.trainer.step.microbatches import MicroBatch
 from trainer_hooks.trainer.step.objectives import OBJECTIVES
@@ -54,15 +54,14 @@ def forward_backward(model: torch.nn.Module, batches: Sequence[MicroBatch], obje
     """
     results, groups = _run_schedule(model, batches, OBJECTIVES[objective], train=True), batches[0].groups
     names: list[list[str]] = [sorted(results[0]) if results else []]
-    last = dist.get_global_rank(groups.pp, groups.pp.size() - 1)
     if groups.pp.size() > 1:
-        dist.broadcast_object_list(names, src=last, group=groups.pp)
+        dist.broadcast_object_list(names, group=groups.pp, group_src=groups.pp.size() - 1)
     values = torch.zeros(len(names[0]), dtype=torch.float64, device=device())
     for metrics in results:
         values += torch.stack([metrics[name].detach().double() for name in names[0]])
     dist.all_reduce(values, group=groups.dp_cp)
     if groups.pp.size() > 1:
-        dist.broadcast(values, src=last, group=groups.pp)
+        dist.broadcast(values, group=groups.pp, group_src=groups.pp.size() - 1)
     return dict(zip(names[0], values.tolist(), strict=True)) | _routing_mismatch(model, batches)
 
 
@@ -93,13 +92,10 @@ def forward_only(
     model.eval()
     results = _run_schedule(model, batches, lambda b, out: b.responses(read(b, out)), train=False)
     model.train(was_training)
-    found = dict(pair for result in results for pair in result) if is_pp_last_stage(groups.pp) else {}
-    if groups.dp.size() > 1:
-        parts: list[Any] = [None] * groups.dp.size()
-        dist.all_gather_object(parts, found, group=groups.dp)
-        found = {row: value for part in parts for row, value in part.items()}
+    own = [pair for result in results for pair in result]  # Only the last pipeline stage has results.
+    found = dict(pair for part in from_all_ranks(own, groups.dp) for pair in part)
     if groups.pp.size() > 1:
         box = [found]
-        dist.broadcast_object_list(box, src=dist.get_global_rank(groups.pp, groups.pp.size() - 1), group=groups.pp)
+        dist.broadcast_object_list(box, group=groups.pp, group_src=groups.pp.size() - 1)
         found = box[0]
     return [found[row] for row in sorted(found)]

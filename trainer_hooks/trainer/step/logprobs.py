@@ -50,8 +50,7 @@ def token_logprobs_and_entropy(
         vocab_size = logits.shape[1] * (1 if group is None else group.size())
         divisors = torch.full(targets.shape, divisor, dtype=torch.float32, device=logits.device)
         exact = exact_logprobs(logits.detach(), targets, divisors, vocab_size, group=group)
-    logprobs, entropy = _TokenScores.apply(logits, targets, divisor, group, exact)
-    return logprobs, entropy
+    return _TokenScores.apply(logits, targets, divisor, group, exact)
 
 
 class _TokenScores(torch.autograd.Function):

@@ -44,9 +44,7 @@ class MicroBatch:
     """
 
     def __init__(self, pack: PackedBatch, shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> None:
-        """Build this rank's part of `pack`. The `COLUMNS` of `shard` are CPU tensors, and `layers` is the model's
-        depth.
-        """
+        """Build this rank's part of `pack`. The `COLUMNS` of `shard` are CPU tensors. `layers` is the model's depth."""
         self.spec = spec
         self.groups = groups
         self.vocabulary_group = groups.tp if spec.tp > 1 else None

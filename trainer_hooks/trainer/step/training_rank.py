@@ -184,8 +184,7 @@ class TrainerRank:
 
     def gradients(self) -> list[torch.Tensor]:
         """Return this rank's flat gradient buffers, for an in-place all-reduce across cells."""
-        buffers = [*self.ddp.buffers, *self.ddp.expert_parallel_buffers]
-        return [b.grad_data for b in buffers]
+        return [buffer.grad_data for buffer in (*self.ddp.buffers, *self.ddp.expert_parallel_buffers)]
 
     def step(self) -> dict[str, float]:
         """Apply the gradient, which the caller has checked to be finite, and return `grad_norm` and `lr`."""

@@ -187,8 +187,7 @@ class TrainerWorker(CellRank, RolloutWorker):
         return [x.numpy() for x in found] if dist.get_rank() == 0 else None
 
     def _fetch(self, shard: Shard) -> Mapping[str, Any]:
-        data: Mapping[str, Any] = ray.get(shard[0], timeout=self.timeouts.progress_s)
-        return data
+        return ray.get(shard[0], timeout=self.timeouts.progress_s)
 
     @at_work("train")
     def train(self, number: int, step: Step, shard: Shard, objective: str = "policy") -> dict[str, float] | None:
