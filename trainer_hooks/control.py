@@ -64,11 +64,11 @@ class ControlServer:
         self.token = secrets.token_urlsafe(24)
         self._faults, self._trainers, self._owner, self._facts = faults, trainers, owner, facts
         run = Path(args.output_dir)
-        served = [
+        served = [  # Starlette runs the read-only endpoints in its thread pool.
             *routes(run, None if is_loopback(args.control_host) else self.token),
             Route("/status", lambda request: JSONResponse(self.status())),
             Route("/cells", self._cells),
-            Route("/metrics", self._metrics),
+            Route("/metrics", lambda request: Response(prometheus(self.status()), media_type=CONTENT_TYPE_LATEST)),
             Route("/cells/{side}/{cell:int}", self._change, methods=["PATCH"]),
         ]
         if args.enable_fault_injection:
@@ -99,14 +99,9 @@ class ControlServer:
         self._handle.stop()
         self._file.unlink(missing_ok=True)
 
-    # -- read-only endpoints, which Starlette runs in its thread pool --------------------------------------------------
-
     def _cells(self, request: Request) -> Response:
         status = self.status()
         return JSONResponse({side: status[side] for side in SIDES})
-
-    def _metrics(self, request: Request) -> Response:
-        return Response(prometheus(self.status()), media_type=CONTENT_TYPE_LATEST)
 
     # -- mutating endpoints --------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from statistics import fmean
 
-from trainer_hooks.ledger import Ledger
+from trainer_hooks.ledger import Ledger, owner_of
 from trainer_hooks.log import Event
 
 logger = logging.getLogger(__name__)
@@ -192,7 +192,7 @@ class RunHealth:
             self._rollouts[-1].disturbed = True  # A framework's dead server is logged only at the next weight update.
 
     def _on_cell_suspended(self, event: Event) -> None:
-        self._down.add(("rollout" if event["side"] == "rollout" else event.get("role", "actor"), event["cell"]))
+        self._down.add(owner_of(event.fields))
         self._disturb()
 
     def _on_straggler(self, event: Event) -> None:

@@ -42,7 +42,4 @@ def span(track: str, name: str, **details: Any) -> Iterator[None]:
 
 def take_spans() -> list[Span]:
     """Return and clear the recorded spans, ordered by their end."""
-    taken = []
-    while _spans:
-        taken.append(_spans.popleft())
-    return taken
+    return [_spans.popleft() for _ in range(len(_spans))]  # Other threads may append meanwhile.

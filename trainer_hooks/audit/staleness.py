@@ -41,12 +41,10 @@ class StalenessRules(Rules):
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
-        self._checks = False
         self._checked: set[int] = set()
         self._served: set[int] = set()
 
     def on_run_started(self, event: Event) -> None:
-        self._checks = False
         self._checked.clear()
         self._served.clear()
 
@@ -55,7 +53,6 @@ class StalenessRules(Rules):
             self._served.add(event["version"])
 
     def on_weight_versions(self, event: Event) -> Problems:
-        self._checks = True
         self._checked.add(event["rollout_id"])
         oldest = event["oldest"]
         newest = event["newest"]
@@ -69,7 +66,7 @@ class StalenessRules(Rules):
             yield f"{count} samples came from weight version {version} instead of {allowed}, and were not trained"
 
     def on_accepted(self, event: Event) -> Problems:
-        if self._checks and event["rollout_id"] not in self._checked:
+        if self._checked and event["rollout_id"] not in self._checked:
             yield f"the weight versions of rollout {event['rollout_id']} were not checked"
 
 
