@@ -72,18 +72,6 @@ def problem_of(schedule: Schedule, events: Sequence[Event]) -> str:
     return ""
 
 
-class _ForkedRun(TrainerRun):
-    """A run whose processes are in the sessions of the fork servers."""
-
-    def __init__(self, servers: ForkServers, output: Path, options: Sequence[str], program: Sequence[str]) -> None:
-        self._servers = servers
-        super().__init__(output, options, program)
-
-    @property
-    def pids(self) -> list[int]:
-        return super().pids + self._servers.forks()
-
-
 @dataclass(frozen=True)
 class ForkingSlime(Slime):
     """Starts runs from fork servers. `variables` make a process use them, and `rollout_python` sets these."""
@@ -93,8 +81,7 @@ class ForkingSlime(Slime):
     servers: ForkServers = field(repr=False)
 
     def start(self, job: Path, output: Path, options: Sequence[str], runner: str = "train_host") -> TrainerRun:
-        program = ["env", *(f"{name}={value}" for name, value in self.variables.items()), *self._program(job, runner)]
-        return _ForkedRun(self.servers, output, options, program)
+        return TrainerRun(output, options, self._program(job, runner), self.variables, forks=self.servers.forks)
 
 
 @contextlib.contextmanager

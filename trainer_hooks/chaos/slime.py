@@ -185,15 +185,11 @@ def framework_trials(trials: Iterable[Trial], policy: str | None = None) -> list
 
     Exceptions and pauses in slime's checkpointing or in a server are left out, because slime handles them itself.
     """
-
-    def exists(broken: Fault) -> bool:
-        own = broken.moment == "checkpoint" or broken.side == "rollout"
-        return broken.how == "SIGKILL" or not own
-
     return [
         replace(trial, setup=Setup(trial.setup.cells, policy or trial.setup.policy, "slime"))
         for trial in trials
-        if trial.setup.kind == "plain" and all(map(exists, trial.breaks))
+        if trial.setup.kind == "plain"
+        and all(one.how == "SIGKILL" for one in trial.breaks if one.moment == "checkpoint" or one.side == "rollout")
     ]
 
 

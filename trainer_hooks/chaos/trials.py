@@ -16,7 +16,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import attrgetter
@@ -252,7 +252,10 @@ BUILT_IN = (sys.executable, "-m", "trainer_hooks.trainer")
 
 
 class TrainerRun:
-    """A training run in a session of its own, with `output` as its output directory. Leaving the context kills it."""
+    """A training run in a session of its own, with `output` as its output directory. Leaving the context kills it.
+
+    `forks` returns the pids of the run's processes in other sessions, such as those of fork servers.
+    """
 
     def __init__(
         self,
@@ -260,9 +263,12 @@ class TrainerRun:
         options: Sequence[str],
         program: Sequence[str] = BUILT_IN,
         environment: Mapping[str, str] = MappingProxyType({}),
+        *,
+        forks: Callable[[], list[int]] = list,
     ) -> None:
         output.mkdir(parents=True, exist_ok=True)
         self.output = output
+        self._forks = forks
         self._not_ours = set(os.listdir(_SHARED))
         # A replacement's imports take 5 s with cached bytecode, and three times as long without it.
         variables = os.environ | {"PYTHONDONTWRITEBYTECODE": ""} | dict(environment)
@@ -311,11 +317,11 @@ class TrainerRun:
     def pids(self) -> list[int]:
         """Return the pids of the run's live processes."""
         everybody = (int(name) for name in os.listdir("/proc") if name.isdigit())
-        return [pid for pid in everybody if (stat := process_stat(pid)) and stat[2] == self.process.pid]
+        return [pid for pid in everybody if (stat := process_stat(pid)) and stat[2] == self.process.pid] + self._forks()
 
     def left_behind(self) -> list[str]:
         """List the run's leaked processes and shared memory files. Ports are freed with their processes."""
-        processes = [f"process {pid} ({_name(pid)})" for pid in self.pids]
+        processes = [f"process {pid} ({_proc_file(pid, 'comm').strip() or 'gone by now'})" for pid in self.pids]
         self._note_shared_memory()
         files = self.shared_memory.intersection(os.listdir(_SHARED))
         return processes + [f"shared memory {name}" for name in sorted(files)]
@@ -412,15 +418,14 @@ def _events(output: Path) -> list[Event]:
     return read_events(log) if log.exists() else []
 
 
-def _name(pid: int) -> str:
+def _proc_file(pid: int, name: str) -> str:
+    """Return a process's file in /proc, or "" if the process is gone."""
     with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/comm").read_text().strip()
-    return "gone by now"
+        return Path(f"/proc/{pid}/{name}").read_text()
+    return ""
 
 
 def _owned_by(pid: int, names: set[str]) -> set[str]:
     """Return the shared memory files in `names` that `pid` has mapped or that torch named after it."""
-    mapped = ""
-    with contextlib.suppress(OSError):
-        mapped = Path(f"/proc/{pid}/maps").read_text()
+    mapped = _proc_file(pid, "maps")
     return {name for name in names if f" {_SHARED}/{name}\n" in mapped or name.startswith(f"torch_{pid}_")}

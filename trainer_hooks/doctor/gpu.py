@@ -6,7 +6,6 @@ import shlex
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from importlib import metadata
 from pathlib import Path
 
 import httpx
@@ -20,6 +19,7 @@ from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.types import RolloutSpec
 from trainer_hooks.doctor.checks import ERROR, OK, WARNING, Finding
 from trainer_hooks.doctor.comparison import Comparison
+from trainer_hooks.doctor.probe import installed_version
 from trainer_hooks.doctor.server import NotChecked, ServerFailed, start
 
 _PACKAGES = ("torch", "triton", "megatron-core", "flash-attn-4", "transformers")
@@ -61,6 +61,7 @@ def _alternatives(
     """Yield changes that turn off a part of this server, the cheapest first, each as advice and as a command line."""
     engine = spec.engine
     with_prefixes = engine.prefix_caching and failed <= {"prefix hit", "weight update", "preemption"}
+    with_flash = engine.attention_backend != "triton" and installed_version("flash-attn-4")
     for applies, added, removed in (
         (failed == {"sleep"} and engine.kv_cache_management_mode == "offload", "--rollout-kv-mode recompute", ""),
         (failed == {"sleep"} and spec.releasable_weights, "", "--enable-memory-saver"),
@@ -70,7 +71,7 @@ def _alternatives(
         (engine.kv_cache_dtype != "auto", "--kv-cache-dtype auto", ""),
         (fp8, "--rollout-fp8-weights dequantize", ""),
         (spec.attention_dp > 1, "--dp-size 1", ""),
-        (engine.attention_backend != "triton" and _version("flash-attn-4"), "--rollout-attention-backend triton", ""),
+        (with_flash, "--rollout-attention-backend triton", ""),
         (engine.attention_backend != "torch", "--rollout-attention-backend torch", "--true-on-policy"),
     ):
         advice = [f"with {added}"] * bool(added) + [f"without {removed}"] * (removed in flags)
@@ -90,10 +91,6 @@ def _remedy(flags: Sequence[str], spec: RolloutSpec, fp8: bool, failed: set[str]
         if all(one.level != ERROR for one in examine(changed, *settings, logs / f"retry-{len(tried)}.log", {})):
             return f"No check fails {advice}."
     return f"It also fails {', or '.join(tried)}." if tried else "No flag avoids that."
-
-
-def _version(package: str) -> str:
-    return next((found.version for found in metadata.distributions(name=package)), "")
 
 
 def main(flags: Sequence[str]) -> int:
@@ -116,7 +113,7 @@ def main(flags: Sequence[str]) -> int:
         verdict = "PASSED."
     if speeds:
         verdict += f" Tokens per second by batch size: {', '.join(f'{n}: {speed:.0f}' for n, speed in speeds.items())}."
-    versions = [f"{package} {version}" for package in _PACKAGES if (version := _version(package))]
+    versions = [f"{package} {version}" for package in _PACKAGES if (version := installed_version(package))]
     print(f"Report to paste into an issue:\n```text\nmegatron-rollout {__version__}, {', '.join(versions)}")
     gpus = f"{spec.tp * spec.pp} x {torch.cuda.get_device_name()}"
     print(f"{gpus}, CUDA {torch.version.cuda}, NCCL {device.nccl_version()}")

@@ -70,14 +70,14 @@ def _unmet(requirements: Iterable[str]) -> dict[str, str]:
     unmet = {}
     for requirement in map(Requirement, requirements):
         if requirement.specifier and requirement.marker is None:
-            try:
-                found = metadata.version(requirement.name)
-            except metadata.PackageNotFoundError:
-                unmet[str(requirement)] = "not installed"
-                continue
-            if not requirement.specifier.contains(found, prereleases=True):
-                unmet[str(requirement)] = found
+            found = installed_version(requirement.name)
+            if not found or not requirement.specifier.contains(found, prereleases=True):
+                unmet[str(requirement)] = found or "not installed"
     return unmet
+
+
+def installed_version(package: str) -> str:
+    return next((found.version for found in metadata.distributions(name=package)), "")
 
 
 def _import_engine() -> None:

@@ -23,8 +23,7 @@ import wrapt
 from megatron_rollout.patches import patch, patched
 from trainer_hooks.frameworks.miles.version import is_package
 
-_find: Any = importlib.util.find_spec
-_slime = _find("slime")
+_slime = importlib.util.find_spec("slime")
 #: The framework of this environment. slime's environment also contains the package miles.
 FRAMEWORK = "slime" if _slime and _slime.origin else "miles"
 #: The package miles-rl is Miles as of May 2026, without its scripts.
@@ -156,16 +155,11 @@ def _sort_gpus_by_node(module: Any) -> None:
     def create_sorted(count: int) -> Any:
         group, bundles, gpus = create(count)
         nodes = ray.util.placement_group_table(group)["bundles_to_node_id"]
-        places = sorted(zip(bundles, gpus, strict=True), key=lambda one: (_node_order(nodes[one[0]]), int(one[1])))
+        order = {node["NodeID"]: int(node["Labels"].get("testbed-order", 0)) for node in ray.nodes()}
+        places = sorted(zip(bundles, gpus, strict=True), key=lambda one: (order[nodes[one[0]]], int(one[1])))
         return group, [bundle for bundle, _ in places], [gpu for _, gpu in places]
 
     _stand_in(module, "_create_placement_group", create_sorted)
-
-
-def _node_order(node: str) -> int:
-    import ray
-
-    return int(next(one for one in ray.nodes() if one["NodeID"] == node)["Labels"].get("testbed-order", 0))
 
 
 @wrapt.when_imported("slime.backends.sglang_utils.deployment")  # slime 0.4.0 starts it there.
@@ -199,11 +193,8 @@ def load_checkpoints_into_torch_adam(module: Any) -> None:
         return
     optimizer = module.DistributedOptimizer
     sharded_state_dict, load_state_dict = optimizer.sharded_state_dict, optimizer.load_state_dict
-
-    get_state, set_state = (
-        optimizer._get_main_param_and_optimizer_states,
-        optimizer._set_main_param_and_optimizer_states,
-    )
+    get_state = optimizer._get_main_param_and_optimizer_states
+    set_state = optimizer._set_main_param_and_optimizer_states
 
     def get_without_counter(self: Any, parameter: Any) -> dict[str, Any]:
         return {name: tensor for name, tensor in get_state(self, parameter).items() if name != "step"}

@@ -60,7 +60,8 @@ class Nodes:
 
     def kill(self, node: Any) -> None:
         """Kill a node and every process on it without notice."""
-        for process in _processes(node):
+        raylet = psutil.Process(node.all_processes["raylet"][0].process.pid)
+        for process in [raylet, *raylet.children(recursive=True)]:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         self.cluster.remove_node(node, allow_graceful=False)
@@ -93,11 +94,6 @@ def listener(port: int | None) -> psutil.Process:
             if any(one.laddr.port == port and not one.raddr for one in process.net_connections("tcp")):
                 return process
     raise LookupError(f"no process of this run listens on port {port}")
-
-
-def _processes(node: Any) -> list[psutil.Process]:
-    raylet = psutil.Process(node.all_processes["raylet"][0].process.pid)
-    return [raylet, *raylet.children(recursive=True)]
 
 
 @contextlib.contextmanager

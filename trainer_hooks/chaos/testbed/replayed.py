@@ -7,7 +7,6 @@ from typing import Any
 
 
 def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: bool = False) -> Any:
-    """Generate as usual, but return the recorded samples of this rollout, so that runs can be compared."""
     from slime.observability.rollout_data_utils import load_debug_rollout_data
     from slime.rollout import sglang_rollout
 
