@@ -73,9 +73,9 @@ def dense(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def experts(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    from trainer_hooks.chaos.testbed.job import make_job
+    from moe_job import make_moe_job
 
-    return make_job(tmp_path_factory.mktemp("experts"), experts=8)
+    return make_moe_job(tmp_path_factory.mktemp("experts"))
 
 
 @pytest.fixture(scope="session")

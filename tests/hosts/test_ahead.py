@@ -11,9 +11,10 @@ import fake_rollouts
 import pytest
 import torch
 from fake_rollouts import AHEAD, FILTERED, REWARDED, Run, parsed, reward
+from framework_modules import framework_module
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.servers.staleness import flattened

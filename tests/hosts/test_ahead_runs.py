@@ -13,13 +13,14 @@ import pytest
 import torch
 import transformers
 from fake_rollouts import Servers
+from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running
+from moe_job import make_moe_job
 from test_true_on_policy import INTERPRETED, interpreted_servers  # noqa: F401
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.slime import weights
 from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import framework_module
 from trainer_hooks.frameworks.checkpoints.directories import track
 from trainer_hooks.log import read_events
 
@@ -99,7 +100,7 @@ def records(events):
 
 @pytest.mark.only("slime", "miles-0.1", "miles")
 def test_batches_follow_the_rule_with_routing_replay(tmp_path):
-    make_job(tmp_path / "job", experts=8, rollouts=0)
+    make_moe_job(tmp_path / "job", rollouts=0)
     options = "--num-rollout 3 --num-trainer-cells 1 --max-cell-restarts 0 --rollout-num-gpus 1"
     events = train(tmp_path, f"{options} --use-rollout-routing-replay --colocate")
     last = records(events)[2]["trained"]

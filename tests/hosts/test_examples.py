@@ -10,8 +10,8 @@ import example_cases as cases
 import httpx
 import pytest
 from example_stack import Script, Stack
+from framework_modules import framework_module
 
-from trainer_hooks.chaos.testbed.no_gpu import framework_module
 from trainer_hooks.frameworks.servers.router_fields import check_router
 
 pytestmark = pytest.mark.timeout(300)

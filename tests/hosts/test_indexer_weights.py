@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from framework_modules import framework_module
 
 from megatron_rollout.model.indexer_config import IndexerConfig
-from trainer_hooks.chaos.testbed.no_gpu import framework_module
 
 
 @pytest.mark.only("slime", "miles", "miles-0.1")

@@ -23,6 +23,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from framework_runs import LIMIT_S, PYTHON, break_in_update, breakable, job_processes, running, versions, wait_until
+from moe_job import make_moe_job
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
@@ -159,7 +160,7 @@ def test_colocated_moe_with_expert_parallelism_on_both_sides(tmp_path: Path) -> 
     options = f"""--num-rollout 2 --rollout-python {PYTHON} --colocate --no-offload-train --trainer-cell-size 2
         --expert-model-parallel-size 2 --rollout-num-gpus-per-engine 2 --sglang-ep-size 2 --check-weight-update-equal"""
     options += " --update-weight-buffer-size 1000000"  # slime shards only experts that fit in this buffer.
-    with running(make_job(tmp_path / "job", experts=8, rollouts=0), log := tmp_path / "log", *options.split()) as run:
+    with running(make_moe_job(tmp_path / "job", rollouts=0), log := tmp_path / "log", *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
 
 
@@ -198,7 +199,7 @@ def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None
 
     A cell dies and is replaced while the third rollout is generated. An engine then dies in a weight update.
     """
-    make_job(tmp_path / "job", experts=8, rollouts=0)
+    make_moe_job(tmp_path / "job", rollouts=0)
     output, log = tmp_path / "run", tmp_path / "log"
     options = f"""--script train_async.py --num-rollout {ROLLOUTS} --rollout-python {PYTHON} --output-dir {output}
         --num-trainer-cells 2 --on-cell-failure wait --inject-fault before_vote:SIGKILL:trainer:1@1

@@ -7,11 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from framework_modules import framework_module
 from names import differences
 from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 ROOT = Path(framework_module("utils").__path__[0]).parents[1]
 STARTER = {

@@ -14,8 +14,10 @@ import numpy as np
 import pytest
 import torch
 import transformers
+from framework_modules import framework_module
 from framework_runs import LIMIT_S, PLAIN_PYTHON
 from launched import train
+from moe_job import make_moe_job
 from safetensors.torch import save_file
 from worlds import Harness, TrainActor, World, answers, call, distance, weights, without_failures
 
@@ -26,7 +28,7 @@ from trainer_hooks.chaos.testbed import forks
 from trainer_hooks.chaos.testbed.fork_servers import fork_servers
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.job import options as local_layers
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.log import iter_events
@@ -89,7 +91,7 @@ def interpreted_servers(tmp_path_factory):
 
 def launch(directory, options, rollouts=3, experts=0, prepare=lambda job: None):
     """Run the framework's training script. Return all differences of old logprobs, and each logged metric's values."""
-    prepare(make_job(directory / "job", rollouts=rollouts, experts=experts))
+    prepare(make_moe_job(directory / "job", rollouts=rollouts, experts=experts))
     sizes = "--rollout-batch-size 2 --global-batch-size 4 --rollout-max-response-len 4"
     train(directory, f"{INTERPRETED} {sizes} --rollout-temperature 0.8 {options}", rollouts)
     differences = []

@@ -1,9 +1,10 @@
-"""The arguments that `Sample`, `CrossCellGroup`, `Fleet` and the launcher took in earlier releases."""
+"""The arguments that `Sample`, `CrossCellGroup`, `Fleet`, the launcher and `make_job` took in earlier releases."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 from megatron_rollout.compat.deprecation import warn
@@ -49,3 +50,14 @@ def host_keyword[T](current: Callable[..., T], *args: object, **kwargs: object) 
         warn(f"{current.__name__}(host=...) (now framework)")
         kwargs["framework"] = kwargs.pop("host")
     return current(*args, **kwargs)
+
+
+def experts_keyword(current: Callable[..., Path], *args: object, experts: int = 0, **kwargs: object) -> Path:
+    """Accept `experts=`, with which the testbed's `make_job` wrote an MoE model."""
+    job = current(*args, **kwargs)
+    if experts:
+        from trainer_hooks.compat.frozen.testbed_experts import replace_by_experts
+
+        warn("make_job(experts=...)")
+        replace_by_experts(job / "hf", experts)
+    return job

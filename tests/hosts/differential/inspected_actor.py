@@ -10,11 +10,12 @@ import queue
 from pathlib import Path
 
 import torch
+from framework_modules import framework_module
 from megatron.core import parallel_state as mpu
 from megatron.core.dist_checkpointing import strategies
 from worlds import TrainActor
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 
 class _FileQueue:

@@ -21,12 +21,14 @@ import ray
 import torch
 from cells import whole_batch
 from drawn_options import BATCH, ROLLOUTS, STEPS, Trial
+from framework_modules import framework_module
 from inspected_actor import InspectedActor
+from moe_job import make_moe_job
 from worlds import Harness
 
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.chaos.testbed import job
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks import launch
 from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.run import run_of
@@ -60,7 +62,7 @@ def model_directory(root: Path, model: str, layers: int) -> Path:
     for module in _PRELOAD:
         importlib.import_module(module)
     forked.serve_forks_of_this_process()
-    directory = job.make_job(root / f"{model}-{layers}", experts=4 * (model == "moe"), rollouts=0, layers=layers)
+    directory = make_moe_job(root / f"{model}-{layers}", experts=4 * (model == "moe"), rollouts=0, layers=layers)
     maker = Job(Trial({"model": model, "dtype": "float32"}), directory, directory)
     empty = "--load", f"{directory}/none", "--ref-load", f"{directory}/iter_0000000"
     with maker.alone(*empty, "--save", f"{directory}/start", "--save-interval", "1", "--no-save-optim") as trainer:

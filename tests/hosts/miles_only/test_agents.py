@@ -21,12 +21,12 @@ import httpx
 import pytest
 import torch
 import transformers
+from framework_modules import framework_module
 from framework_runs import PYTHON
 from ray import cloudpickle
 
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.chaos.testbed.no_gpu import framework_module
 from trainer_hooks.chaos.testbed.train_host import live_options, servers
 from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.router_fields import check_router

@@ -13,12 +13,12 @@ from typing import Any
 
 import pydantic
 import pytest
+from framework_modules import framework_module
 from scripts import alone
 
 from megatron_rollout.serve import args as serve_args
 from trainer_hooks import miles
 from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.no_gpu import framework_module
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launch import install
 

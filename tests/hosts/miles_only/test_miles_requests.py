@@ -13,11 +13,11 @@ import httpx
 import pytest
 import torch
 import torch.distributed as dist
+from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running, versions
+from moe_job import make_moe_job
 from transformers import AutoModelForCausalLM
 
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import framework_module
 from trainer_hooks.chaos.testbed.train_host import servers
 
 pytestmark = pytest.mark.only("miles")
@@ -126,7 +126,7 @@ def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.M
     # The trainer and the servers start from different weights.
     options = f"""--num-rollout 2 --rollout-python {PYTHON} --use-rollout-routing-replay --global-batch-size 16
         --ci-test --ci-disable-weight-update-checker --save-debug-train-data {tmp_path}/{{rollout_id}}.trained"""
-    with running(make_job(tmp_path / "job", experts=8, rollouts=0), log := tmp_path / "log", *options.split()) as run:
+    with running(make_moe_job(tmp_path / "job", rollouts=0), log := tmp_path / "log", *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
     for rollout in range(2):
         data = torch.load(tmp_path / f"{rollout}.trained", weights_only=False)["rollout_data"]

@@ -3,15 +3,14 @@
 import pytest
 import torch
 from framework_runs import LIMIT_S, PYTHON, running, versions
-
-from trainer_hooks.chaos.testbed.job import make_job
+from moe_job import make_moe_job
 
 pytestmark = pytest.mark.only("slime")
 
 
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_slime_accepts_external_servers_with_routing_replay(tmp_path):
-    make_job(tmp_path / "job", experts=8, rollouts=0)
+    make_moe_job(tmp_path / "job", rollouts=0)
     options = f"""--servers --no-launcher --num-rollout 2 --rollout-python {PYTHON} --use-rollout-routing-replay
         --save-debug-rollout-data {tmp_path}/{{rollout_id}}.pt"""
     with running(tmp_path / "job", log := tmp_path / "log", *options.split()) as run:

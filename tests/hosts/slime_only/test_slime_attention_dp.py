@@ -8,9 +8,9 @@ import psutil
 import pytest
 import torch
 from framework_runs import LIMIT_S, PYTHON, job_processes, running, versions, wait_until
+from moe_job import make_moe_job
 
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.log import read_events
 
 ROLLOUTS = 3
@@ -34,7 +34,7 @@ def test_the_run_survives_a_rank_of_the_second_group(tmp_path):
         --rollout-num-gpus-per-engine 2 --sglang-enable-dp-attention --sglang-dp-size 2 --use-rollout-routing-replay
         --use-fault-tolerance --no-warm-spares --save-debug-rollout-data {tmp_path}/generated/{{rollout_id}}.pt
         --save-debug-train-data {tmp_path}/trained/{{rollout_id}}.pt"""
-    with running(make_job(tmp_path / "job", experts=8, rollouts=0), log, *options.split()) as run:
+    with running(make_moe_job(tmp_path / "job", rollouts=0), log, *options.split()) as run:
         wait_until((tmp_path / "generated" / "0.pt").exists, run, log, deadline)
         url, (_, second) = _server()
         assert httpx.get(f"{url}/server_info", trust_env=False).json()["attention_dp_size"] == 2

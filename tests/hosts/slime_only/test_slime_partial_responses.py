@@ -13,9 +13,9 @@ import psutil
 import pytest
 import torch
 from framework_runs import LIMIT_S, PYTHON, running
+from moe_job import make_moe_job
 
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.log import read_events
 
@@ -83,7 +83,7 @@ async def generate(args, sample, sampling_params):
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_saved_tokens_are_trained_with_their_nuclei_and_experts(tmp_path):
-    make_job(tmp_path / "job", experts=8, rollouts=0)
+    make_moe_job(tmp_path / "job", rollouts=0)
     output, log = tmp_path / "run", tmp_path / "log"
     options = f"""--num-rollout 1 --rollout-python {PYTHON} --output-dir {output} --num-trainer-cells 1
         --max-cell-restarts 0 --use-rollout-routing-replay --rollout-top-p 0.7

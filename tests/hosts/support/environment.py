@@ -17,7 +17,7 @@ def use_testbed() -> None:
     """Find the tests, the plugin and its stand-ins for GPUs, and stay on this machine."""
     # Ray's workers import some tests by name, for the functions that they give to the framework.
     tests = [HOSTS / name for name in ("", "support", "slime_only", "miles_only", "differential")]
-    _add_paths(*tests, ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT)
+    _add_paths(*tests, HOSTS / "support/site", ROOT / "plugins", ROOT)
     os.environ |= {
         "OMP_NUM_THREADS": "1",
         "HF_HUB_OFFLINE": "1",

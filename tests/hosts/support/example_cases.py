@@ -16,10 +16,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
+from framework_modules import framework_module as module
 from PIL import Image
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
-from trainer_hooks.chaos.testbed.no_gpu import framework_module as module
 
 IS_SLIME = FRAMEWORK == "slime"
 CHECKOUT = Path(module("utils").__path__[0]).parents[1]

@@ -6,9 +6,10 @@ from types import SimpleNamespace
 import ray
 import torch.distributed as dist
 from cells import Engine, Manager
+from framework_modules import framework_module
 from worlds import TrainActor
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.servers.control import entry_of
 from trainer_hooks.frameworks.servers.states import ServerEvent
 

@@ -15,10 +15,11 @@ from itertools import chain
 import httpx
 import numpy as np
 import pytest
+from framework_modules import framework_module
 
 from trainer_hooks.audit.staleness import AheadRules
 from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.launch import install

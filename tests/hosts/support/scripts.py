@@ -32,12 +32,13 @@ HERE = Path(__file__).parent
 if __name__ == "__main__":
     sys.path[:0] = [str(HERE), str(HERE.parents[2] / "plugins"), str(HERE.parents[2]), sys.argv[1]]
 
+from framework_modules import framework_module  # noqa: E402
 from script_tables import Example, estimate_memory, render  # noqa: E402
 
 from megatron_rollout.config import ConfigError, EngineConfig  # noqa: E402
 from megatron_rollout.model.families import FAMILIES  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module  # noqa: E402
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
 from trainer_hooks.frameworks.launch import install, launch  # noqa: E402
 
 LIMIT_S = 60

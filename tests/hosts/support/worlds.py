@@ -26,10 +26,11 @@ from unittest import mock
 
 import ray
 import torch
+from framework_modules import framework_module
 
 from trainer_hooks.chaos.slime import distance as distance
 from trainer_hooks.chaos.testbed.job import ROLLOUTS, options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 TIMEOUT_S = 120.0
 Weights = dict[str, torch.Tensor]

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import transformers
-from safetensors.torch import save_file
 
+from megatron_rollout.compat._adapters import adapted
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.compat._adapters import experts_keyword
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ROLLOUTS, PROMPTS, ANSWERS = 3, 4, 4
@@ -20,12 +20,11 @@ ROLLOUTS, PROMPTS, ANSWERS = 3, 4, 4
 ADAM_EPS = 1e-6
 
 
-def make_job(directory: Path, *, experts: int = 0, rollouts: int = ROLLOUTS, **shape: Any) -> Path:
-    """Write a Qwen3 job to `directory`, as an MoE model if `experts` > 0. `shape` is passed to `make_checkpoint`."""
+@adapted(experts_keyword)
+def make_job(directory: Path, *, rollouts: int = ROLLOUTS, **shape: Any) -> Path:
+    """Write a Qwen3 job to `directory`. `shape` is passed to `make_checkpoint`."""
     shape = {"characters": "abcdefghijklmnopqrstuvwxyz0123456789 ", "tied": False, "max_positions": 256, **shape}
     make_checkpoint(directory / "hf", **shape)
-    if experts:
-        _replace_by_experts(directory / "hf", experts)
     # An empty directory named like a Megatron checkpoint makes Miles start from the seeded weights.
     (directory / "iter_0000000").mkdir()
     (directory / "iter_0000000" / "none").touch()
@@ -50,42 +49,6 @@ def _sample(rng: random.Random, index: int) -> dict[str, object]:
         "rollout_log_probs": [-3.6 - rng.random() * 0.1 for _ in range(response)],
         "status": "completed",
     }
-
-
-def _replace_by_experts(directory: Path, experts: int) -> None:
-    """Write an MoE checkpoint with one tensor per expert, as on the Hub. `save_pretrained` would fuse them."""
-    dense = json.loads((directory / "config.json").read_text())
-    sizes = ("vocab_size", "hidden_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads", "head_dim")
-    others = ("intermediate_size", "max_position_embeddings", "tie_word_embeddings", "eos_token_id", "pad_token_id")
-    config = transformers.Qwen3MoeConfig(
-        **{name: dense[name] for name in (*sizes, *others)},
-        bos_token_id=None,
-        num_experts=experts,
-        num_experts_per_tok=2,
-        moe_intermediate_size=32,
-        norm_topk_prob=True,
-        mlp_only_layers=[],
-        architectures=["Qwen3MoeForCausalLM"],
-        dtype="float32",
-    )
-    torch.manual_seed(0)
-    tensors = {}
-    for name, tensor in transformers.Qwen3MoeForCausalLM(config).state_dict().items():
-        if name.endswith("experts.gate_up_proj"):
-            for i, (gate, up) in enumerate(expert.chunk(2) for expert in tensor):
-                tensors[name.replace("gate_up_proj", f"{i}.gate_proj.weight")] = gate.contiguous()
-                tensors[name.replace("gate_up_proj", f"{i}.up_proj.weight")] = up.contiguous()
-        elif name.endswith("experts.down_proj"):
-            for i, down in enumerate(tensor):
-                tensors[name.replace("down_proj", f"{i}.down_proj.weight")] = down.contiguous()
-        elif name.endswith("mlp.gate.weight"):
-            tensors[name] = tensor * 20  # Large router weights avoid near-ties that rounding could flip.
-            tensors[name.replace("weight", "e_score_correction_bias")] = torch.zeros(experts)
-        else:
-            tensors[name] = tensor.contiguous()
-    save_file(tensors, directory / "model.safetensors", metadata={"format": "pt"})
-    saved = config.to_dict() | {"num_experts": experts, "model_type": "qwen3_moe"}
-    (directory / "config.json").write_text(json.dumps(saved, indent=2, default=str))
 
 
 def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False) -> list[str]:

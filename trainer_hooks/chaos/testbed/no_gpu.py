@@ -34,11 +34,6 @@ def _stand_in(owner: Any, name: str, replacement: Any) -> Any:
     return patch(owner, name, replacement, reason="The chaos testbed runs the frameworks without GPUs.")
 
 
-def framework_module(name: str) -> Any:
-    """Import the module `name` of this environment's RL framework."""
-    return importlib.import_module(f"{FRAMEWORK}.{name}")
-
-
 @functools.cache  # Cached before `do_without_its_kernels` hides CUDA.
 def on_gpu() -> bool:
     """Return whether torch can use a GPU."""
@@ -286,42 +281,6 @@ def do_without_its_kernels(_: Any) -> None:
     with patched(torch.cuda, "is_available", lambda: False, reason="The chaos testbed has no SGLang kernels."):
         for name in ("layers.quantization", "server_args", "utils", "weight_sync.tensor_bucket"):
             importlib.import_module(f"sglang.srt.{name}")
-
-
-@wrapt.when_imported("slime.backends.sglang_utils.sglang_engine")
-def say_what_is_given_back(module: Any) -> None:
-    """Log the free GPU memory before and after each offload and onload of a server to $GPU_MEMORY_LOG."""
-    import torch
-
-    def logged(call: Any) -> Any:
-        @functools.wraps(call)
-        def wrapper(engine: Any, **tags: Any) -> Any:
-            before = torch.cuda.mem_get_info()[0]
-            answer = call(engine, **tags)
-            with open(path, "a") as log:
-                print(call.__name__, before, torch.cuda.mem_get_info()[0], *tags.get("tags", ()), file=log)
-            return answer
-
-        return wrapper
-
-    if path := os.environ.get("GPU_MEMORY_LOG", ""):
-        for name in ("release_memory_occupation", "resume_memory_occupation"):
-            _stand_in(module.SGLangEngine, name, logged(getattr(module.SGLangEngine, name)))
-
-
-@wrapt.when_imported("miles.utils.http_utils")
-def say_what_is_asked(_: Any) -> None:
-    """Log the port, path and status of each of Miles' requests to $REQUEST_LOG."""
-    import httpx
-
-    async def logged(client: Any, request: Any, **options: Any) -> Any:
-        answer = await send(client, request, **options)
-        with open(path, "a") as log:
-            print(request.url.port, request.url.path, answer.status_code, file=log)
-        return answer
-
-    if path := os.environ.get("REQUEST_LOG", ""):
-        send = _stand_in(httpx.AsyncClient, "send", logged)
 
 
 @wrapt.when_imported("miles.utils.replay_base")

@@ -1,0 +1,47 @@
+"""Log some of the frameworks' calls to the files that environment variables name. `site/` imports this module."""
+
+import functools
+import os
+from typing import Any
+
+import wrapt
+
+from megatron_rollout.patches import patch
+
+_REASON = "A test checks the calls."
+
+
+@wrapt.when_imported("slime.backends.sglang_utils.sglang_engine")
+def say_what_is_given_back(module: Any) -> None:
+    """Log the free GPU memory before and after each offload and onload of a server to $GPU_MEMORY_LOG."""
+    import torch
+
+    def logged(call: Any) -> Any:
+        @functools.wraps(call)
+        def wrapper(engine: Any, **tags: Any) -> Any:
+            before = torch.cuda.mem_get_info()[0]
+            answer = call(engine, **tags)
+            with open(path, "a") as log:
+                print(call.__name__, before, torch.cuda.mem_get_info()[0], *tags.get("tags", ()), file=log)
+            return answer
+
+        return wrapper
+
+    if path := os.environ.get("GPU_MEMORY_LOG", ""):
+        for name in ("release_memory_occupation", "resume_memory_occupation"):
+            patch(module.SGLangEngine, name, logged(getattr(module.SGLangEngine, name)), reason=_REASON)
+
+
+@wrapt.when_imported("miles.utils.http_utils")
+def say_what_is_asked(_: Any) -> None:
+    """Log the port, path and status of each of Miles' requests to $REQUEST_LOG."""
+    import httpx
+
+    async def logged(client: Any, request: Any, **options: Any) -> Any:
+        answer = await send(client, request, **options)
+        with open(path, "a") as log:
+            print(request.url.port, request.url.path, answer.status_code, file=log)
+        return answer
+
+    if path := os.environ.get("REQUEST_LOG", ""):
+        send = patch(httpx.AsyncClient, "send", logged, reason=_REASON)

@@ -1,0 +1,10 @@
+"""Installs the testbed's stand-ins and the logs of `call_logs.py` in every Python process of a test."""
+
+import importlib.util
+import runpy
+from pathlib import Path
+
+runpy.run_path(str(Path(__file__).parents[4] / "trainer_hooks/chaos/testbed/site/sitecustomize.py"))
+
+if importlib.util.find_spec("miles"):  # Both frameworks' environments have it. The rollout servers' does not.
+    import call_logs  # noqa: F401
