@@ -1,4 +1,4 @@
-"""Regenerate options.md from the argument parsers and patches.md from the source: `python docs/generate.py`."""
+"""Regenerate the reference's tables of options, rejected options and patches: `python docs/generate.py`."""
 
 from __future__ import annotations
 
@@ -43,6 +43,19 @@ def _parser_tables(title: str, parser: argparse.ArgumentParser) -> Iterator[str]
                 sentences.append(f"Requires `{needs}`")
             names = ", ".join(f"`{name}`" for name in action.option_strings)
             yield _row(names, " ".join(sentence.rstrip(".") + "." for sentence in sentences))
+
+
+def rejected_options() -> Iterator[str]:
+    """Yield the lines of the tables of rules."""
+    from trainer_hooks.frameworks.rules import RULES
+
+    for feature in dict.fromkeys(feature for feature, _ in RULES):
+        yield f"\n## With `{feature}`\n\n| Option | Framework | Allowed values | Reason and remedy |"
+        yield "| --- | --- | --- | --- |"
+        for framework in ("", "slime", "miles"):
+            for rule in RULES.get((feature, framework), ()):
+                allowed = ", ".join(f"`{value}`" for value in rule.allowed)
+                yield _row(f"`{rule.flag}`", framework.replace("miles", "Miles") or "Both", allowed, rule.remedy)
 
 
 def patches() -> Iterator[str]:
@@ -131,9 +144,10 @@ def _row(*cells: str) -> str:
 
 def pages() -> dict[Path, str]:
     """Return the up-to-date text of each generated page."""
+    generated = {DOCS / f"reference/{lines.__name__}.md": lines() for lines in (options, rejected_options, patches)}
     return {
         path: path.read_text().partition(MARKER)[0] + MARKER + "\n".join(lines) + "\n"
-        for path, lines in ((DOCS / "reference/options.md", options()), (DOCS / "reference/patches.md", patches()))
+        for path, lines in generated.items()
     }
 
 

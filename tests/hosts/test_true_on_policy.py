@@ -31,6 +31,7 @@ from trainer_hooks.chaos.testbed.job import options as local_layers
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.on_policy import use_exact_training, warn_about_rope
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import iter_events
 
 ROOT = Path(__file__).parents[2]
@@ -248,7 +249,8 @@ def started(job, options, ranks=1, exact=True, layers=local_layers, **settings):
     with Harness(job, *given, options=layers) as host:
         if exact:
             exact_arguments(host.args)
-        vars(host.args).update(settings)
+        for name, value in settings.items():
+            setattr(Settings(host.args), name, value)
         host.worlds = [World(Recording, host.args, ranks, host.log, "actor")]
         without_failures(answers(host.worlds))
         yield host
@@ -371,7 +373,7 @@ def test_only_synchronous_rollouts_count_as_current(dense, monkeypatch, script, 
     vars(args).update(settings, load_debug_rollout_data=None)
     monkeypatch.setattr(sys, "argv", [script])
     exact_arguments(args)
-    assert args.samples_are_current == current
+    assert Settings(args).samples_are_current == current
 
 
 @pytest.mark.only("slime")

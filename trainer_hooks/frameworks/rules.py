@@ -49,10 +49,6 @@ class Rule(NamedTuple):
         return f"{shown}: {self.remedy}" if is_broken and self.when(args) else ""
 
 
-def _is_separate(args: Namespace) -> bool:
-    return not args.colocate
-
-
 def _writes_weights(args: Namespace) -> bool:
     return bool(option(args, "update_weight_transport") == "disk")
 
@@ -86,9 +82,9 @@ RULES: dict[tuple[str, str], list[Rule]] = {
     (ROLLOUTS, "miles"): [
         Rule(
             "--update-weight-transfer-mode",
-            "use broadcast, or --colocate",
-            ("broadcast", "broadcast_packed"),
-            _is_separate,
+            "without --colocate, servers get their weights by broadcast; use broadcast",
+            allowed=("broadcast", "broadcast_packed"),
+            when=lambda args: not args.colocate,
         ),
         Rule("--cluster-backend", "the launcher supports only Ray workers; use ray", ("ray",)),
         Rule("--worker-comm-backend", "the launcher supports only Ray workers; use ray", ("ray",)),
