@@ -60,7 +60,7 @@ from megatron_rollout.placement import start_ray
 from megatron_rollout.types import GenerationRequest, SamplingParams
 from trainer_hooks.cells.quorum import Vote
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: F401  It lets slime be imported without a GPU.
-from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.slime.cells import SlimeCells
 
 RANKS, TOKENS = 8, 8192
@@ -230,7 +230,10 @@ def measure_steps(manager: Any, cells: int) -> Figures:
             return [0] * RANKS
 
     ray.get(manager.generate.remote(cells * RANKS, 32))
-    with tempfile.TemporaryDirectory() as directory, mock.patch("trainer_hooks.frameworks.cell_group.report_memory"):
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        mock.patch("trainer_hooks.frameworks.driver.cell_group.report_memory"),
+    ):
         group = SimulatedCells(options(cells, cells * RANKS, directory), cells, RANKS, (None, [], []))
         group.create()
         atexit.unregister(group._end)

@@ -17,7 +17,7 @@ _KINDS = {"patch": "replaced", "patched": "temporary", "require": "checked"}
 def options() -> Iterator[str]:
     """Yield the lines of the option tables."""
     from megatron_rollout.serve.args import parser as server_parser
-    from trainer_hooks.frameworks.args import add_launcher_arguments
+    from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
     from trainer_hooks.trainer.options import build_parser
 
     launcher = add_launcher_arguments(argparse.ArgumentParser())
@@ -47,7 +47,7 @@ def _parser_tables(title: str, parser: argparse.ArgumentParser) -> Iterator[str]
 
 def rejected_options() -> Iterator[str]:
     """Yield the lines of the tables of rules."""
-    from trainer_hooks.frameworks.rules import RULES
+    from trainer_hooks.frameworks.launcher.rules import RULES
 
     for feature in dict.fromkeys(feature for feature, _ in RULES):
         yield f"\n## With `{feature}`\n\n| Option | Framework | Allowed values | Reason and remedy |"

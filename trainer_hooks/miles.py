@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from megatron_rollout.patches import patch, patched
-from trainer_hooks.frameworks.launch import Framework, launch, submit_by_shell
+from trainer_hooks.frameworks.launcher.launch import Framework, launch, submit_by_shell
 from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
 from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers

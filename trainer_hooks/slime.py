@@ -13,10 +13,10 @@ import importlib.util
 import sys
 from collections.abc import Iterable
 
-from trainer_hooks.frameworks.args import common_problems, group_problems
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
-from trainer_hooks.frameworks.launch import Framework, derive_actor, launch, submit_by_shell
-from trainer_hooks.frameworks.rules import ROLLOUTS, rule_problems
+from trainer_hooks.frameworks.launcher.args import common_problems, group_problems
+from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, launch, submit_by_shell
+from trainer_hooks.frameworks.launcher.rules import ROLLOUTS, rule_problems
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
 from trainer_hooks.frameworks.slime.version import is_v0_4

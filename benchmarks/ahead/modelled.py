@@ -36,7 +36,7 @@ from slime.utils import arguments
 
 from trainer_hooks.chaos.testbed.job import make_job, options
 from trainer_hooks.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.launch import install
+from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.slime import FRAMEWORK
 
 PROMPT_TOKENS = 6

@@ -13,7 +13,7 @@ import pytest
 from fake_rollouts import Run, write_prompts
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.ahead import _Step
+from trainer_hooks.frameworks.rollouts.ahead import _Step
 
 pytestmark = [pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles"), pytest.mark.timeout(120)]
 #: How often each function has seen each sample, and the groups of each call for all samples.

@@ -281,7 +281,7 @@ def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> 
 @pytest.mark.only("slime")
 def test_engines_do_not_wait_for_an_update_that_failed() -> None:
     """When one of a cell's two engines dies, the other must not wait for its bucket until the timeout."""
-    from trainer_hooks.frameworks.servers.engine_guard import EngineGuard
+    from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
     from trainer_hooks.frameworks.slime.actor import SlimeRank
 
     store, limit = dist.HashStore(), timedelta(seconds=LIMIT_S)

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.cell_group import FrameworkCells
-from trainer_hooks.frameworks.schedule import schedule_cell
+from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
+from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
 
 HAS_SCHEDULER = importlib.util.find_spec(f"{FRAMEWORK}.utils.dp_schedule") is not None

@@ -29,8 +29,8 @@ from trainer_hooks.chaos.testbed.fork_servers import fork_servers
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.job import options as local_layers
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.args import add_launcher_arguments
-from trainer_hooks.frameworks.on_policy import use_exact_training, warn_about_rope
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import iter_events
 
@@ -215,7 +215,7 @@ class Recording(TrainActor):
         self.found = {"log_probs": {}, "ref_log_probs": {}, "gradients": {}, "warnings": []}
         handler = logging.Handler(logging.WARNING)
         handler.emit = lambda record: self.found["warnings"].append(record.getMessage())
-        logging.getLogger("trainer_hooks.frameworks.on_policy_rank").addHandler(handler)
+        logging.getLogger("trainer_hooks.frameworks.rank.on_policy").addHandler(handler)
         step = self.optimizer.step
 
         def record_first_gradients():

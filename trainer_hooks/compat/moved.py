@@ -35,6 +35,17 @@ MODULES = moved_modules(
     frameworks -> frameworks.checkpoints: data_position resize restart resume
     frameworks._checkpoints -> frameworks.checkpoints.directories
     frameworks._saves -> frameworks.checkpoints.saves
+    frameworks -> frameworks.driver: cell_group run schedule tracking
+    frameworks -> frameworks.launcher: args launch nccl on_policy
+    frameworks -> frameworks.rank: critic_values hooks offloading padding train_actor
+    frameworks -> frameworks.rollouts: ahead episodes
+    frameworks.on_policy_rank -> frameworks.rank.on_policy
+    frameworks.rank_process -> frameworks.rank.process
+    frameworks.servers -> frameworks.driver: pool update_loop updates weight_update
+    frameworks.servers -> frameworks.launcher: versions
+    frameworks.servers -> frameworks.rank: engine_guard
+    frameworks.servers -> frameworks.rollouts: staleness
+    frameworks.slime.push -> frameworks.slime.sender
     hosts -> compat.frozen: miles_engine_pool slime_engine_restarts slime_engine_start slime_engine_watch
     hosts -> frameworks.checkpoints: data_position resize restart resume
     hosts -> frameworks.servers: partial_response port_claims
@@ -79,6 +90,7 @@ MODULES = moved_modules(
     """,
 )
 MODULES |= {f"{_PACKAGE}.{name}": f"{_PACKAGE}.{name}".replace("._", ".") for name in _UNDERSCORED.split()}
+MODULES = {old: MODULES.get(new, new) for old, new in MODULES.items()}  # Some have moved twice.
 
 #: Current path of the module that had the names -> the module that has them now.
 NAMES = moved_names(
@@ -102,11 +114,11 @@ NAMES = moved_names(
     compat.frozen.arguments -> megatron_rollout.compat.frozen.adapters: adapt
     compat.frozen.sample -> megatron_rollout.compat.frozen.adapters: adapt
     compat.frozen.slime_engine_watch -> frameworks.servers.actors: failures probe_generation
-    frameworks.args -> frameworks.args: add_host_arguments=add_launcher_arguments
-    frameworks.auth -> frameworks.args: token_problems
-    frameworks.ahead -> frameworks.ahead_options: use_rollouts_ahead
-    frameworks.cell_group -> frameworks.cell_group: HostCells=FrameworkCells
-    frameworks.launch -> frameworks.launch: Host=Framework
+    frameworks.launcher.args -> frameworks.launcher.args: add_host_arguments=add_launcher_arguments
+    frameworks.auth -> frameworks.launcher.args: token_problems
+    frameworks.rollouts.ahead -> frameworks.launcher.ahead: use_rollouts_ahead
+    frameworks.driver.cell_group -> frameworks.driver.cell_group: HostCells=FrameworkCells
+    frameworks.launcher.launch -> frameworks.launcher.launch: Host=Framework
     frameworks.miles.options -> frameworks.miles.version: is_typed=is_v0_2
     frameworks.miles.rollout_manager.pypi -> frameworks.miles.rollout_manager.pypi: MilesCells=PypiCells
     frameworks.miles.rollout_manager.pypi -> frameworks.miles.rollout_manager.pypi: MilesRank=PypiRank
@@ -115,17 +127,21 @@ NAMES = moved_names(
     frameworks.miles.worker_manager.actor -> frameworks.miles.actor: MilesRank install
     frameworks.miles.worker_manager.cells -> frameworks.miles.worker_manager.cells: MilesCells=WorkerCells
     frameworks.miles.worker_manager.spares -> frameworks.miles.worker_manager.spares: WorkerManager=SparesWorkerManager
-    frameworks.schedule -> compat.frozen.unstored: cut=schedule_unstored schedule_unstored
-    frameworks.servers.pool -> frameworks.servers.control: Engine=RolloutServer
-    frameworks.servers.pool -> frameworks.servers.pool: EnginePool=ServerPool
-    frameworks.servers.updates -> frameworks.servers.weight_update: LEAVE_BROADCAST_S
-    frameworks.slime.cells -> frameworks.servers.engine_guard: EngineLost
+    frameworks.driver.schedule -> compat.frozen.unstored: cut=schedule_unstored schedule_unstored
+    frameworks.driver.pool -> frameworks.servers.control: Engine=RolloutServer
+    frameworks.driver.pool -> frameworks.driver.pool: EnginePool=ServerPool
+    frameworks.driver.updates -> frameworks.driver.weight_update: LEAVE_BROADCAST_S
+    frameworks.slime.cells -> frameworks.rank.engine_guard: EngineLost
     frameworks.slime.cells -> frameworks.slime.actor: SlimeRank install
     frameworks.slime.manager -> compat.frozen.slime_split: split splitting store
-    frameworks.slime.push -> frameworks.slime.cells: PushingCells=SlimeCells
+    frameworks.slime.sender -> frameworks.slime.cells: PushingCells=SlimeCells
     frameworks.slime.server -> frameworks.slime.server: MegatronEngine=SlimeServerActor
-    frameworks.slime.weights -> frameworks.servers.engine_guard: EngineGuard EngineHandles EngineLost EngineProxy
-    frameworks.train_actor -> frameworks.train_actor: HostRank=FrameworkRank
+    frameworks.slime.weights -> frameworks.rank.engine_guard: EngineGuard EngineHandles EngineLost EngineProxy
+    frameworks.rank.train_actor -> frameworks.rank.train_actor: HostRank=FrameworkRank
+    frameworks.driver.tracking -> frameworks.rank.tracking: RankTracker finish_wandb
+    frameworks.rank.critic_values -> frameworks.stored_batch: publish_values
+    frameworks.rank.train_actor -> compat.frozen.tensors: tensors
+    frameworks.rank.train_actor -> frameworks.rank.hooks: OverCells
     log -> log_schema: DECISIONS Kind SAMPLES SIDES
     miles -> miles: HOST=FRAMEWORK
     slime -> slime: HOST=FRAMEWORK

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import megatron_rollout
 
 if TYPE_CHECKING:
-    from trainer_hooks.frameworks.launch import Framework
+    from trainer_hooks.frameworks.launcher.launch import Framework
 
 #: Marks the result among whatever the imported packages print.
 PREFIX = "doctor-probe "
@@ -109,8 +109,8 @@ class _Defaults(argparse.Namespace):
 
 def framework(name: str) -> dict[str, Any]:
     """Probe slime or Miles by applying the patches that a run would apply."""
-    from trainer_hooks.frameworks import launch
-    from trainer_hooks.frameworks.args import add_launcher_arguments
+    from trainer_hooks.frameworks.launcher import launch
+    from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 
     facts = _environment()
     adapters = importlib.import_module(f"trainer_hooks.{name}").FRAMEWORK
@@ -146,7 +146,7 @@ def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:
 
 def _patch_for_cells(adapters: Framework, args: argparse.Namespace) -> None:
     from trainer_hooks.frameworks.miles.version import is_package
-    from trainer_hooks.frameworks.train_actor import FrameworkRank
+    from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
     importlib.import_module(str(adapters.for_installed_version().cells)).use_trainer_cells(args)
     adapter = (
@@ -156,7 +156,7 @@ def _patch_for_cells(adapters: Framework, args: argparse.Namespace) -> None:
 
 
 def _patch_for_exactness(name: str) -> None:
-    from trainer_hooks.frameworks.on_policy_rank import try_patches
+    from trainer_hooks.frameworks.rank.on_policy import try_patches
 
     try_patches(name)
 

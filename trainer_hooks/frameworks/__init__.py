@@ -1,1 +1,1 @@
-"""Adapters that run Megatron rollouts and trainer cells inside the RL frameworks slime and Miles."""
+"""The adapters for slime and Miles. Each folder names the process that runs it, and several run the loose files."""

@@ -8,7 +8,7 @@ attempt, the driver assigns rows to the live ranks (`StoredSamples.shard`), and 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import chain
@@ -25,7 +25,7 @@ from megatron_rollout.sharding import BATCH_WIDE
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 if TYPE_CHECKING:
-    from trainer_hooks.frameworks.train_actor import FrameworkRank
+    from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
 #: The entry of a stored batch that holds its `StoredSamples`.
 STORED = "stored_samples"
@@ -166,6 +166,23 @@ def filler_rows(batch: Batch) -> tuple[int, int]:
     """Return the row of the padding sample and the row that it copies."""
     lengths = [len(tokens) for tokens in batch["tokens"]]
     return len(lengths), lengths.index(min(lengths))
+
+
+def publish_values(
+    results: Mapping[int, Sequence[Mapping[int, torch.Tensor] | None]], filler: int, copied: int
+) -> list[ObjectRef]:
+    """Merge the critic's {row: value} across cells, and return one reference per rank.
+
+    The padding sample `filler` always gets a value, because the actor may need it even if the critic did not. It is a
+    copy of the row `copied`.
+    """
+    references = []
+    for of_same_rank in zip(*results.values(), strict=True):
+        merged = {row: value for values in of_same_rank for row, value in (values or {}).items()}
+        if copied in merged:
+            merged.setdefault(filler, merged[copied])
+        references.append(ray.put(merged))
+    return references
 
 
 @dataclass(frozen=True)

@@ -179,8 +179,9 @@ class Runtime:
             generation = None if args.colocate else pool.submit(self._start_generation, make_rollouts, started)
             critic = pool.submit(start_trainers, critic_spec(args)) if args.use_critic else None
             self.group = start_trainers(train_spec(args))
-            for other in filter(None, (critic, generation)):
-                other.result()
+            for other in (critic, generation):
+                if other is not None:
+                    other.result()
         if args.colocate:
             self._start_generation(lambda i: self.group.cells[i].actors, started)
         self.fleet = RolloutFleet(

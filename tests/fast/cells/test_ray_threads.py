@@ -6,9 +6,9 @@ from types import SimpleNamespace
 from unittest import mock
 
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
-from trainer_hooks.frameworks.cell_group import FrameworkCells
-from trainer_hooks.frameworks.servers import updates
-from trainer_hooks.frameworks.servers.pool import ServerPool
+from trainer_hooks.frameworks.driver import updates
+from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
+from trainer_hooks.frameworks.driver.pool import ServerPool
 
 
 def test_the_wait_for_stuck_threads_is_bounded():

@@ -23,8 +23,8 @@ from trainer_hooks.cells.supervision import calls, health
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks import run
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
+from trainer_hooks.frameworks.driver import run
 from trainer_hooks.frameworks.servers import routing
 from trainer_hooks.log import EventLog
 

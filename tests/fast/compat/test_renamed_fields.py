@@ -32,7 +32,7 @@ def test_router_overruled_is_an_alias_of_routing_mismatch(one_rank):
 
 
 def test_host_cells_cut_can_still_be_called_and_overridden():
-    from trainer_hooks.frameworks.cell_group import FrameworkCells
+    from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 
     class Current(FrameworkCells):
         def build_micro_batches(self):
@@ -46,7 +46,7 @@ def test_host_cells_cut_can_still_be_called_and_overridden():
 
 
 def test_start_host_can_still_be_overridden():
-    from trainer_hooks.frameworks.cell_group import FrameworkCells
+    from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 
     class Released(FrameworkCells):
         def start_host(self):

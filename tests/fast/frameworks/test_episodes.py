@@ -5,7 +5,7 @@ import math
 from argparse import Namespace
 from types import SimpleNamespace
 
-from trainer_hooks.frameworks.episodes import record_episodes
+from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.settings import Settings
 
 

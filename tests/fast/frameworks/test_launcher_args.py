@@ -19,10 +19,10 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.serve.supervisor import run_cell
 from trainer_hooks import miles, slime
-from trainer_hooks.frameworks import launch as host_launch
-from trainer_hooks.frameworks.args import add_launcher_arguments, trainer_cell_problems
 from trainer_hooks.frameworks.auth import choose_token
-from trainer_hooks.frameworks.launch import Framework, derive_actor, install, launch
+from trainer_hooks.frameworks.launcher import launch as host_launch
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments, trainer_cell_problems
+from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, install, launch
 from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
 from trainer_hooks.frameworks.slime import v0_4
 

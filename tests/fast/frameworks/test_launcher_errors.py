@@ -7,7 +7,7 @@ import types
 import pytest
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks.frameworks import launch as launcher
+from trainer_hooks.frameworks.launcher import launch as launcher
 
 
 @pytest.fixture

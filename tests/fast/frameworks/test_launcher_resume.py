@@ -17,9 +17,9 @@ from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.frameworks import run as host_run
 from trainer_hooks.frameworks.checkpoints import restart, resume
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
+from trainer_hooks.frameworks.driver import run as host_run
 from trainer_hooks.log import EventLog, read_events
 
 LOSS = NoLiveCells("no cell is left")

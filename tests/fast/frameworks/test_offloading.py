@@ -8,8 +8,8 @@ import torch
 
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
-from trainer_hooks.frameworks import train_actor
-from trainer_hooks.frameworks.train_actor import FrameworkRank, cell_actor
+from trainer_hooks.frameworks.rank import train_actor
+from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
 
 
 class Framework:

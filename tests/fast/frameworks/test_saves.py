@@ -9,9 +9,9 @@ from train_groups import PATIENT, group_of
 
 from trainer_hooks.cells.supervision import writes
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
-from trainer_hooks.frameworks import hooks
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints.saves import Saver
+from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.log import read_events
 
 

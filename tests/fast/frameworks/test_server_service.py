@@ -13,10 +13,10 @@ from dist_utils import wait_for
 from simulated_servers import ServerWorld
 
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, fatal_loss
+from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.servers import manager as manager_module
 from trainer_hooks.frameworks.servers import service
 from trainer_hooks.frameworks.servers.control import LogEntry, ServerReport
-from trainer_hooks.frameworks.servers.pool import ServerPool
 
 
 class InstantWorld(ServerWorld):

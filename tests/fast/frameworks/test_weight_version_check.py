@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from trainer_hooks.audit import audit
-from trainer_hooks.frameworks.servers.staleness import VersionCheck
+from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.log import EventLog, read_events
 from trainer_hooks.trainer.rollout import mask_stale
 

@@ -13,7 +13,7 @@ from dist_utils import wait_for
 
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.ray_utils import process_stat
-from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.process import Server, StandbyServer, server_command
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 

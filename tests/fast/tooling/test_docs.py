@@ -23,7 +23,7 @@ def test_generated_pages_are_up_to_date():
 
 
 def test_the_pages_that_are_not_generated_stay_within_the_word_limit():
-    generated = ("options.md", "patches.md", "scripts_")
+    generated = ("rejected_options", "options.md", "patches.md", "scripts_")
     words = sum(len(page.read_text().split()) for page in PAGES if not page.name.startswith(generated))
     assert words <= 25_000, "shorten a page, or move its details into the code's docstrings"
 

@@ -14,8 +14,8 @@ from packaging.version import Version
 
 from megatron_rollout import __version__
 from megatron_rollout.version import RELEASE
+from trainer_hooks.frameworks.launcher.versions import check_version, compare_version
 from trainer_hooks.frameworks.servers.process import check_backend
-from trainer_hooks.frameworks.servers.versions import check_version, compare_version
 
 ROOT = Path(__file__).parents[3]
 MODULE = "plugins/megatron_rollout/version.py"

@@ -29,9 +29,9 @@ from worlds import Harness
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.chaos.testbed import job
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks import launch
-from trainer_hooks.frameworks.args import add_launcher_arguments
-from trainer_hooks.frameworks.run import run_of
+from trainer_hooks.frameworks.driver.run import run_of
+from trainer_hooks.frameworks.launcher import launch
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 
 State = dict[tuple[str, str], np.ndarray]
 

@@ -22,9 +22,9 @@ from trainer_hooks.log import read_events
     ids=["server", "cell"],
 )
 def test_what_keeps_failing_is_replaced(fails, death, refits, dense, tmp_path, monkeypatch):
+    from trainer_hooks.frameworks.driver import pool
     from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
     from trainer_hooks.frameworks.miles.rollout_manager import pypi
-    from trainer_hooks.frameworks.servers import pool
 
     class FailingRank(pypi.PypiRank):
         def push(self, version, engines, manager):
@@ -49,8 +49,8 @@ def test_what_keeps_failing_is_replaced(fails, death, refits, dense, tmp_path, m
 
 @pytest.mark.only("miles-rl")
 def test_a_server_that_rejects_the_weights_costs_no_cell_of_two_ranks(dense, tmp_path, monkeypatch):
+    from trainer_hooks.frameworks.driver import pool
     from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
-    from trainer_hooks.frameworks.servers import pool
 
     monkeypatch.setattr(managed, "start_near_driver", lambda *_: FreeLock())
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
@@ -92,8 +92,8 @@ def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_pa
 
 @pytest.mark.only("miles-rl")
 def test_a_server_that_hangs_while_it_disconnects_is_replaced(dense, tmp_path, monkeypatch):
+    from trainer_hooks.frameworks.driver import weight_update
     from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
-    from trainer_hooks.frameworks.servers import weight_update
 
     monkeypatch.setattr(managed, "start_near_driver", lambda *_: FreeLock())
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)

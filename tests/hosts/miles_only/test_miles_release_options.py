@@ -9,7 +9,7 @@ from scripts import alone
 from trainer_hooks import miles
 from trainer_hooks.chaos.testbed.job import options
 from trainer_hooks.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.launch import install
+from trainer_hooks.frameworks.launcher.launch import install
 
 pytestmark = pytest.mark.only("miles-0.1", "miles-rl")
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.only("slime")
 
 def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, **layout):
     """Run an update in which `fails(cell, engine)` decides. Return (cell, engine, success) of each push, and the deaths."""
-    from trainer_hooks.frameworks.servers import pool
+    from trainer_hooks.frameworks.driver import pool
     from trainer_hooks.frameworks.slime import cells as slime_cells
 
     class FailingRank(slime_cells.SlimeRank):
@@ -53,7 +53,7 @@ def test_weights_that_no_engine_accepts_end_the_run(dense, tmp_path, monkeypatch
 
 
 def test_a_rank_stops_waiting_for_an_engine_that_hangs(tmp_path):
-    from trainer_hooks.frameworks.servers.engine_guard import EngineGuard
+    from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
 
     with forked.cluster(str(tmp_path / "log")):
         (guard := EngineGuard(None, timeout_s=0.01))._get([Future()])
@@ -61,7 +61,7 @@ def test_a_rank_stops_waiting_for_an_engine_that_hangs(tmp_path):
 
 
 def test_a_cells_rendezvous_port_is_reserved_until_torch_listens_on_it():
-    from trainer_hooks.frameworks.train_actor import FrameworkRank, cell_actor
+    from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
 
     class Framework:
         _get_current_node_ip_and_free_port = staticmethod(lambda start_port: ("127.0.0.1", start_port))

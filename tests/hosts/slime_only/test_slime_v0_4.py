@@ -11,8 +11,8 @@ import ray
 from scripts import alone
 
 from trainer_hooks.chaos.testbed import no_gpu
-from trainer_hooks.frameworks import launch as launcher
-from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.launcher import launch as launcher
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime.rollouts import with_megatron_servers
 
@@ -154,7 +154,7 @@ def test_a_restart_skips_no_prompt(tmp_path, replays, checkpoint, prompts):
 
 
 def train_on_a_stale_sample(save):
-    from trainer_hooks.frameworks.cell_group import FrameworkCells
+    from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 
     manager = launch(save)()
     v0_4 = sys.modules["trainer_hooks.frameworks.slime.v0_4_cells"]
@@ -183,7 +183,7 @@ def test_samples_of_stale_weights_are_masked_and_logged_once(tmp_path):
 def error_of_a_dead_engine():
     from slime.backends.megatron_utils.update_weight import update_weight_from_distributed as updater
 
-    from trainer_hooks.frameworks.train_actor import FrameworkRank
+    from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
     sys.modules["slime.data"] = mock.Mock()
     rank = object.__new__(importlib.import_module("trainer_hooks.frameworks.slime.v0_4_cells")._Rank)

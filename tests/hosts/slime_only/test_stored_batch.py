@@ -29,7 +29,7 @@ def make_batch(rng, count):
 @pytest.mark.parametrize(("count", "steps"), [(9, [[0, 3, 4], [5, 6, 7, 8]]), (1, [[0, 1]]), (2, [[2, 2], [1, 2]])])
 def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     from trainer_hooks.compat.frozen.unstored import schedule_unstored
-    from trainer_hooks.frameworks import schedule
+    from trainer_hooks.frameworks.driver import schedule
     from trainer_hooks.frameworks.slime import manager as slime_manager
     from trainer_hooks.frameworks.stored_batch import STORED, with_filler
 

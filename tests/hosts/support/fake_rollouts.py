@@ -22,8 +22,8 @@ from trainer_hooks.chaos.testbed.job import options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
-from trainer_hooks.frameworks.launch import install
-from trainer_hooks.frameworks.servers.staleness import VersionCheck
+from trainer_hooks.frameworks.launcher.launch import install
+from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import Event
 

@@ -45,7 +45,7 @@ import worlds  # noqa: E402
 from trainer_hooks.cells.ranks.state import optimizer_state  # noqa: E402
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401, F811
 from trainer_hooks.chaos.testbed.job import ROLLOUTS, make_job  # noqa: E402
-from trainer_hooks.frameworks import cell_group as host_group  # noqa: E402
+from trainer_hooks.frameworks.driver import cell_group as host_group  # noqa: E402
 
 FAULTS = {
     "calm": [],

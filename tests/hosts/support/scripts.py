@@ -39,7 +39,7 @@ from megatron_rollout.config import ConfigError, EngineConfig  # noqa: E402
 from megatron_rollout.model.families import FAMILIES  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
-from trainer_hooks.frameworks.launch import install, launch  # noqa: E402
+from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
 
 LIMIT_S = 60
 LAUNCHER = importlib.import_module(f"trainer_hooks.{FRAMEWORK}")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, wants_megatron
 from trainer_hooks.frameworks.auth import choose_token
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments, raise_if, wants_megatron
 from trainer_hooks.frameworks.miles.options import problems
 from trainer_hooks.frameworks.miles.version import has_rollout_manager
 

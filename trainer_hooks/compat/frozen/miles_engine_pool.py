@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from ray.actor import ActorHandle
 
-from trainer_hooks.frameworks.run import Run
-from trainer_hooks.frameworks.servers.pool import ServerPool
+from trainer_hooks.frameworks.driver.pool import ServerPool
+from trainer_hooks.frameworks.driver.run import Run
 
 
 class Engine(NamedTuple):

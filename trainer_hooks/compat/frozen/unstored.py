@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from types import ModuleType
 
 from megatron_rollout.patches import patched
-from trainer_hooks.frameworks.schedule import _schedule
-from trainer_hooks.frameworks.train_actor import CellData
+from trainer_hooks.frameworks.cell_data import CellData
+from trainer_hooks.frameworks.driver.schedule import _schedule
 from trainer_hooks.frameworks.trainer_protocols import DpSchedule
 
 

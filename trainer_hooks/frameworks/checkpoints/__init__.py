@@ -1,1 +1,4 @@
-"""Saving a framework's run, and resuming or restarting it from a checkpoint."""
+"""Saves, restarts and resumes, which the launcher and the driver decide.
+
+`record.py` runs in the train actors, and `data_position.py` and `open_samples.py` in the rollout manager.
+"""

@@ -11,7 +11,7 @@ from typing import Any
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
-from trainer_hooks.frameworks.servers.staleness import flattened
+from trainer_hooks.frameworks.rollouts.staleness import flattened
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import DataSource, PromptManager
 

@@ -12,11 +12,11 @@ from miles.backends.megatron_utils.ft.types import TrainStepOutcome
 from miles.utils.replay_base import all_replay_managers
 
 from megatron_rollout.patches import patch
-from trainer_hooks.frameworks import hooks
 from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.miles.push import PushingRank
-from trainer_hooks.frameworks.padding import allow_masked_samples
-from trainer_hooks.frameworks.train_actor import FrameworkRank
+from trainer_hooks.frameworks.rank import hooks
+from trainer_hooks.frameworks.rank.padding import allow_masked_samples
+from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 
 #: A mean, or (sum, count).

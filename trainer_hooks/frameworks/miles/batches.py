@@ -7,7 +7,7 @@ from typing import Any
 from miles.ray.rollout import train_data_conversion
 from miles.utils import object_store
 
-from trainer_hooks.frameworks.cell_group import FrameworkCells
+from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule
 

@@ -15,7 +15,8 @@ from megatron_rollout.model.families import FAMILIES
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.patches import patched, require
 from megatron_rollout.serve.args import option_problems
-from trainer_hooks.frameworks.args import (
+from trainer_hooks.frameworks.auth import uses_miles_router
+from trainer_hooks.frameworks.launcher.args import (
     common_problems,
     group_problems,
     raise_if,
@@ -23,9 +24,8 @@ from trainer_hooks.frameworks.args import (
     smallest_cell,
     wants_megatron,
 )
-from trainer_hooks.frameworks.auth import uses_miles_router
+from trainer_hooks.frameworks.launcher.rules import CELLS, ROLLOUTS, rule_problems
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
-from trainer_hooks.frameworks.rules import CELLS, ROLLOUTS, rule_problems
 from trainer_hooks.frameworks.servers.process import replace_sglang
 from trainer_hooks.frameworks.settings import Settings, option
 

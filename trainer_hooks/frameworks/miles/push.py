@@ -12,8 +12,8 @@ from ray.actor import ActorHandle
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches import patched
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.servers.engine_guard import EngineGuard, EngineLost, EngineProxy
-from trainer_hooks.frameworks.train_actor import FrameworkRank
+from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineLost, EngineProxy
+from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
 
 class PushingRank(FrameworkRank):

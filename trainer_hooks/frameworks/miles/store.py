@@ -15,7 +15,7 @@ from trainer_hooks.frameworks.stored_batch import Put, Shard, store_batch
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 if TYPE_CHECKING:
-    from trainer_hooks.frameworks.train_actor import FrameworkRank
+    from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
 
 def store(args: Namespace, batch: Batch) -> Batch:

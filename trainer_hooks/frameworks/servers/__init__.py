@@ -1,1 +1,4 @@
-"""Rollout servers inside any RL framework: how they are started, found and supervised."""
+"""The rollout manager's process, which supervises the servers and routers.
+
+`process.py` and `port_claims.py` run in the framework's engine actors, each of which starts one server.
+"""

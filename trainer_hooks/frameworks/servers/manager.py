@@ -10,7 +10,7 @@ from typing import Any
 
 from megatron_rollout.process import CellProcess
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
-from trainer_hooks.frameworks.episodes import record_episodes
+from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link
 from trainer_hooks.frameworks.servers.router import recording_routers

@@ -26,10 +26,10 @@ from megatron_rollout.flags import server_words
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks.auth import authorize_engine_actor, token_of
-from trainer_hooks.frameworks.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
+from trainer_hooks.frameworks.launcher.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
+from trainer_hooks.frameworks.launcher.versions import compare_version
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.states import EXIT_S
-from trainer_hooks.frameworks.servers.versions import compare_version
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)

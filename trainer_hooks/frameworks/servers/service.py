@@ -18,12 +18,12 @@ from megatron_rollout.threads import Background
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.server_protocols import RolloutManager, ServedModel
 from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer, GroupLayout, failures, probe_generation
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
 from trainer_hooks.frameworks.servers.router import HttpRouter, RouterProcess, hold_requests
-from trainer_hooks.frameworks.servers.staleness import VersionCheck
 from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Memory, Place, SupervisedServer
 from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor
 

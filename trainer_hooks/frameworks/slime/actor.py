@@ -19,18 +19,18 @@ from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches import patch, patched
 from megatron_rollout.refit.checksums import tensor_checksum
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks import hooks
-from trainer_hooks.frameworks.padding import allow_masked_samples
-from trainer_hooks.frameworks.servers.engine_guard import (
+from trainer_hooks.frameworks.rank import hooks
+from trainer_hooks.frameworks.rank.engine_guard import (
     EngineGuard,
     EngineHandles,
     EngineLost,
     EngineProxy,
     rotating_once,
 )
+from trainer_hooks.frameworks.rank.padding import allow_masked_samples
+from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.slime.weights import CellLock
 from trainer_hooks.frameworks.stored_batch import read_shards
-from trainer_hooks.frameworks.train_actor import FrameworkRank, OverCells
 from trainer_hooks.frameworks.trainer_protocols import DataIterator
 
 _NO_UPDATER = SimpleNamespace(update_weights=lambda: None, connect_rollout_engines=lambda *_, **__: None)
@@ -69,8 +69,13 @@ def install(rank: FrameworkRank) -> None:
         reduce_log_over_cells,
         reason="Rollout metrics are averaged over all cells.",
     )
-    patch(train_metric_utils, "dist", OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
-    patch(distributed_utils, "dist", OverCells(rank, metrics=False), reason="Advantages are whitened over all cells.")
+    patch(train_metric_utils, "dist", hooks.OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
+    patch(
+        distributed_utils,
+        "dist",
+        hooks.OverCells(rank, metrics=False),
+        reason="Advantages are whitened over all cells.",
+    )
 
 
 class SlimeRank(FrameworkRank):

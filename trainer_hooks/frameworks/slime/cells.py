@@ -1,4 +1,4 @@
-"""The driver side of trainer cells in slime: starting its actors and building micro-batches. `push.py` sends weights."""
+"""The driver side of trainer cells in slime: starting its actors and building micro-batches. `sender.py` sends weights."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from slime.ray import actor_group, placement_group, rollout
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks.actor_start import RayWithThreads
-from trainer_hooks.frameworks.launch import derive_actor, tie_to_driver
-from trainer_hooks.frameworks.servers.updates import UpdatingCells
-from trainer_hooks.frameworks.servers.weight_update import Sender, WeightUpdate
+from trainer_hooks.frameworks.driver.updates import UpdatingCells
+from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
+from trainer_hooks.frameworks.launcher.launch import derive_actor, tie_to_driver
+from trainer_hooks.frameworks.rank.train_actor import cell_actor
 from trainer_hooks.frameworks.slime import manager as slime_manager
 from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.batches import Splitter
-from trainer_hooks.frameworks.slime.push import DiskUpdate, SlimeSender
-from trainer_hooks.frameworks.train_actor import cell_actor
+from trainer_hooks.frameworks.slime.sender import DiskUpdate, SlimeSender
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
 
 class SlimeCells(UpdatingCells):
     """Replaces slime's `RayTrainGroup`."""
 
-    def __init__(self, args: Namespace, *arguments: Any, actor_cls: type | None = None, **options: object) -> None:
+    def __init__(self, args: Namespace, *arguments: Any, actor_cls: type | None = None, **options: Any) -> None:
         from slime.backends.megatron_utils.actor import MegatronTrainRayActor
 
         super().__init__(copy.copy(args), *arguments, **options)

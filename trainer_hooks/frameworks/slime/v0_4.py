@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.launch import Framework, derive_actor
+from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
 
 

@@ -15,13 +15,13 @@ from slime.data import batch_builder
 
 from megatron_rollout.patches import patch
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.driver.pool import ServerPool
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
-from trainer_hooks.frameworks.servers.pool import ServerPool
-from trainer_hooks.frameworks.servers.staleness import VersionCheck
 from trainer_hooks.frameworks.servers.states import Place, ServerEvent
 from trainer_hooks.frameworks.settings import SETTINGS
 from trainer_hooks.frameworks.slime.actor import SlimeRank

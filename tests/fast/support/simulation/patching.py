@@ -19,9 +19,10 @@ from trainer_hooks import log
 from trainer_hooks.cells.ranks import rank
 from trainer_hooks.cells.supervision import health, remote_exits
 from trainer_hooks.cells.supervision.fleet import Fleet
-from trainer_hooks.frameworks import actor_start, cell_group, run
+from trainer_hooks.frameworks import actor_start
 from trainer_hooks.frameworks.checkpoints import restart
-from trainer_hooks.frameworks.servers import manager, pool, supervisor, updates
+from trainer_hooks.frameworks.driver import cell_group, pool, run, updates
+from trainer_hooks.frameworks.servers import manager, supervisor
 from trainer_hooks.frameworks.servers import service as service_module
 
 #: The running schedule.

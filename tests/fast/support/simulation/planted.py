@@ -59,7 +59,7 @@ BUGS = {
         "pass",
     ),
     "a rescue labels new weights with the old version": (
-        "frameworks/servers/updates.py",
+        "frameworks/driver/updates.py",
         "self._has_trained = True",
         "pass",
     ),

@@ -13,9 +13,9 @@ from simulation.storage import TRACKER, InjectedError
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.frameworks.actor_start import RayWithThreads
-from trainer_hooks.frameworks.servers.updates import UpdatingCells
-from trainer_hooks.frameworks.servers.weight_update import Sender
-from trainer_hooks.frameworks.train_actor import CellData
+from trainer_hooks.frameworks.cell_data import CellData
+from trainer_hooks.frameworks.driver.updates import UpdatingCells
+from trainer_hooks.frameworks.driver.weight_update import Sender
 
 INITIAL_WEIGHTS = 1
 #: The faults of a node that cut it off from the others.

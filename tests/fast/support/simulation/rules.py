@@ -4,8 +4,8 @@ from collections import Counter
 
 from simulation import kernel
 from simulation.ranks import LINK_FAULTS
-from trainer_hooks.frameworks import run
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.driver import run
 
 #: The least throughput during a lasting fault, relative to what the working hardware allows.
 MIN_THROUGHPUT = 0.8

@@ -22,10 +22,9 @@ from trainer_hooks import log
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.frameworks import run
 from trainer_hooks.frameworks.checkpoints import restart, resume
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
-from trainer_hooks.frameworks.servers import updates
+from trainer_hooks.frameworks.driver import run, updates
 from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
 from trainer_hooks.frameworks.stored_batch import STORED
 

@@ -16,14 +16,14 @@ from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.hardware import start_near_driver
 from trainer_hooks.cells.supervision.health import DeathKind, first_line
 from trainer_hooks.frameworks.actor_start import RayWithThreads
-from trainer_hooks.frameworks.args import wants_megatron
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.checkpoints.resume import miles_critic_options
-from trainer_hooks.frameworks.launch import derive_actor, tie_to_driver
+from trainer_hooks.frameworks.driver.updates import UpdatingCells
+from trainer_hooks.frameworks.driver.weight_update import Assignment, Sender, Sent
+from trainer_hooks.frameworks.launcher.args import wants_megatron
+from trainer_hooks.frameworks.launcher.launch import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.miles.rollout_manager.manager import with_replaceable_engines
-from trainer_hooks.frameworks.servers.updates import UpdatingCells
-from trainer_hooks.frameworks.servers.weight_update import Assignment, Sender, Sent
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
 

@@ -15,8 +15,8 @@ from ray.actor import ActorHandle
 from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.hardware import Hardware
-from trainer_hooks.frameworks import hooks
-from trainer_hooks.frameworks.launch import derive_actor
+from trainer_hooks.frameworks.cell_data import CellData
+from trainer_hooks.frameworks.launcher.launch import derive_actor
 from trainer_hooks.frameworks.miles.push import PushingRank
 from trainer_hooks.frameworks.miles.rollout_manager.cells import (
     AsyncGroup,
@@ -25,10 +25,11 @@ from trainer_hooks.frameworks.miles.rollout_manager.cells import (
     RayWithActorClass,
     use_group,
 )
-from trainer_hooks.frameworks.padding import allow_masked_samples
-from trainer_hooks.frameworks.servers.engine_guard import EngineHandles
+from trainer_hooks.frameworks.rank import hooks
+from trainer_hooks.frameworks.rank.engine_guard import EngineHandles
+from trainer_hooks.frameworks.rank.padding import allow_masked_samples
+from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
 from trainer_hooks.frameworks.stored_batch import STORED, Put, read_shards, redirected_puts, store_batch
-from trainer_hooks.frameworks.train_actor import CellData, FrameworkRank, OverCells, cell_actor
 from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
 
 
@@ -63,8 +64,8 @@ def install(rank: FrameworkRank) -> None:
     patch(actor, "get_data_iterator", micro_batches_of_cell, reason="Use the microbatches that the driver scheduled.")
     patch(actor, "sync_actor_critic_data", lambda *_: None, reason="The roles train one after the other.")
     patch(log_utils, "gather_log_data", gather_over_cells, reason="Average the rollout metrics across cells.")
-    patch(log_utils, "dist", OverCells(rank, metrics=True), reason="Sum the training metrics across cells.")
-    patch(distributed_utils, "dist", OverCells(rank, metrics=False), reason="Whiten the advantages across cells.")
+    patch(log_utils, "dist", hooks.OverCells(rank, metrics=True), reason="Sum the training metrics across cells.")
+    patch(distributed_utils, "dist", hooks.OverCells(rank, metrics=False), reason="Whiten the advantages across cells.")
 
 
 class PypiRank(PushingRank):

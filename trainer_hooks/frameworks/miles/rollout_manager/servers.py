@@ -12,7 +12,7 @@ from miles.backends.sglang_utils import sglang_engine
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
-from trainer_hooks.frameworks.launch import derive_actor
+from trainer_hooks.frameworks.launcher.launch import derive_actor
 from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.server_protocols import RolloutManager
 from trainer_hooks.frameworks.servers.actors import probe_generation

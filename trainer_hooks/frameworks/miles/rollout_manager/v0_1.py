@@ -10,7 +10,7 @@ from miles.utils.ft_utils.indep_dp import IndepDPInfo
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch
-from trainer_hooks.frameworks.launch import derive_actor
+from trainer_hooks.frameworks.launcher.launch import derive_actor
 from trainer_hooks.frameworks.miles.actor import MilesRank
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.rollout_manager.cells import ManagedCells, RayWithActorClass, use_group

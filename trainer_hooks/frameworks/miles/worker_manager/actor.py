@@ -2,6 +2,6 @@
 
 from trainer_hooks.frameworks.miles import actor
 from trainer_hooks.frameworks.miles.worker_manager.weights import Actor
-from trainer_hooks.frameworks.train_actor import cell_actor
+from trainer_hooks.frameworks.rank.train_actor import cell_actor
 
 MilesActor = cell_actor(actor.MilesRank, Actor)

@@ -26,12 +26,12 @@ from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.ranks.rank import CONCURRENCY
 from trainer_hooks.cells.supervision.hardware import Hardware, SlotTable
 from trainer_hooks.frameworks.actor_start import RayWithThreads
-from trainer_hooks.frameworks.args import wants_megatron
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
+from trainer_hooks.frameworks.driver.update_loop import repeat_update
+from trainer_hooks.frameworks.driver.weight_update import Pairing
+from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
-from trainer_hooks.frameworks.servers.update_loop import repeat_update
-from trainer_hooks.frameworks.servers.weight_update import Pairing
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
@@ -84,7 +84,7 @@ class WorkerCells(ObjectStoreCells):
         cell = compute_cell_id(pool_id=self._pool, cell_index=index)
         ray.get(self._gpus.report(), timeout=self.timeouts.start_s)
         # Miles itself starts the first incarnation, on the first GPUs.
-        if index in self._started or self._places[index][0] not in self._gpus.table.first_slots:
+        if index in self._started or self._places[index][0] not in cast(SlotTable, self._slots).first_slots:
             ray.get(manager.stop_cells.remote([cell]), timeout=self.timeouts.start_s)
             ray.get(manager.start_cells.remote([cell]), timeout=self.timeouts.start_s)
         self._started.add(index)

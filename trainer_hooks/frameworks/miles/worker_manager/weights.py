@@ -23,8 +23,8 @@ from miles.utils import async_utils
 from megatron_rollout.device import on_gpu, release_cached_memory
 from megatron_rollout.distributed.cross_world import abort_group, outlives_peers, survive_peer_failures
 from megatron_rollout.patches import patch
-from trainer_hooks.frameworks.args import wants_megatron
-from trainer_hooks.frameworks.servers.engine_guard import rotating_once
+from trainer_hooks.frameworks.launcher.args import wants_megatron
+from trainer_hooks.frameworks.rank.engine_guard import rotating_once
 from trainer_hooks.frameworks.servers.process import one_ends
 
 #: The timeout for the rendezvous and for each bucket. It equals the servers' timeout.

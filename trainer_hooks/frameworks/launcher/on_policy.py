@@ -12,9 +12,9 @@ from megatron_rollout.config import raise_if
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import layout
-from trainer_hooks.frameworks.args import script_is_asynchronous
-from trainer_hooks.frameworks.rules import ON_POLICY, rule_problems
-from trainer_hooks.frameworks.servers.staleness import VersionCheck
+from trainer_hooks.frameworks.launcher.args import script_is_asynchronous
+from trainer_hooks.frameworks.launcher.rules import ON_POLICY, rule_problems
+from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ def use_exact_training(framework: str, args: Namespace) -> None:
     raise_if(dict.fromkeys(_problems(args)))
     settings = Settings(args)
     settings.given_megatron_init_path = args.custom_megatron_init_path
-    args.custom_megatron_init_path = "trainer_hooks.frameworks.on_policy_rank.install"
+    args.custom_megatron_init_path = "trainer_hooks.frameworks.rank.on_policy.install"
     settings.framework = framework
     lags = args.max_rollouts_ahead or args.keep_old_actor or script_is_asynchronous()
     settings.samples_are_current = not lags and VersionCheck(args, serves_frozen_models=False).within_rollout

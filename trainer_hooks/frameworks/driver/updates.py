@@ -9,11 +9,11 @@ import threading
 from typing import Any
 
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.cell_group import FrameworkCells
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
-from trainer_hooks.frameworks.run import Run
-from trainer_hooks.frameworks.servers.pool import ServerPool
-from trainer_hooks.frameworks.servers.weight_update import Pairing, Sender, WeightUpdate
+from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
+from trainer_hooks.frameworks.driver.pool import ServerPool
+from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.driver.weight_update import Pairing, Sender, WeightUpdate
 
 logger = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from megatron_rollout.model.rope_tables import use_checkpoint_rope
 from megatron_rollout.packing import pad_length, zigzag_indices
 from megatron_rollout.patches import patch, require
 from megatron_rollout.types import GREEDY_BELOW
-from trainer_hooks.frameworks.rank_process import keep_router_biases_in_float32
+from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.settings import Settings
 
 logger = logging.getLogger(__name__)

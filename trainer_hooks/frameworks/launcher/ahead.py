@@ -6,11 +6,11 @@ import warnings
 from argparse import Namespace
 
 from trainer_hooks.arguments import ahead_problems
-from trainer_hooks.frameworks import ahead
-from trainer_hooks.frameworks.args import raise_if, script_is_asynchronous
+from trainer_hooks.frameworks.launcher.args import raise_if, script_is_asynchronous
+from trainer_hooks.frameworks.launcher.rules import AHEAD, rule_problems
 from trainer_hooks.frameworks.miles.version import is_package
-from trainer_hooks.frameworks.rules import AHEAD, rule_problems
-from trainer_hooks.frameworks.servers.staleness import OWN_ROLLOUTS
+from trainer_hooks.frameworks.rollouts import ahead
+from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings
 
 

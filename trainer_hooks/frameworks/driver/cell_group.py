@@ -40,12 +40,11 @@ from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.saves import Saver
-from trainer_hooks.frameworks.critic_values import publish_values
-from trainer_hooks.frameworks.run import Run, run_of
-from trainer_hooks.frameworks.schedule import schedule_cell
+from trainer_hooks.frameworks.driver.run import Run, run_of
+from trainer_hooks.frameworks.driver.schedule import schedule_cell
+from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.settings import option
-from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, with_filler
-from trainer_hooks.frameworks.tracking import finish_wandb_on_ranks
+from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
 logger = logging.getLogger(__name__)

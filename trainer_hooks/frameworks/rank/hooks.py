@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from types import ModuleType
 
 import torch
+import torch.distributed as dist
 from megatron.core import parallel_state as mpu
 from torch.nn import Module
 
@@ -21,10 +22,10 @@ from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
 from megatron_rollout.patches import patch
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
-from trainer_hooks.frameworks.padding import Padding
-from trainer_hooks.frameworks.rank_process import keep_router_biases_in_float32
-from trainer_hooks.frameworks.tracking import RankTracker
-from trainer_hooks.frameworks.train_actor import FrameworkRank
+from trainer_hooks.frameworks.rank.padding import Padding
+from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
+from trainer_hooks.frameworks.rank.tracking import RankTracker
+from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 
@@ -187,3 +188,27 @@ def log_once(rank: FrameworkRank, trackers: ModuleType) -> None:
 
     log = patch(trackers, "log", log_over_cells, reason="Log each step once, from the first cell.")
     rank.tracker = RankTracker(log)
+
+
+class OverCells:
+    """A stand-in for `torch.distributed` that extends a framework module's data-parallel all-reduce across cells.
+
+    With `metrics`, a failed all-reduce does not abort the step. Otherwise it sums the statistics of whitening.
+    """
+
+    def __init__(self, rank: FrameworkRank, *, metrics: bool) -> None:
+        self._rank = rank
+        self._metrics = metrics
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(dist, name)
+
+    def get_world_size(self, *arguments: object) -> int:
+        return dist.get_world_size(*arguments) * (self._rank.num_cells if self._rank.cells else 1)
+
+    def all_reduce(self, tensor: torch.Tensor, *arguments: object, **options: object) -> None:
+        dist.all_reduce(tensor, *arguments, **options)
+        if self._metrics:
+            self._rank.add_metrics([tensor])
+        else:
+            self._rank.sum_for_whitening(tensor)

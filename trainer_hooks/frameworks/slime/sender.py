@@ -10,10 +10,10 @@ from ray.actor import ActorHandle
 from slime.ray.actor_group import RayTrainGroup
 
 from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.frameworks.driver.updates import UpdatingCells
+from trainer_hooks.frameworks.driver.weight_update import Assignment, Sender, Sent, WeightUpdate
+from trainer_hooks.frameworks.rank.engine_guard import EngineHandles
 from trainer_hooks.frameworks.servers.control import RolloutServer
-from trainer_hooks.frameworks.servers.engine_guard import EngineHandles
-from trainer_hooks.frameworks.servers.updates import UpdatingCells
-from trainer_hooks.frameworks.servers.weight_update import Assignment, Sender, Sent, WeightUpdate
 
 
 class SlimeSender(Sender):

@@ -24,8 +24,8 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.checkpoints.resume import History, ledger_of_earlier_logs
+from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.frameworks.tracking import RunTracker
 from trainer_hooks.log import EventLog
 
 if TYPE_CHECKING:

@@ -17,10 +17,10 @@ from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
-from trainer_hooks.frameworks.run import Run
+from trainer_hooks.frameworks.driver.pool import ServerPool
+from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.driver.update_loop import repeat_update
 from trainer_hooks.frameworks.servers.control import RolloutServer
-from trainer_hooks.frameworks.servers.pool import ServerPool
-from trainer_hooks.frameworks.servers.update_loop import repeat_update
 from trainer_hooks.frameworks.settings import option
 
 #: Seconds within which a server gives up a broadcast whose sender has vanished.

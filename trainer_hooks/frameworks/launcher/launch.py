@@ -36,16 +36,21 @@ from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.compat._adapters import host_keyword
 from trainer_hooks.failures import needed_directory, reject, reject_usage, suggestion
-from trainer_hooks.frameworks.ahead_options import use_rollouts_ahead
-from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trainer_cell_problems, wants_megatron
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus, fit_to_cluster
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, restart
 from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume
-from trainer_hooks.frameworks.nccl import check_nccl
-from trainer_hooks.frameworks.on_policy import use_exact_training, warn_about_rope
-from trainer_hooks.frameworks.servers.versions import check_version
+from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
+from trainer_hooks.frameworks.launcher.args import (
+    add_launcher_arguments,
+    raise_if,
+    trainer_cell_problems,
+    wants_megatron,
+)
+from trainer_hooks.frameworks.launcher.nccl import check_nccl
+from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
+from trainer_hooks.frameworks.launcher.versions import check_version
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -164,7 +169,8 @@ def install(framework: Framework) -> None:
             refuse_unknown(sys.argv[1:], args, [*seen, *framework.parsers()], framework.name)
         if args.max_rollouts_ahead:
             use_rollouts_ahead(framework.name, args, is_tested)
-        has_engines = getattr(args, "starts_inference_engines", not option(args, "debug_train_only"))
+        if (has_engines := option(args, "starts_inference_engines")) is None:
+            has_engines = not option(args, "debug_train_only")
         if wants_megatron(args) and has_engines:
             with _explained(framework):
                 choose_token(args)

@@ -18,7 +18,7 @@ import httpx
 import torch
 
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
-from trainer_hooks.frameworks.servers.staleness import ahead_records
+from trainer_hooks.frameworks.rollouts.staleness import ahead_records
 from trainer_hooks.frameworks.settings import Settings, option
 
 if TYPE_CHECKING:

@@ -8,62 +8,20 @@ from __future__ import annotations
 
 import json
 import logging
-import math
-import sys
 import threading
 import time
-from argparse import Namespace
-from collections import defaultdict
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
-from statistics import fmean
 
 import ray
 
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks.settings import option
-from trainer_hooks.frameworks.trainer_protocols import LogMetrics
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
 
 logger = logging.getLogger(__name__)
 
 _FINISH_S = 30.0
-
-
-class RankTracker:
-    """Keeps the current rollout's training metrics. `log` is the framework's function that writes to its trackers."""
-
-    def __init__(self, log: LogMetrics) -> None:
-        self._log = log
-        self._rollout_id: int | None = None
-        self._values: dict[str, list[float]] = defaultdict(list)
-
-    def record(self, rollout_id: int, metrics: Mapping[str, float], step_key: str) -> None:
-        """Keep the finite numbers that the framework logs for an optimizer step."""
-        if step_key != "train/step":
-            return
-        if rollout_id != self._rollout_id:
-            self._rollout_id = rollout_id
-            self._values.clear()
-        for name, value in metrics.items():
-            with suppress(TypeError, ValueError, RuntimeError):  # A custom metric need not be a scalar.
-                if name != step_key and math.isfinite(value):
-                    self._values[name].append(float(value))
-
-    def exchange(self, args: Namespace, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
-        """Log `health` and return the rollout's mean metrics. On ranks that do not log, do nothing and return {}."""
-        if rollout_id != self._rollout_id:
-            return {}
-        step = rollout_id
-        if option(args, "wandb_always_use_train_step"):
-            step = rollout_id * args.rollout_batch_size * args.n_samples_per_prompt // args.global_batch_size
-        if health:
-            try:
-                self._log(args, {**health, "rollout/step": step}, "rollout/step")
-            except Exception as error:  # The driver would take an exception for a failure of the cell.
-                logger.warning("Could not send the goodput of rollout %d to the trackers: %s", rollout_id, error)
-        return {name: fmean(values) for name, values in self._values.items()}
 
 
 class RunTracker:
@@ -121,13 +79,6 @@ class RunTracker:
         if event.kind == "accepted":
             self._roles = set(event["roles"])
             self._row = {f"rollout/{key}": event[key] for key in ("reward", "response_length") if key in event.fields}
-
-
-def finish_wandb() -> None:
-    """Write out this rank's W&B run, if it has one. W&B buffers metrics, and a killed process loses them."""
-    wandb = sys.modules.get("wandb")
-    if wandb is not None and wandb.run is not None:
-        wandb.finish()
 
 
 def finish_wandb_on_ranks(group: TrainGroup, timeout_s: float = _FINISH_S) -> None:

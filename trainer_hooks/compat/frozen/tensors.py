@@ -1,0 +1,10 @@
+"""A function that the train actor of earlier releases used."""
+
+from collections.abc import Mapping
+
+import torch
+
+
+def tensors(state: Mapping[str, object]) -> dict[str, torch.Tensor]:
+    """Return the entries of `state` that are tensors."""
+    return {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}

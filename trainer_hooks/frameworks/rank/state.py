@@ -1,0 +1,203 @@
+"""The training state in a framework's train actor: offloading it, saving it, and copying it in a heal."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import random
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from ray.actor import ActorHandle
+
+from megatron_rollout.fault_injection import fault_point
+from trainer_hooks.cells.memory import RankMemory, measure_rank
+from trainer_hooks.cells.ranks.collectives import CrossCellGroup
+from trainer_hooks.cells.ranks.rank import CellRank
+from trainer_hooks.cells.ranks.state import (
+    live_optimizer_state,
+    load_model_state,
+    load_optimizer_state,
+    load_random_states,
+    load_raw_tensor,
+    model_state,
+    random_states,
+    raw_tensor,
+)
+from trainer_hooks.cells.ranks.state_transfer import round_trip
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.rank.offloading import Offloading
+from trainer_hooks.frameworks.trainer_protocols import WeightBackups
+
+if TYPE_CHECKING:
+    from megatron.core.optimizer import MegatronOptimizer
+    from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
+
+
+class StatefulRank(CellRank):
+    """The part of `FrameworkRank` that works between steps."""
+
+    # Attributes of the framework's actor.
+    args: Namespace
+    model: Sequence[torch.nn.Module]
+    optimizer: MegatronOptimizer
+    opt_param_scheduler: OptimizerParamScheduler
+    weights_backuper: WeightBackups
+    weight_updater: Any  # Its class differs by framework, version and transport.
+    role: str
+    _active_model_tag: str
+    _switch_model: Callable[[str], None]
+    rollout_manager: ActorHandle
+    train_parallel_config: dict[str, int]
+    train: Callable[..., object]
+    update_weights: Callable[..., Any]
+
+    #: Whether this rank is a replacement that is being initialized.
+    awaits_heal = False
+    #: Whether the running save must leave Megatron's checkpoint as it is.
+    keeps_checkpoint = False
+    #: Whether an attempt has started and not completed.
+    _unfinished = False
+    #: The rows of the batch that this rank trains.
+    rows: Sequence[int] = ()
+
+    @functools.cached_property
+    def offloading(self) -> Offloading:
+        return Offloading()
+
+    def save_model(self, *arguments: object, keep_checkpoint: bool = False, **options: object) -> None:
+        """Run the framework's save. With `keep_checkpoint`, do only what follows Megatron's checkpoint."""
+        with self._onloaded("save"):
+            fault_point("checkpoint")
+            self.keeps_checkpoint = keep_checkpoint
+            super().save_model(*arguments, **options)  # type: ignore[misc]
+
+    @contextlib.contextmanager
+    def _onloaded(self, phase: str) -> Iterator[None]:
+        """Work with the model on the GPU, and put it back where it was."""
+        was_awake = self.offloading.awake
+        with self.phase(phase):
+            self.wake_up()
+            yield
+            if not was_awake:
+                self.sleep()
+
+    def finalize_save(self) -> None:
+        """Finalize an asynchronous save if its files are written. The frameworks do so only at their next save."""
+        from megatron.training.async_utils import maybe_finalize_async_save
+
+        with self.phase("save"):
+            self.wake_up()
+            maybe_finalize_async_save(blocking=False)
+
+    def sleep(self, *arguments: object) -> object:
+        """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""
+        offload = super().sleep  # type: ignore[misc]
+
+        def leave_and_offload() -> object:
+            if self.cells is not None:
+                self.cells.close()
+            return offload(*arguments)
+
+        return self.offloading.sleep(leave_and_offload, awaits_heal=self.awaits_heal)
+
+    def wake_up(self, *arguments: object) -> object:
+        return self.offloading.wake_up(functools.partial(super().wake_up, *arguments))  # type: ignore[misc]
+
+    def in_order[T](self, work: Callable[[], T]) -> T:
+        """Onload the model before cross-cell communication. Ray already runs the actor's methods in order."""
+        self.wake_up()
+        return work()
+
+    def heal(self, store: str, number: int, rank: int, transfer: Callable[[CrossCellGroup], int]) -> int:
+        """Heal, and leave both sides offloaded if the source was.
+
+        In the middle of a rollout they stay on the GPU, because the current weights have no backup.
+        """
+
+        def sleep_between_rollouts() -> None:
+            if not self._unfinished:
+                self.sleep()
+
+        with self.offloading.healing(sleep_between_rollouts):
+            return super().heal(store, number, rank, transfer)
+
+    def check_state(self) -> None:
+        """Heal this rank from itself, between two rollouts. Raise RuntimeError if a real heal could not succeed."""
+
+        def load(state: Mapping[str, Any]) -> None:
+            self.load_state(state)
+            if self.role == "actor":
+                self._switch_model("actor")  # The framework restores this backup in every rollout.
+
+        with self._onloaded("check"):
+            try:
+                round_trip(self.state, load)
+            except Exception as error:
+                raise RuntimeError(
+                    f"a dead cell could not be replaced, because the {self.role}'s state cannot be copied "
+                    f"({first_line(error)}). Change the optimizer's or the precision's options, or pass "
+                    "--max-cell-restarts 0 to train without replacements"
+                ) from error
+
+    def state(self) -> dict[str, Any]:
+        """Return everything that this rank's next step depends on.
+
+        The backup "actor" normally equals the model and is left out. In the middle of a rollout it holds the old
+        policy.
+        """
+        state: dict[str, Any] = {
+            "model": [model_state(chunk) for chunk in self.model],
+            "optimizer": live_optimizer_state(self.optimizer),
+            "scheduler": self.opt_param_scheduler.state_dict(),
+            "random": [torch.get_rng_state(), random_states(), random.getstate(), np.random.get_state()],
+            "random_cuda": torch.cuda.get_rng_state(),
+            "unfinished": self._unfinished,
+            "sleeps": self.offloading.sleeps_after_heal,
+        }
+        state["backups"] = {tag: saved for tag, saved in self._backups().items() if self._unfinished or tag != "actor"}
+        if self.role == "actor":
+            state["weight_version"] = self.weight_updater.weight_version
+        return state
+
+    def heal_buffers(self) -> dict[str, Any]:
+        return self.state() | {"backups": self._backups()}
+
+    def _backups(self) -> dict[str, dict[str, Any]]:
+        backups = self.weights_backuper
+        return {tag: {name: raw_tensor(t) for name, t in backups.get(tag).items()} for tag in backups.backup_tags}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        for chunk, saved in zip(self.model, state["model"], strict=True):
+            load_model_state(chunk, saved)
+        load_optimizer_state(self.optimizer, state["optimizer"])
+        self.opt_param_scheduler.num_steps = 0  # megatron-core adds the saved count to this.
+        self.opt_param_scheduler.load_state_dict(state["scheduler"])
+        torch_state, tracker, python_state, numpy_state = state["random"]
+        torch.set_rng_state(torch_state)
+        torch.cuda.set_rng_state(state["random_cuda"])
+        load_random_states(tracker)
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+        self._unfinished = state["unfinished"]
+        self.offloading.follow(state.get("sleeps"))
+        if "actor" not in state["backups"]:
+            self.weights_backuper.backup("actor")
+        for tag, saved in state["backups"].items():
+            self._load_backup(tag, saved)
+        if self.role == "actor":
+            self.weight_updater.weight_version = state["weight_version"]
+
+    def _load_backup(self, tag: str, saved: Mapping[str, Any]) -> None:
+        if tag not in self.weights_backuper.backup_tags:
+            self.weights_backuper.backup(tag)
+        own = self.weights_backuper.get(tag)
+        for name, tensor in saved.items():
+            load_raw_tensor(own[name], tensor)
+
+    def memory_use(self) -> RankMemory:
+        """Estimate the memory that this rank's training state needs."""
+        return measure_rank(self.model, self.optimizer, backups=self._backups(), offloads=self.args.offload_train)
