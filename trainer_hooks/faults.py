@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from megatron_rollout.fault_injection import HOWS
+from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.log import Event, EventLog
 
@@ -155,8 +156,6 @@ class FaultPlan:
 
 
 def _wait_for(call: Any) -> None:
-    import ray
-
     ray.wait([call], timeout=_ARMED_S)
 
 

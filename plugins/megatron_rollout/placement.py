@@ -17,6 +17,7 @@ from typing import Any
 from megatron_rollout.compat._adapters import adapted, old_arguments, old_members
 from megatron_rollout.compat._adapters import placement as _old
 from megatron_rollout.patches import patched, require
+from megatron_rollout.ray_utils import ray
 
 logger = logging.getLogger(__name__)
 
@@ -32,8 +33,6 @@ def start_ray(**options: Any) -> None:
     """
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # Otherwise every worker runs uv again.
     os.environ.setdefault("RAY_worker_niceness", "0")  # At the default of 15, other processes would starve the cells.
-    import ray
-
     from megatron_rollout.device import gpu_count  # Imported late, because it loads torch.
 
     if local := "address" not in options:
@@ -62,8 +61,6 @@ def start_ray(**options: Any) -> None:
 @contextlib.contextmanager
 def connected_ray() -> Iterator[None]:
     """Be connected for the duration of a block: to the cluster that `ray.init()` would find, or else to a private node."""
-    import ray
-
     if ray.is_initialized():
         yield
         return
@@ -112,7 +109,6 @@ def place_cells(roles: Mapping[str, Cells], *, gpus: float, timeout_s: float = 1
     Raises:
         TimeoutError: Some cell has no room after `timeout_s` seconds. Nothing stays reserved.
     """
-    import ray
     from ray.util import placement_group
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -142,7 +138,6 @@ def place_cells(roles: Mapping[str, Cells], *, gpus: float, timeout_s: float = 1
 
 
 def _shortage(waiting: Sequence[int], total: int, needs: Mapping[str, float], timeout_s: float) -> str:
-    import ray
     from ray._private.state import available_resources_per_node
 
     def amounts(ranks: int) -> str:
@@ -219,8 +214,6 @@ class Cluster:
 
     def shutdown(self, timeout_s: float = 30.0) -> None:
         """Release the placement groups, which kills their actors, and wait for that. The call is idempotent."""
-        import ray
-
         places = self.reservation
         self.reservation = []
         if ray.is_initialized():  # Otherwise the groups are gone, and any Ray call would start a new cluster.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from queue import Empty, SimpleQueue
@@ -18,6 +19,16 @@ def take_all[T](queue: SimpleQueue[T], max_wait_s: float) -> list[T]:
         while True:
             items.append(queue.get_nowait())
     return items
+
+
+def wait_until(holds: Callable[[], object], timeout_s: float, poll_s: float) -> bool:
+    """Poll a condition, and return whether it came to hold within `timeout_s` seconds."""
+    deadline = time.monotonic() + timeout_s
+    while not holds():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(poll_s)
+    return True
 
 
 class Background:

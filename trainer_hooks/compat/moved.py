@@ -37,15 +37,18 @@ MODULES = moved_modules(
     frameworks._saves -> frameworks.checkpoints.saves
     frameworks -> frameworks.driver: cell_group run schedule tracking
     frameworks -> frameworks.launcher: args launch nccl on_policy
-    frameworks -> frameworks.rank: critic_values hooks offloading padding train_actor
+    frameworks -> frameworks.rank: hooks offloading padding train_actor
     frameworks -> frameworks.rollouts: ahead episodes
+    frameworks.critic_values -> frameworks.rank.train_actor
     frameworks.on_policy_rank -> frameworks.rank.on_policy
     frameworks.rank_process -> frameworks.rank.process
-    frameworks.servers -> frameworks.driver: pool update_loop updates weight_update
+    frameworks.servers -> frameworks.driver: pool updates weight_update
+    frameworks.servers.update_loop -> frameworks.driver.weight_update
     frameworks.servers -> frameworks.launcher: versions
     frameworks.servers -> frameworks.rank: engine_guard
     frameworks.servers -> frameworks.rollouts: staleness
     frameworks.slime.push -> frameworks.slime.sender
+    frameworks.slime.weights -> frameworks.rank.engine_guard
     hosts -> compat.frozen: miles_engine_pool slime_engine_restarts slime_engine_start slime_engine_watch
     hosts -> frameworks.checkpoints: data_position resize restart resume
     hosts -> frameworks.servers: partial_response port_claims
@@ -136,10 +139,9 @@ NAMES = moved_names(
     frameworks.slime.manager -> compat.frozen.slime_split: split splitting store
     frameworks.slime.sender -> frameworks.slime.cells: PushingCells=SlimeCells
     frameworks.slime.server -> frameworks.slime.server: MegatronEngine=SlimeServerActor
-    frameworks.slime.weights -> frameworks.rank.engine_guard: EngineGuard EngineHandles EngineLost EngineProxy
     frameworks.rank.train_actor -> frameworks.rank.train_actor: HostRank=FrameworkRank
     frameworks.driver.tracking -> frameworks.rank.tracking: RankTracker finish_wandb
-    frameworks.rank.critic_values -> frameworks.stored_batch: publish_values
+    frameworks.rank.train_actor -> frameworks.stored_batch: publish_values
     frameworks.rank.train_actor -> compat.frozen.tensors: tensors
     frameworks.rank.train_actor -> frameworks.rank.hooks: OverCells
     log -> log_schema: DECISIONS Kind SAMPLES SIDES

@@ -21,6 +21,7 @@ import torch
 from ray import ObjectRef
 
 from megatron_rollout.patches import patch, patched
+from megatron_rollout.patches.checked import Overlay
 from megatron_rollout.sharding import BATCH_WIDE
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
@@ -109,20 +110,8 @@ def store_batch(batch: Batch, package: Callable[[Batch, Put], None]) -> Batch:
 
 def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[object]:
     """Return a context in which the framework's `module` passes its shards to `put` instead of `ray.put`."""
-    return patched(
-        module, "ray", _RayWithPut(vars(module).get("ray"), put), reason="Store each sample as a separate object."
-    )
-
-
-@dataclass(frozen=True)
-class _RayWithPut:
-    """Forwards everything but `put` to a module's `ray`, through which other threads may be starting engines."""
-
-    wrapped: object
-    put: Put
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self.wrapped, name)
+    others = Overlay(vars(module).get("ray"), put=put)  # Other threads may be starting engines through it.
+    return patched(module, "ray", others, reason="Store each sample as a separate object.")
 
 
 def read_shards(rank: FrameworkRank, module: ModuleType | str) -> None:

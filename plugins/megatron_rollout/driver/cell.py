@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.ray_utils import kill_actors, start_actors
+from megatron_rollout.ray_utils import kill_actors, ray, start_actors
 from megatron_rollout.types import GenerationOutput, GenerationRequest, Item, RolloutSpec
 
 #: Returns the actors for a cell index, with the leader (rank 0) first.
@@ -71,8 +71,6 @@ class RolloutCell:
         return self._ask(self.leader.captured.remote(media), timeout_s)
 
     def _ask(self, reference: Any, timeout_s: float) -> Any:
-        import ray
-
         try:
             return ray.get(reference, timeout=timeout_s)
         except ray.exceptions.GetTimeoutError as error:

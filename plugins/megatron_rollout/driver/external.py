@@ -18,8 +18,8 @@ import httpx
 
 from megatron_rollout.directories import directory_of
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
-from megatron_rollout.ray_utils import own_host
-from megatron_rollout.threads import take_all
+from megatron_rollout.ray_utils import own_host, ray
+from megatron_rollout.threads import take_all, wait_until
 from megatron_rollout.types import CellFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
 
 _POLL_S = 0.05
@@ -157,11 +157,8 @@ class ExternalEngine:
     def _refit(self, version: int, within_s: float = _CONTROL_S) -> None:
         """Wait until this weight version is on disk, and then make the server load it."""
         path = directory_of(self._directory, version)
-        began = time.monotonic()
-        while not path.is_dir():
-            if time.monotonic() - began > within_s:
-                raise TimeoutError(f"version {version} was not in {self._directory} within {within_s:g} s")
-            time.sleep(_POLL_S)
+        if not wait_until(path.is_dir, within_s, _POLL_S):
+            raise TimeoutError(f"version {version} was not in {self._directory} within {within_s:g} s")
         body = {"model_path": str(path), "weight_version": str(version)}
         answer = self._post("/update_weights_from_disk", body)
         if answer.get("success") is False:
@@ -179,8 +176,6 @@ class ExternalEngine:
 
 def external_engine(address: str) -> Any:
     """Create the proxy actor for the server at `address`, with the token from `MEGATRON_ROLLOUT_TOKEN`."""
-    import ray
-
     actor = ray.remote(num_cpus=0, max_concurrency=8, max_restarts=0, concurrency_groups={"health": 2})(ExternalEngine)
     return actor.remote(address, os.environ.get(TOKEN_VARIABLE) or None)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import math
 from collections.abc import AsyncGenerator, Iterator
 from typing import Annotated, Any, ClassVar, Self
@@ -16,8 +15,6 @@ from starlette.responses import Response
 
 from megatron_rollout.http.encoding import Pacer, TimedStream, json_pieces
 from megatron_rollout.http.errors import RequestError, error_body, short_repr, to_http_error
-
-logger = logging.getLogger(__name__)
 
 #: How long a client may leave a stream unread.
 SEND_TIMEOUT_S = 120.0

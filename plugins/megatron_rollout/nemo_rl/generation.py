@@ -19,6 +19,7 @@ from megatron_rollout.nemo_rl import setup
 from megatron_rollout.nemo_rl.batches import batch_of, requests_of, with_images
 from megatron_rollout.nemo_rl.refit import RefitGeneration
 from megatron_rollout.placement import Cluster
+from megatron_rollout.ray_utils import ray
 from megatron_rollout.sharding import take_rows
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
 
@@ -234,8 +235,6 @@ class MegatronGeneration(RefitGeneration):
         if not 0 <= shard_idx < self.config.num_cells:
             raise IndexError(f"shard {shard_idx} is outside 0..{self.config.num_cells - 1}")
         if shard_idx not in self.cells:
-            import ray
-
             return ray.put(False)
         return self.cells[shard_idx].leader.is_alive.remote()
 

@@ -36,7 +36,7 @@ from megatron_rollout.distributed.ports import HeldPort, base_url, is_loopback
 from megatron_rollout.driver.cell import MakeActors
 from megatron_rollout.model.hub import local_checkpoint as local_checkpoint
 from megatron_rollout.placement import Cells, Cluster
-from megatron_rollout.ray_utils import get
+from megatron_rollout.ray_utils import get, ray
 from megatron_rollout.types import SamplingParams
 
 logger = logging.getLogger(__name__)
@@ -265,8 +265,6 @@ def actors_on(cluster: Cluster, config: RolloutConfig, name: str) -> MakeActors:
     """Return a function that creates a cell's `RolloutWorker` actors in its placement group bundles."""
 
     def make(cell: int) -> list[Any]:
-        import ray
-
         from megatron_rollout.rank.worker import RolloutWorker
 
         run = uuid.uuid4().hex[:8]  # Actor names must be unique in the Ray cluster.
@@ -303,8 +301,6 @@ class PortHolder(HeldPort):
 
     def address(self) -> tuple[str, int]:
         """Return (node address, port)."""
-        import ray
-
         return str(ray.util.get_node_ip_address()), self.port
 
 
@@ -328,8 +324,6 @@ def reserve_http_server_addresses(
         TimeoutError: The reservation took longer than `timeouts.reserve_s`.
         ConfigError: Clients could not reach the configured `host`.
     """
-    import ray
-
     if (config := config or policy_config) is None:
         raise TypeError("reserve_http_server_addresses needs config")
     config = config_of(cluster, config)

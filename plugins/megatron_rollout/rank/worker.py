@@ -22,6 +22,7 @@ from megatron_rollout.distributed.ports import FrontendSettings, base_url, bind_
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.process import CellProcess
 from megatron_rollout.rank.agreement import require_same
+from megatron_rollout.ray_utils import ray
 from megatron_rollout.threads import take_all
 from megatron_rollout.types import CellFailed, EngineFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
 
@@ -52,8 +53,6 @@ class RolloutWorker(CellProcess):
     @property
     def host(self) -> str:
         """Address of this node, as Ray knows it."""
-        import ray
-
         return str(ray.util.get_node_ip_address())
 
     def beat(self) -> tuple[int, str, str]:

@@ -175,11 +175,3 @@ def test_the_frameworks_actors_are_created_in_the_groups_of_their_slots():
         for _ in slots:
             actor_start._create_rank(ActorRequest(object, {}, {"scheduling_strategy": "the framework's"}))
     assert [(one.placement_group, one.placement_group_bundle_index) for one in places] == [("first", 5), ("spare", 0)]
-
-
-def test_a_helper_actor_that_dies_with_a_lost_node_is_started_again(monkeypatch):
-    monkeypatch.setattr(hardware, "near_driver", lambda: "here")
-    monkeypatch.setattr(ray, "get", mock.Mock(side_effect=[ray.exceptions.ActorDiedError(), True]))
-    lost, started = (SimpleNamespace(__ray_ready__=mock.Mock()) for _ in range(2))
-    kind = mock.Mock(**{"options.return_value.remote.side_effect": [lost, started]})
-    assert hardware.start_near_driver(kind, 1.0) is started

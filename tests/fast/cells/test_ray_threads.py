@@ -45,8 +45,8 @@ def test_the_end_of_a_run_kills_the_trainers_and_then_waits_for_a_rescue_that_us
     pool = ServerPool(Namespace(colocate=True), mock.Mock(), None, mock.Mock())
     pool.control = mock.Mock(report=lambda _: SimpleNamespace(entries=[], incomplete=False, needs_trainer=True))
     cells = object.__new__(updates.UpdatingCells)
-    cells.run, cells.timeouts = object(), SimpleNamespace(kill_s=600)
-    with mock.patch.dict(updates._POOLS, {cells.run: pool}), mock.patch.object(FrameworkCells, "_end", killed.set):
+    cells.run, cells.timeouts = SimpleNamespace(pool=pool), SimpleNamespace(kill_s=600)
+    with mock.patch.object(FrameworkCells, "_end", killed.set):
         pool.watch(rescue)
         assert rescuing.wait(60)
         cells._end()

@@ -18,7 +18,10 @@ RECORDED = {
     for path in (ROOT / "tests/hosts/stored").glob("options_*.txt")
 }
 #: Only slime 0.4.0 or Miles 0.2.0 has these, and neither has run here.
-UNRECORDED = set([])
+UNRECORDED = {
+    *("multimodal_token_space_processing", "rollout_routed_expert_format", "rollout_top_logprobs_num", "router"),
+    *("starts_inference_engines", "update_weight_start_version", "use_output_store", "use_score_centering"),
+}
 ADAPTERS = [
     *(ROOT / "trainer_hooks/frameworks").rglob("*.py"),
     ROOT / "trainer_hooks/slime.py",

@@ -5,7 +5,7 @@ import time
 import cells
 import pytest
 import torch
-from fake_engines import BroadcastingActor, FreeLock, ManagerWithoutSpares, RecordingEngine
+from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
 from framework_runs import LIMIT_S, breakable, running, wait_until
 
 from trainer_hooks.audit import audit
@@ -34,7 +34,6 @@ def test_what_keeps_failing_is_replaced(fails, death, refits, dense, tmp_path, m
         def leave_engines(self): ...
 
     monkeypatch.setattr(pypi, "PypiRank", FailingRank)
-    monkeypatch.setattr(managed, "start_near_driver", lambda *_: None)
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     manager = ManagerWithoutSpares([(RecordingEngine(tmp_path / str(number)), 1, number) for number in range(2)])
@@ -52,7 +51,6 @@ def test_a_server_that_rejects_the_weights_costs_no_cell_of_two_ranks(dense, tmp
     from trainer_hooks.frameworks.driver import pool
     from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
 
-    monkeypatch.setattr(managed, "start_near_driver", lambda *_: FreeLock())
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     sound, faulty = engines = [RecordingEngine(tmp_path / str(number)) for number in range(2)]
@@ -95,7 +93,6 @@ def test_a_server_that_hangs_while_it_disconnects_is_replaced(dense, tmp_path, m
     from trainer_hooks.frameworks.driver import weight_update
     from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
 
-    monkeypatch.setattr(managed, "start_near_driver", lambda *_: FreeLock())
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
     monkeypatch.setattr(weight_update, "LEAVE_BROADCAST_S", 0.0)
     engines = [RecordingEngine(tmp_path / str(number)) for number in range(3)]

@@ -72,7 +72,7 @@ def test_a_cells_rendezvous_port_is_reserved_until_torch_listens_on_it():
 
 
 def test_one_rank_at_a_time_holds_the_cells_lock(monkeypatch):
-    from trainer_hooks.frameworks.slime.weights import CellLock
+    from trainer_hooks.frameworks.rank.engine_guard import CellLock
 
     store, locks = dist.PrefixStore("cell", dist.HashStore()), [CellLock(), CellLock()]
     monkeypatch.setattr(dist.distributed_c10d, "_get_default_store", lambda: store)

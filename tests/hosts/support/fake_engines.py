@@ -44,12 +44,6 @@ class RecordingEngine(Engine):
         return SimpleNamespace(remote=remote)
 
 
-class FreeLock:
-    """Stands in for Miles' lock actor in a cell with one pipeline stage, where no other rank asks for it."""
-
-    acquire = release = SimpleNamespace(remote=lambda: ray.put(True))
-
-
 class ManagerWithoutSpares(Manager):
     """Reports dead engines and fails to restart them. `probes` counts the checks that would ask engines to generate."""
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import itertools
 import threading
-import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -14,6 +13,7 @@ from typing import Any
 from torch.distributed import Store
 
 from megatron_rollout.patches import patched
+from megatron_rollout.threads import wait_until
 
 #: How long a rank waits for the others to hear of the failure. After that, the cell runs on to the vote.
 _AGREE_S = 5.0
@@ -65,14 +65,14 @@ class EarlyStop:
         store = self._store()
         if self._last is None:
             keys = [f"finished/{rank}" for rank in range(self._world)]
-            agreed = _poll(lambda: store.check(keys), _AGREE_S)
+            agreed = wait_until(lambda: store.check(keys), _AGREE_S, _POLL_S)
             last = max(int(store.get(key)) for key in keys) + 1 if agreed else _NEVER
             self._last = int(store.compare_set("last", "", str(last)))  # The first decision binds all ranks.
         if self._finished != self._last:
             return False
         # The driver expects the ranks of a healthy cell to fail together.
         store.add("stopped", 1)
-        _poll(lambda: store.add("stopped", 0) == self._world, self._timeout_s)
+        wait_until(lambda: store.add("stopped", 0) == self._world, self._timeout_s, _POLL_S)
         return True
 
 
@@ -138,12 +138,3 @@ def stop_points(reached: Callable[[bool], None]) -> Iterator[None]:
                 )
             )
         yield
-
-
-def _poll(done: Callable[[], bool], seconds: float) -> bool:
-    deadline = time.monotonic() + seconds
-    while not done():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(_POLL_S)
-    return True

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 import torch
@@ -30,8 +30,6 @@ from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.health import CROSS_CELL, PROBE, CellTimeouts, first_line
 from trainer_hooks.faults import sketch
-
-T = TypeVar("T")
 
 #: The Ray concurrency groups of a rank's actor. Heartbeats, aborts and votes are served while it trains.
 #: A call whose connection has broken keeps its thread until the next vote.
@@ -68,7 +66,7 @@ class CellRank(CellProcess):
         """Return the tensors that a heal may overwrite in place, in the structure of `state`."""
         return self.state()
 
-    def in_order(self, work: Callable[[], T]) -> T:
+    def in_order[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the training thread, after all earlier work."""
         return work()
 
@@ -209,7 +207,7 @@ class CellRank(CellProcess):
             raise Discarded(f"cell {self.cell}, step {position}: {vote.cause or 'another cell objected'}")
         fault_point("before_step")
 
-    def attempt(self, number: int, work: Callable[[], T]) -> T | None:
+    def attempt[T](self, number: int, work: Callable[[], T]) -> T | None:
         """Run `work`, which calls `commit` once per step. Return its result, or None if a step was discarded.
 
         Args:

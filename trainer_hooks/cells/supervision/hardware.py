@@ -6,7 +6,6 @@ that a cell has left stay reserved, so that Ray cannot hand them out as spares.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 import time
@@ -23,8 +22,6 @@ logger = logging.getLogger(__name__)
 
 #: Minimum seconds between two routine queries of Ray's node table.
 _REFRESH_S = 2.0
-#: Each failed start of a helper actor makes Ray notice one lost node.
-_START_RETRIES = 3
 #: The methods with which earlier releases excluded GPUs.
 _EXCLUDING = "exclude", "exclude_nodes", "readmit"
 
@@ -258,23 +255,6 @@ def near_driver() -> Any:
     """Return a scheduling strategy that prefers this node, for actors that should not be lost with a worker node."""
     node = ray.get_runtime_context().get_node_id()
     return ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=True, _spill_on_unavailable=True)
-
-
-def start_near_driver(actor_class: Any, timeout_s: float) -> Any:
-    """Start an actor that needs no resources, and wait until it runs.
-
-    Ray has a random node schedule such an actor. If that node is lost and Ray does not know it yet, the actor dies.
-    """
-
-    def start() -> Any:
-        actor = actor_class.options(num_cpus=0, scheduling_strategy=near_driver()).remote()
-        ray.get(actor.__ray_ready__.remote(), timeout=timeout_s)
-        return actor
-
-    for _ in range(_START_RETRIES):
-        with contextlib.suppress(ray.exceptions.RayActorError):
-            return start()
-    return start()
 
 
 def describe_gpus(slots: Iterable[Slot]) -> str:

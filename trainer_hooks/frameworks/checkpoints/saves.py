@@ -8,17 +8,16 @@ import time
 from argparse import Namespace
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from ray import ObjectRef
+from ray.actor import ActorHandle
+
+from megatron_rollout.threads import wait_until
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.settings import option
-
-if TYPE_CHECKING:
-    from ray import ObjectRef
-    from ray.actor import ActorHandle
 
 logger = logging.getLogger(__name__)
 
@@ -141,18 +140,11 @@ class Saver:
 
     def _await_directory(self) -> None:
         """Wait for storage that is away. A complete checkpoint on it would otherwise be taken for a missing one."""
-        deadline = time.monotonic() + self._cells.timeouts.attempt_s
         if self._had_directory and not Path(self._args.save).is_dir():
             logger.warning("--save %s has disappeared. The save is repeated when it is back.", self._args.save)
-            while not Path(self._args.save).is_dir() and time.monotonic() < deadline:
-                time.sleep(5.0)
+            wait_until(Path(self._args.save).is_dir, self._cells.timeouts.attempt_s, 5.0)
 
     def _await_log(self) -> None:
-        deadline = time.monotonic() + _LOG_WAIT_S
-        while not self._cells.log.flush():
-            if time.monotonic() > deadline:
-                logger.warning(
-                    "Until %s can be written, the next checkpoint needs a new --output-dir.", self._cells.log.path
-                )
-                return
-            time.sleep(1.0)
+        log = self._cells.log
+        if not wait_until(log.flush, _LOG_WAIT_S, 1.0):
+            logger.warning("Until %s can be written, the next checkpoint needs a new --output-dir.", log.path)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import atexit
 import copy
 import functools
-import logging
 import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
@@ -46,8 +45,6 @@ from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
-
-logger = logging.getLogger(__name__)
 
 
 @renamed_method(old="start_host", new="start_actors")
@@ -331,14 +328,14 @@ class FrameworkCells:
         raise NotImplementedError
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
-        with self.run.saving(self.args, self.role, rollout_id) as restarts:
+        with self.run.trainers, self.run.saving(self.args, self.role, rollout_id) as restarts:
             return self._saver.save(rollout_id, force_sync or restarts)
 
     def export_hf(self, rollout_id: int, path: str) -> None:
         """Let one cell export the model in the Hugging Face format. Only Miles' actors have this method."""
-        self.cells.save_on_one(
-            lambda cell: [actor.export_hf.remote(rollout_id=rollout_id, path=path) for actor in cell.actors], [path]
-        )
+        export = _remote_call("export_hf", rollout_id=rollout_id, path=path)
+        with self.run.trainers:
+            self.cells.save_on_one(lambda cell: list(map(export, cell.actors)), [path])
 
     def onload(self) -> list[object]:
         return self._all("wake_up")
@@ -355,7 +352,8 @@ class FrameworkCells:
 
     def _all(self, name: str, *arguments: object, **options: object) -> list[object]:
         """Call a method on every live cell, and return the results in order of cell and rank."""
-        results = self.cells.on_all(_remote_call(name, *arguments, **options), self.timeouts.checkpoint_s)
+        with self.run.trainers:
+            results = self.cells.on_all(_remote_call(name, *arguments, **options), self.timeouts.checkpoint_s)
         return [result for cell in sorted(results) for result in results[cell]]
 
     def _one(self, name: str, *arguments: object, **options: object) -> list[Any]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import logging
 import threading
-import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -13,6 +12,7 @@ from typing import Any
 import ray
 from ray.actor import ActorHandle
 
+from megatron_rollout.threads import wait_until
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
@@ -201,13 +201,12 @@ class ServerPool:
 
     def await_death(self) -> bool:
         """After a failed update, wait briefly for a server to exit. Return whether one has since `repair`."""
-        deadline = time.monotonic() + EXIT_S
-        while True:
+
+        def has_died() -> bool:
             self.control.find_deaths()
-            died = self.has_lost_a_server()
-            if died or time.monotonic() >= deadline:
-                return died
-            time.sleep(_POLL_S)
+            return self.has_lost_a_server()
+
+        return wait_until(has_died, EXIT_S, _POLL_S)
 
     def has_lost_a_server(self) -> bool:
         """Return whether a server is known to have died since `repair`."""

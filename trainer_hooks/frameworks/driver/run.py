@@ -24,6 +24,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.checkpoints.resume import History, ledger_of_earlier_logs
+from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import EventLog
@@ -61,6 +62,10 @@ class Run:
         self.faults = FaultPlan([parse_fault(f) for f in faults], self._actors_of, self.log)
         # By role. Cleared while colocated engines or the other role hold the GPU memory that a starting cell needs.
         self.may_start: dict[str, threading.Event] = defaultdict(threading.Event)
+        #: The servers, once they have been sent weights.
+        self.pool: ServerPool | None = None
+        #: Held while the trainers work for the script or for a rescue. The actor and the critic share it with their GPUs.
+        self.trainers = threading.RLock()
         self.steering: ControlServer | None = None
         self._rollout_id = 0
         self._growth: GpuRequest | None = None

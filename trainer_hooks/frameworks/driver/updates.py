@@ -5,22 +5,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import threading
 from typing import Any
 
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.pool import ServerPool
-from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.driver.weight_update import Pairing, Sender, WeightUpdate
 
 logger = logging.getLogger(__name__)
-
-#: Held while the trainers work for the script or for a rescue. The actor and the critic share their GPUs, and so this.
-_TRAINERS = threading.RLock()
-#: The servers of each run that has sent weights.
-_POOLS: dict[Run, ServerPool] = {}
 
 
 class UpdatingCells(FrameworkCells):
@@ -48,9 +41,9 @@ class UpdatingCells(FrameworkCells):
         """Send the weights to all live servers. See `WeightUpdate.send` for the errors."""
         if self.args.debug_train_only:
             return
-        with _TRAINERS:
-            if self.run not in _POOLS:
-                _POOLS[self.run] = self._pool
+        with self.run.trainers:
+            if self.run.pool is None:
+                self.run.pool = self._pool
                 self._pool.watch(self._rescue)
             self._update.send(self.next_rollout)
             self._has_trained = False
@@ -59,7 +52,7 @@ class UpdatingCells(FrameworkCells):
     def _rescue(self) -> None:
         """Give weights to new servers in the middle of a rollout, whose requests wait meanwhile."""
         control = self._pool.control
-        with _TRAINERS, contextlib.suppress(NoLiveEngines):  # The script notices a dead manager itself.
+        with self.run.trainers, contextlib.suppress(NoLiveEngines):  # The script notices a dead manager itself.
             if not control.begin_rescue():
                 return
             logger.warning("No rollout server has the weights, so the trainers send them again.")
@@ -73,26 +66,15 @@ class UpdatingCells(FrameworkCells):
             control.end_rescue(failure)
 
     def async_train(self, *arguments: Any, **options: Any) -> list[Any]:
-        with _TRAINERS:
-            if pool := _POOLS.get(self.run):
-                pool.log_events()  # The check of a rollout's weight versions comes before its samples.
+        with self.run.trainers:
+            if self.run.pool:
+                self.run.pool.log_events()  # The check of a rollout's weight versions comes before its samples.
             self._has_trained = True
             return super().async_train(*arguments, **options)
 
-    def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
-        with _TRAINERS:
-            return super().save_model(rollout_id, force_sync)
-
-    def _all(self, name: str, *arguments: object, **options: object) -> list[object]:
-        with _TRAINERS:
-            return super()._all(name, *arguments, **options)
-
-    def export_hf(self, rollout_id: int, path: str) -> None:
-        with _TRAINERS:
-            super().export_hf(rollout_id, path)
-
     def _end(self) -> None:
-        if pool := _POOLS.pop(self.run, None):
+        if pool := self.run.pool:
+            self.run.pool = None
             pool.close()
         super()._end()
         if pool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
+import logging
 from argparse import Namespace
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -19,10 +20,13 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.driver.update_loop import repeat_update
 from trainer_hooks.frameworks.servers.control import RolloutServer
 from trainer_hooks.frameworks.settings import option
 
+logger = logging.getLogger(__name__)
+
+#: Failed tries without any death, after which the faulty servers or cells are looked for.
+_UNEXPLAINED = 3
 #: Seconds within which a server gives up a broadcast whose sender has vanished.
 LEAVE_BROADCAST_S = 150.0
 
@@ -68,6 +72,31 @@ class Sender:
 
     def check_retry(self, cells: Iterable[Cell], error: Exception) -> None:
         """Raise if the update must not be repeated after these cells have failed."""
+
+
+def repeat_update(
+    send: Callable[[bool], Exception | None],
+    has_died: Callable[[], bool],
+    isolate: Callable[[Exception], bool] = lambda error: False,
+    what: str = "the weights",
+) -> None:
+    """Try an update until it succeeds. Raise RuntimeError if it keeps failing and nothing can be taken out.
+
+    Args:
+        send: Tries once and returns the error, if any. It is told whether an earlier try may have left servers paused.
+        has_died: Returns whether a death explains the last failure. A restart budget must bound how often one does.
+        isolate: Takes out what keeps failing, and returns whether there was anything.
+        what: Names the update in messages.
+    """
+    error = None
+    unexplained = 0
+    while (error := send(error is not None)) is not None:
+        logger.warning("Sending %s failed: %s", what, first_line(error))
+        unexplained += not has_died()
+        if unexplained == _UNEXPLAINED:
+            unexplained = 0
+            if not isolate(error):
+                raise RuntimeError(f"the servers did not accept {what}: {first_line(error)}") from error
 
 
 class WeightUpdate:

@@ -71,7 +71,11 @@ class PushingRank(FrameworkRank):
             EngineLost: An engine failed.
         """
         self._guard.error = None
-        yield engines._replace(rollout_engines=[EngineProxy(engine) for engine in engines.rollout_engines])
+        proxies = [EngineProxy(engine) for engine in engines.rollout_engines]
+        try:
+            yield engines._replace(rollout_engines=proxies, rollout_engine_lock=self._guard.lock)
+        finally:
+            self._guard.lock.unlock()
         if self._guard.error is not None:
             raise EngineLost(f"an engine failed in a weight update: {first_line(self._guard.error)}")
 

@@ -70,6 +70,35 @@ class EngineHandles:
         return SimpleNamespace(remote=lambda: ray.put(answer))
 
 
+class CellLock:
+    """Serializes the broadcasts of one cell's pipeline stages, with the interface of the frameworks' lock actor.
+
+    It is a key in the cell's own rendezvous store, so it needs no process and cannot outlive a dead holder.
+    """
+
+    _KEY = "rollout-engine-lock"
+    _FREE = ""
+
+    def __init__(self) -> None:
+        self._held_in: dist.Store | None = None
+        self.acquire = SimpleNamespace(remote=lambda: ray.put(self.try_lock()))
+        self.release = SimpleNamespace(remote=lambda: ray.put(self.unlock()))
+
+    def try_lock(self) -> bool:
+        """Take the lock if it is free, and return whether this rank holds it."""
+        store = dist.distributed_c10d._get_default_store()
+        holder = str(dist.get_rank())
+        if store.compare_set(self._KEY, self._FREE, holder).decode() == holder:
+            self._held_in = store
+        return self._held_in is not None
+
+    def unlock(self) -> bool:
+        """Release the lock, and return whether this rank held it."""
+        store = self._held_in
+        self._held_in = None
+        return store is not None and store.delete_key(self._KEY)
+
+
 def rotating_once(args: Namespace, is_retry: bool) -> AbstractContextManager[object]:
     """Return the context of a try to update the weights. Only the first rotates the backups of --keep-old-actor."""
     return patched(args, "keep_old_actor", args.keep_old_actor and not is_retry, reason="A retry keeps the old actor.")
@@ -84,6 +113,7 @@ class EngineGuard:
 
     Attributes:
         error: The first failure of the current update.
+        lock: Takes the place of the framework's lock, which would serialize the cells and outlive a dead holder.
     """
 
     def __init__(self, updater: _WeightUpdater, timeout_s: float = 480.0, *, ping: str = "get_url") -> None:
@@ -91,6 +121,7 @@ class EngineGuard:
         self._ping = ping
         self._timeout_s = timeout_s
         self.error: Exception | None = None
+        self.lock = CellLock()
 
     def install(self) -> None:
         """Patch slime's updater modules in this process."""

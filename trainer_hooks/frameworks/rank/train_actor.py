@@ -29,7 +29,6 @@ from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
-from trainer_hooks.frameworks.rank.critic_values import CriticValues
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
@@ -40,6 +39,21 @@ from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 _MTP_SUMS = ["values"]
 if hasattr(MTPLossLoggingHelper, "save_metrics_to_tracker"):
     _MTP_SUMS = ["loss_values", "correct_values", "total_values"]
+
+
+class CriticValues:
+    """The values for an actor rank's samples, gathered from whichever critic ranks computed them."""
+
+    def __init__(self, rank: StatefulRank, by_rank: Sequence[ObjectRef]) -> None:
+        self._rank = rank
+        self._by_rank = by_rank
+
+    def get(self, name: str) -> list[torch.Tensor]:
+        peers = dist.get_process_group_ranks(mpu.get_data_parallel_group(with_context_parallel=False))
+        by_row: dict[int, torch.Tensor] = {}
+        for values in ray.get([self._by_rank[rank] for rank in peers], timeout=self._rank.timeouts.progress_s):
+            by_row.update(values)
+        return [by_row[row] for row in self._rank.rows]
 
 
 @renamed_method(old="passed", new="skipped_result")

@@ -29,7 +29,6 @@ from trainer_hooks.frameworks.rank.engine_guard import (
 )
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
-from trainer_hooks.frameworks.slime.weights import CellLock
 from trainer_hooks.frameworks.stored_batch import read_shards
 from trainer_hooks.frameworks.trainer_protocols import DataIterator
 
@@ -99,7 +98,6 @@ class SlimeRank(FrameworkRank):
             if self._active_model_tag != "actor":
                 self._switch_model("actor")
             self._guard = EngineGuard(self.weight_updater, 0.8 * self.timeouts.last_cell_s)
-            self._engine_lock = CellLock()
             self._guard.install()
         return start
 
@@ -143,7 +141,7 @@ class SlimeRank(FrameworkRank):
         num_new = len(engines) if actor_ids != self._holds else 0
         # slime skips an update without engines, but it must still rotate its --keep-old-actor backups.
         proxies: list[EngineProxy | None] = [EngineProxy(engine) for engine in engines] or [None]
-        manager = EngineHandles((proxies, self._engine_lock if lock is None else lock, num_new, *columns))
+        manager = EngineHandles((proxies, self._guard.lock if lock is None else lock, num_new, *columns))
         updater = self.weight_updater
         checksums: dict[str, str] = {}
         self._holds = ()  # Reconnect after any error.
@@ -179,7 +177,7 @@ class SlimeRank(FrameworkRank):
             with rotating_once(self.args, is_retry):
                 yield
         finally:
-            self._engine_lock.unlock()
+            self._guard.lock.unlock()
             self.rollout_manager = own_manager
             self.weight_updater = own_updater
             own_updater.weight_version = version

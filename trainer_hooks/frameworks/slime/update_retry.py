@@ -17,7 +17,7 @@ from slime.ray import actor_group, placement_group
 from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.driver.update_loop import repeat_update
+from trainer_hooks.frameworks.driver.weight_update import repeat_update
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy, rotating_once
 
 #: The deaths that one weight update survives, since slime has no restart budget.

@@ -6,10 +6,10 @@ slime disables its router's health checks, and its own check is optional and run
 from __future__ import annotations
 
 import asyncio
-import time
 from argparse import Namespace
 
 from megatron_rollout.patches import patch
+from megatron_rollout.threads import wait_until
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
 from trainer_hooks.frameworks.servers.service import ServerService
@@ -37,12 +37,8 @@ class _SlimeWatchingManager(WatchingManager):
 
     def await_dead_engine(self) -> bool:
         """After a failed weight update, wait briefly and return whether slime has a server to restart."""
-        deadline = time.monotonic() + EXIT_S
-        while all(server.handle for server in self._service.roster()):
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(0.25)
-        return self.rollout_id != -1  # slime restarts none before the first rollout.
+        has_died = wait_until(lambda: not all(server.handle for server in self._service.roster()), EXIT_S, 0.25)
+        return has_died and self.rollout_id != -1  # slime restarts none before the first rollout.
 
 
 def _stop_aborting_dead_servers(service: ServerService) -> None:

@@ -21,7 +21,7 @@ from trainer_hooks.cells.supervision import health, remote_exits
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.frameworks import actor_start
 from trainer_hooks.frameworks.checkpoints import restart
-from trainer_hooks.frameworks.driver import cell_group, pool, run, updates
+from trainer_hooks.frameworks.driver import cell_group, pool, run
 from trainer_hooks.frameworks.servers import manager, supervisor
 from trainer_hooks.frameworks.servers import service as service_module
 
@@ -104,7 +104,6 @@ def simulated(verbose=False):
         replace(service_module, ActorServer=servers.Server, _ROUND_S=3.0)
         replace(pool, _POLL_S=5.0)
         replace(supervisor, _COPY_S=100.0)
-        replace(updates, _TRAINERS=None, _POOLS={})  # Each driver gets its own.
         for module in (Fleet.__module__, service_module.__name__, pool.__name__):
             replace(logging.getLogger(module), exception=_watcher_failed)
         stack.callback(run.run_of.cache_clear)

@@ -24,7 +24,7 @@ from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.frameworks.checkpoints import restart, resume
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
-from trainer_hooks.frameworks.driver import run, updates
+from trainer_hooks.frameworks.driver import run
 from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
 from trainer_hooks.frameworks.stored_batch import STORED
 
@@ -121,8 +121,6 @@ class World:
         self.rules.note_driver()
         run.run_of.cache_clear()
         resume._resumed.clear()
-        updates._POOLS.clear()
-        updates._TRAINERS = kernel.RLock()
         self._phase = "launch"
         try:
             try:

@@ -8,12 +8,10 @@ from typing import Any, NamedTuple
 
 import ray
 from miles.ray import placement_group
-from miles.ray.utils import Lock
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.cells.supervision.hardware import start_near_driver
 from trainer_hooks.cells.supervision.health import DeathKind, first_line
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
@@ -31,7 +29,7 @@ class Engines(NamedTuple):
     """The engines of a weight update. Miles v0.1.0 reads these fields by name, and miles-rl by position."""
 
     rollout_engines: list[ActorHandle]
-    rollout_engine_lock: ActorHandle
+    rollout_engine_lock: object
     has_new_engines: bool
     engine_gpu_counts: list[int]
     engine_gpu_offsets: list[int]
@@ -64,20 +62,17 @@ class ManagedCells(UpdatingCells):
 class _MilesSender(Sender):
     group_name = "miles"
     is_independent = False
-    _lock: ActorHandle | None = None
 
     def __init__(self, owner: ManagedCells) -> None:
         self._owner = owner
 
     def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
         owner = self._owner
-        if reconnect:  # A dead cell may still hold the previous lock.
-            self._lock = start_near_driver(Lock, owner.timeouts.start_s)
 
         def push(cell: Cell, actor: ActorHandle) -> ray.ObjectRef:
             own = [server for server in assigned[cell] if server.handle is not None]
             gpus = [server.gpu_count for server in own], [server.gpu_offset for server in own]
-            engines = Engines([server.handle for server in own], self._lock, reconnect, *gpus)
+            engines = Engines([server.handle for server in own], None, reconnect, *gpus)
             return actor.push.remote(version, engines, owner._manager)
 
         return {}, owner.cells.by_cell(list(assigned), push, owner.timeouts.checkpoint_s)[1]
