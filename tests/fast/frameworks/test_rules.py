@@ -17,7 +17,7 @@ RECORDED = {
     path.stem.removeprefix("options_"): set(path.read_text().split())
     for path in (ROOT / "tests/hosts/stored").glob("options_*.txt")
 }
-#: Only slime 0.4.0 or Miles 0.2.0 has these, and neither has run here.
+#: slime sets `update_weight_start_version` while it runs. Only slime 0.4.0 or Miles 0.2.0 has the others.
 UNRECORDED = {
     *("multimodal_token_space_processing", "rollout_routed_expert_format", "rollout_top_logprobs_num", "router"),
     *("starts_inference_engines", "update_weight_start_version", "use_output_store", "use_score_centering"),
