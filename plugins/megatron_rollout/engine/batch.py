@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 import numpy as np
 
+from megatron_rollout.engine.sample import Sample
 from megatron_rollout.types import PromptImage
-
-if TYPE_CHECKING:
-    from megatron_rollout.engine.sample import Sample
 
 
 @dataclass

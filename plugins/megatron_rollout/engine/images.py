@@ -17,16 +17,12 @@ from torch import Tensor
 
 from megatron_rollout.device import device, to_device
 from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.sample import position_offset
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.types import PromptImage
 
 #: An image, the range of its tokens that a forward pass computes, and the index of the first of those in the pass.
 Span = tuple[PromptImage, range, int]
-
-
-def position_offset(images: Sequence[PromptImage]) -> int:
-    """Return the position minus the index of a token after `images`. An image takes the positions of its longer side."""
-    return sum(max(image.rows, image.columns) - image.tokens for image in images)
 
 
 def mrope_positions(images: Sequence[PromptImage], length: int) -> np.ndarray:

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 from zlib import crc32
 
 import numpy as np
 
 from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.engine.images import position_offset
+from megatron_rollout.engine.conversations import EndedTurn
+from megatron_rollout.engine.sampler.draws import Draws
 from megatron_rollout.seeds import skip_draws
-from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, TokenDelta
+from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, PromptImage, TokenDelta
 
-if TYPE_CHECKING:
-    from megatron_rollout.engine.conversations import EndedTurn
-    from megatron_rollout.engine.sampler.draws import Draws
+
+def position_offset(images: Sequence[PromptImage]) -> int:
+    """Return the position minus the index of a token after `images`. An image takes the positions of its longer side."""
+    return sum(max(image.rows, image.columns) - image.tokens for image in images)
 
 
 @old_members("conversations:_SampleMembers", "seniority")
