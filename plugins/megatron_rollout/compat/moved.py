@@ -6,7 +6,7 @@ _PACKAGE = "megatron_rollout"
 #: The modules whose paths had an underscore in 31bfec3, and are otherwise the same.
 _UNDERSCORED = """_partitioning _reasoning_tags _seeds distributed._one_shot driver._routers engine._attention_dp
     engine._attention_dp.engine engine._attention_dp.placement engine._attention_dp.reports engine._megatron_checks
-    engine.speculation._delivery engine.speculation._groups engine.speculation._suffix_table
+    engine.speculation._suffix_table
     engine.speculation._timed_length http._encoding http._in_flight http._structured
     kernels._activations kernels._exact kernels._exact.attention kernels._exact.logprobs
     kernels._exact.norms kernels._exact.products kernels._sparse_mla model._activation model._exact
@@ -41,7 +41,7 @@ MODULES = moved_modules(
     engine._constraints -> engine.grammar.constraints
     engine._cpu_attention -> engine.attention.cpu
     engine._exact_forward -> engine.forward_exact
-    engine._filters -> engine.sampler.filters
+    engine._filters -> engine.sampler.pieces
     engine._fp8_cache -> engine.cache.fp8
     engine._grammar_check -> engine.grammar.check
     engine._grammars -> engine.grammar.compiler
@@ -49,16 +49,22 @@ MODULES = moved_modules(
     engine._sparse_forward -> engine.attention.sparse
     engine._sparse_forward_fused -> engine.attention.sparse_fused
     engine._window_pages -> engine.cache.window_pages
-    engine._window_table -> engine.cache.window_table
+    engine._window_table -> engine.cache.block_table
     engine.attention_plan -> engine.attention.plan
+    engine.cache.window_table -> engine.cache.block_table
     engine.dynamic_engine -> compat.frozen.dynamic_engine
     engine.gated_delta -> model.layers.gated_delta
     engine.model -> model.build
     engine.paged_attention -> engine.attention.reference
     engine.parallel -> distributed.parallel
     engine.penalties -> engine.sampler.penalties
+    engine.sampler.filters -> engine.sampler.pieces
     engine.sampling -> engine.sampler.sampler
+    engine.speculation._delivery -> engine.launched
+    engine.speculation._groups -> engine.speculation.ngram
+    engine.speculation.delivery -> engine.launched
     engine.speculation.draft_length -> compat.frozen.draft_length
+    engine.speculation.groups -> engine.speculation.ngram
     engine.triton_attention -> compat.frozen.paged_attention
     engine.triton_experts -> kernels.moe
     engine.triton_rows -> kernels.sampling

@@ -21,9 +21,8 @@ from megatron_rollout.device import device
 from megatron_rollout.engine.attention.base import Attention, Context, Rope
 from megatron_rollout.engine.attention.choose import choose_attention
 from megatron_rollout.engine.batch import Batch
-from megatron_rollout.engine.cache.block_table import TableMirror
+from megatron_rollout.engine.cache.block_table import TableMirror, WindowTable
 from megatron_rollout.engine.cache.kv_cache import KVCache
-from megatron_rollout.engine.cache.window_table import WindowTable
 from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.step_inputs import StepInputs, padded
 from megatron_rollout.model.architecture import Architecture

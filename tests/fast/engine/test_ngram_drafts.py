@@ -11,7 +11,7 @@ from engine_scenarios import gpu_like_engine, run_alone
 
 from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.engine.speculation import suffix_table
-from megatron_rollout.engine.speculation.groups import Groups
+from megatron_rollout.engine.speculation.ngram import Groups
 from megatron_rollout.engine.speculation.suffix_table import SUFFIX, SuffixTable
 from megatron_rollout.types import GenerationRequest, SamplingParams
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cache.block_table import WindowTable
 from megatron_rollout.engine.cache.kv_cache import KVCache
-from megatron_rollout.engine.cache.window_table import WindowTable
 from megatron_rollout.engine.step_inputs import StepInputs
 from megatron_rollout.model.architecture import ATTENTION_VARIANTS, Architecture
 
