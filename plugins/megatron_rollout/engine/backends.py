@@ -55,12 +55,8 @@ def _uses_flash_attention(config: EngineConfig, architecture: Architecture) -> b
     from megatron.core.transformer.attention import HAVE_FA4
 
     installed = on_gpu() and config.dtype != "float32" and importlib.util.find_spec("flash_attn") is not None
-    if (
-        installed
-        and HAVE_FA4
-        and torch.cuda.get_device_capability()[0] in _FLASH_CAPABILITIES
-        and not architecture.latent
-    ):
+    served = installed and HAVE_FA4 and torch.cuda.get_device_capability()[0] in _FLASH_CAPABILITIES
+    if served and not architecture.latent:
         return True
     if config.attention_backend == "flash":
         if not installed:

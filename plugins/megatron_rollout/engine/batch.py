@@ -95,9 +95,8 @@ class Batch:
     def for_drafting(self) -> Batch:
         """Return the decoding requests with one token each, which may be moved to the position of any of their drafts."""
         n, first = self.decoding, slice(0, self.decode_tokens, self.width)
-        arrays = {
-            name: getattr(self, name)[:n] for name in ("slots", "cached", "table", "states", "ids", "block_counts")
-        }
+        by_request = "slots", "cached", "table", "states", "ids", "block_counts"
+        arrays = {name: getattr(self, name)[:n] for name in by_request}
         arrays |= {name: getattr(self, name)[first] for name in ("tokens", "positions", "places")}
         return replace(self, sampling=n, counts=np.ones(n, np.int32), width=1, lag=self.lag + self.width - 1, **arrays)
 

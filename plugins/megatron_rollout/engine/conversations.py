@@ -146,9 +146,8 @@ class HoldRule:
 
     def __init__(self, turns: Turns, max_ends: int) -> None:
         self.pays = False
-        self.most_running = self._most_cached = (
-            max_ends / 2 / (1 + _HEADROOM)
-        )  # A prompt and a response each leave one.
+        self._most_cached = max_ends / 2 / (1 + _HEADROOM)  # A prompt and a response each leave one.
+        self.most_running = self._most_cached
         self.step_cost = _GPU_STEP_COST if on_gpu() else _CPU_STEP_COST
         self._turns = turns
         #: Averages over the recent turns. The first is the share that could reuse a context, and the last two are n times

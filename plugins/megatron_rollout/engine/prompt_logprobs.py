@@ -94,28 +94,7 @@ def plain_scores(
 ) -> dict[str, Any]:
     """Score a prompt by the forward pass of training, without cache or graphs. Collective over the cell."""
     tables = ScoreTables(ids, scoring, range(len(ids)), temperature)
-    _forward(model, torch.tensor(ids, device=device()), tables, vocab_size, groups, padded_to)
-    part = tables.to_host(groups.pp)
-    synchronize()
-    return score_fields([part], len(ids))
-
-
-def _indices(values: Sequence[int]) -> torch.Tensor:
-    return to_device(torch.tensor(values, dtype=torch.long), device())
-
-
-def _gather_chosen(logprobs: torch.Tensor, scoring: PromptScoring, start: int) -> torch.Tensor:
-    """Select the chosen tokens, row after row, from logprobs [positions from `start` on, vocabulary]."""
-    if len(scoring.token_ids) == 1:
-        return logprobs[:, _indices(scoring.token_ids[0])].flatten()
-    rows = enumerate(scoring.token_ids[start : start + len(logprobs)])
-    return logprobs.flatten()[_indices([i * logprobs.shape[1] + token for i, row in rows for token in row])]
-
-
-def _forward(
-    model: torch.nn.Module, tokens: torch.Tensor, tables: ScoreTables, vocab_size: int, groups: Any, padded_to: int
-) -> None:
-    """Run the pipeline, whose last stage fills `tables`."""
+    tokens = torch.tensor(ids, device=device())
     pipeline, length = groups.pp, len(tokens)
     shards = groups.tp.size() if model.config.sequence_parallel else 1
     padded = torch.nn.functional.pad(tokens, (0, -(-max(length, padded_to) // shards) * shards - length))
@@ -148,3 +127,18 @@ def _forward(
             model.set_input_tensor(None)
     if pipeline.rank() < pipeline.size() - 1:
         send_to_next_pipeline_rank(output, pipeline)
+    part = tables.to_host(pipeline)
+    synchronize()
+    return score_fields([part], length)
+
+
+def _indices(values: Sequence[int]) -> torch.Tensor:
+    return to_device(torch.tensor(values, dtype=torch.long), device())
+
+
+def _gather_chosen(logprobs: torch.Tensor, scoring: PromptScoring, start: int) -> torch.Tensor:
+    """Select the chosen tokens, row after row, from logprobs [positions from `start` on, vocabulary]."""
+    if len(scoring.token_ids) == 1:
+        return logprobs[:, _indices(scoring.token_ids[0])].flatten()
+    rows = enumerate(scoring.token_ids[start : start + len(logprobs)])
+    return logprobs.flatten()[_indices([i * logprobs.shape[1] + token for i, row in rows for token in row])]

@@ -199,7 +199,7 @@ class Scheduler(DynamicInferenceEngine):
     def next_batch(self) -> tuple[Batch, list[Sample]] | None:
         """Return the next step and the samples that get a token from it, or None if nothing is left to compute."""
         context = self.context
-        ending = np.flatnonzero(self._tokens_left() <= 0)  # Their last token is still being computed.
+        ending = np.flatnonzero(context.tokens_left <= 0)  # Their last token is still being computed.
         self.remove([self.samples[int(context.request_ids[row])] for row in ending])
         while not context.can_decode(self.free_blocks):
             self.preempt([min(self.resident, key=self._redo_cost)])
@@ -254,12 +254,6 @@ class Scheduler(DynamicInferenceEngine):
             if (len(self.waiting_request_ids) == before and not self._evicted) or self.context.snapshots is not None:
                 break
 
-    def _tokens_left(self) -> np.ndarray:
-        """Return the tokens that each row may generate after the one from its latest step."""
-        context = self.context
-        computed = context.request_kv_length_offsets.numpy() + context.request_query_lengths.numpy()
-        return (context.request_output_lengths.numpy() - computed - 1)[: context.total_request_count]
-
     def _can_schedule_chunked_prefill(self, req: DynamicInferenceRequest) -> bool:
         if self._prefix_coordination_waits:  # An earlier request waits for its prefix, and must not be overtaken.
             return False
@@ -271,13 +265,13 @@ class Scheduler(DynamicInferenceEngine):
             if sample.place[0] == _READY and self._must_wait(sample):
                 self._evicted = sample
                 return False
-            growth = np.append(self._tokens_left(), req.sampling_params.num_tokens_to_generate).clip(max=_HORIZON).sum()
+            growth = np.append(context.tokens_left, req.sampling_params.num_tokens_to_generate).clip(max=_HORIZON).sum()
             needed = context.blocks_to_admit(req) + int(_RESERVED_SHARE * growth / context.block_size_tokens)
             if sample.place[0] == _HELD and self._holds_back:
                 self._holding = not self._fits_beside_leases(needed)
             if self._holding or not context.kv_block_allocator.is_memory_available(needed):
                 return False
-        return bool(super()._can_schedule_chunked_prefill(req)) and context.has_pages_for(req, self._tokens_left())
+        return bool(super()._can_schedule_chunked_prefill(req)) and context.has_pages_for(req, context.tokens_left)
 
     def _fits_beside_leases(self, blocks: int) -> bool:
         context = self.context

@@ -34,9 +34,8 @@ class FlashAttention(FusedAttention):
         inputs = self.context.inputs
         prompts = slice(batch.decoding, len(batch.slots))
         count = prompts.stop - prompts.start
-        if not batch.has_prefill or len(q) <= MAX_PREFILL_GRAPH or count > _MOST_PROMPTS:
-            return super().attend(q)
-        if not self.plain or self.keys.shape[-1] > _WIDEST_HEAD:
+        serves_layer = self.plain and self.keys.shape[-1] <= _WIDEST_HEAD
+        if not (serves_layer and batch.has_prefill) or len(q) <= MAX_PREFILL_GRAPH or count > _MOST_PROMPTS:
             return super().attend(q)
         out, _ = flash_attn_varlen_func(
             q[batch.decode_tokens :],

@@ -65,7 +65,10 @@ class Placement:
         group.requests += 1
         group.tokens += tokens
         if hashes:
-            self._remember(group, hashes[-1], len(hashes))
+            group.prompts[hashes[-1]] = len(hashes)
+            group.prompts.move_to_end(hashes[-1])
+            if len(group.prompts) > self._blocks:  # The cache cannot hold more prompts than it has blocks.
+                group.prompts.popitem(last=False)
         self.placed[request_id] = chosen, tokens
         return chosen
 
@@ -89,10 +92,3 @@ class Placement:
         for end in range(self._block_size, len(prompt) + 1, self._block_size):
             hashes.append(hash((hashes[-1], *prompt[end - self._block_size : end])))
         return hashes[1:]
-
-    def _remember(self, group: _Group, key: int, blocks: int) -> None:
-        """Add a prompt, and forget the oldest ones beyond the number of blocks, since the cache cannot hold them."""
-        group.prompts[key] = blocks
-        group.prompts.move_to_end(key)
-        if len(group.prompts) > self._blocks:
-            group.prompts.popitem(last=False)

@@ -100,6 +100,11 @@ class PagedContext(ContextWithoutCache):
         """The total length of the rows."""
         return int(self._computed().sum())
 
+    @property
+    def tokens_left(self) -> np.ndarray:
+        """The tokens that each row may generate after the one from its latest step."""
+        return self.request_output_lengths.numpy()[: self.total_request_count] - self._computed() - 1
+
     def cached_blocks(self, req: DynamicInferenceRequest) -> int:
         """Return how many blocks a new request would get from the prefix cache."""
         return len(self._find_kv_match_count(req, 0, len(req.prompt_tokens))[0])
@@ -263,8 +268,7 @@ class PagedContext(ContextWithoutCache):
 
     def cache_response(self, request_id: int, hashes: list[int]) -> None:
         """Enter the full blocks of a running request into the prefix cache. `hashes` cover all its tokens."""
-        row = self.running.index(request_id)
-        count = int(self.request_kv_length_offsets[row] + self.request_query_lengths[row]) // self.block_size_tokens
+        count = int(self._computed()[self.running.index(request_id)]) // self.block_size_tokens
         count = min(count, len(hashes))  # Drafts may have been accepted beyond a stop.
         blocks = self.blocks_of(request_id)[:count]
         self.kv_block_allocator.register_kv_block_hashes(blocks, hashes[:count])
@@ -279,9 +283,8 @@ class PagedContext(ContextWithoutCache):
         count = 0
         if self.enable_prefix_caching:
             blocks = self.request_to_kv_block_ids.numpy()[row, : self.request_kv_block_counts.numpy()[row]]
-            count = (
-                int(np.flatnonzero(self.kv_block_allocator.block_ref_counts.numpy()[blocks] > 1).max(initial=-1)) + 1
-            )
+            holders = self.kv_block_allocator.block_ref_counts.numpy()[blocks]
+            count = int(np.flatnonzero(holders > 1).max(initial=-1)) + 1
         self._row_shared[row] = count
         return count
 

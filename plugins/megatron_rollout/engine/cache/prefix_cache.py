@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import itertools
 from array import array
@@ -34,17 +33,13 @@ class BlockAllocator(KVBlockAllocator):
         cached_since: The version of the first block that was allocated since the cache was last emptied.
     """
 
-    _clock = 0
-    version = 0
-    cached_since: int | None = None
-
-    @functools.cached_property
-    def _versions(self) -> np.ndarray:
-        return np.zeros(self.pool_size, np.int64)
-
-    @functools.cached_property
-    def _release_steps(self) -> np.ndarray:
-        return np.zeros(self.pool_size, np.int64)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.version = 0
+        self.cached_since: int | None = None
+        self._clock = 0
+        self._versions = np.zeros(self.pool_size, np.int64)
+        self._release_steps = np.zeros(self.pool_size, np.int64)
 
     def allocate_memory_blocks(self, num_blocks: int) -> Any:
         """Return a tensor of new blocks, or None if there are too few, and note their version."""

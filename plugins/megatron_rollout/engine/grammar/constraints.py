@@ -26,16 +26,6 @@ if TYPE_CHECKING:
     from llguidance import LLExecutor
 
 
-class _Constraint(ConstrainedResponse):
-    """The response of a sample, which learns of a failure of its grammar."""
-
-    def __init__(self, sample: Sample, grammars: Grammars) -> None:
-        super().__init__(sample.params, sample.stop_ids, grammars)
-        self.sample = sample
-        for token in sample.output_ids:
-            self.advance(token)
-
-
 @functools.cache
 def _executor() -> LLExecutor:
     from llguidance import LLExecutor
@@ -56,14 +46,18 @@ class Constraints:
         self._groups = groups
         self._is_leader = groups.tp.rank() == groups.pp.rank() == 0
         #: By the sample's id, which changes with a preemption. Other ranks than the leader know only the ids.
-        self._running: dict[int, _Constraint | None] = {}
+        self._running: dict[int, ConstrainedResponse | None] = {}
         self._previous: Launched | None = None
         self._drafts: tuple[Tensor, torch.cuda.Event] | None = None
 
     def admit(self, sample: Sample) -> None:
         """Follow a sample from the step that completes its prefill."""
-        if sample.params.constrained:
-            self._running[sample.id] = _Constraint(sample, self.grammars) if self._is_leader else None
+        if sample.params.constrained and self._is_leader:
+            constraint = self._running[sample.id] = ConstrainedResponse(sample.params, sample.stop_ids, self.grammars)
+            for token in sample.output_ids:
+                constraint.advance(token)
+        elif sample.params.constrained:
+            self._running[sample.id] = None
 
     def note_drafts(self, drafts: Tensor) -> None:
         """Start to copy the next step's drafts [decoding, drafts] to the host, ahead of its forward pass."""
@@ -114,7 +108,7 @@ class Constraints:
             self._drafts[1].synchronize()
             drafts = self._drafts[0].tolist()
         masks = np.full(shape, 0xFF, np.uint8)
-        live: list[tuple[_Constraint, int, list[int]]] = []  # The row to fill next, and the remaining drafts.
+        live: list[tuple[ConstrainedResponse, int, list[int]]] = []  # The row to fill next, and the remaining drafts.
         row = 0
         for i, width in widths.items():
             constraint = self._running[step.ids[i]]
@@ -128,12 +122,12 @@ class Constraints:
             following = []
             for constraint, row, rest in live:
                 constraint.complete(masks[row])
-                constraint.sample.grammar_error = constraint.error
                 # The rows after a draft that the mask forbids are never used.
                 if rest and masks[row, rest[0] >> 3] >> (rest[0] & 7) & 1:
                     constraint.advance(rest[0])
                     following.append((constraint, row + 1, rest[1:]))
             live = following
-        for constraint, position in before:
+        for i, (constraint, position) in zip(widths, before, strict=True):
+            step.samples[i].grammar_error = constraint.error
             constraint.go_back(position)
         return masks

@@ -133,9 +133,8 @@ class RequestSampler:
         }
         self.penalties = Penalties(vocab_size, device)
         self._requests: dict[int, SamplingParams] = {}
-        self._parameters: dict[int, _Parameters] = {}
         self._needs: dict[int, Needs] = {}
-        self._new: list[int] = []  # These slots have not been uploaded to the device tables yet.
+        self._new: dict[int, _Parameters] = {}  # These slots have not been uploaded to the device tables yet.
         # The current batch, and what any of its rows needs.
         self._rows: list[int] | None = None
         self._slots = torch.empty(0, dtype=torch.long, device=device)
@@ -150,7 +149,7 @@ class RequestSampler:
 
     def register(self, slot: int, params: SamplingParams, seed: int, drawn: int) -> None:
         """Set the sampling parameters of `slot` for a sample that has already generated `drawn` tokens."""
-        self._parameters[slot] = own = _Parameters(
+        self._new[slot] = own = _Parameters(
             temperature=1.0 if params.greedy else params.temperature,
             top_p=params.top_p,
             top_k=0 if params.top_k <= 0 or params.top_k >= self.vocab_size else params.top_k,
@@ -166,7 +165,6 @@ class RequestSampler:
             masked=params.constrained,
             biased=bool(params.logit_bias),
         )
-        self._new.append(slot)
         self._rows = None
 
     def warm_up(self, logits: torch.Tensor, slot: int, chains: Chains | None = None) -> None:
@@ -180,8 +178,9 @@ class RequestSampler:
 
     def _write_tables(self) -> None:
         """Upload the newly registered slots."""
-        slots, self._new = list(dict.fromkeys(self._new)), []
-        *whole, temperature, top_p = zip(*(self._parameters[slot] for slot in slots), strict=True)
+        slots = list(self._new)
+        *whole, temperature, top_p = zip(*self._new.values(), strict=True)
+        self._new = {}
         index, *columns = to_device(torch.tensor([slots, *whole]), self.device)
         columns.extend(to_device(torch.tensor([temperature, top_p], dtype=torch.float), self.device))
         for (name, table), column in zip(self._tables.items(), columns, strict=True):
@@ -230,10 +229,8 @@ class RequestSampler:
         nucleus_rows = [row for piece in self._pieces if piece.needs.nucleus for row in piece.numbers]
         nuclei = Nuclei(nucleus_rows, logits, distributions=self._distributions) if nucleus_rows else None
         parts = [self._sample_piece(piece, logits, chains, masks, nuclei) for piece in self._pieces]
-        columns = (
-            torch.cat(column)[self._order] if len(parts) > 1 else column[0] for column in zip(*parts, strict=True)
-        )
-        tokens, self.last_logprobs = columns
+        joined = (torch.cat(column)[self._order] for column in zip(*parts, strict=True))
+        tokens, self.last_logprobs = joined if len(parts) > 1 else parts[0]
         if self._penalized and chains is None:
             self._count(tokens)
 

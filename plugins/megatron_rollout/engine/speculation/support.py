@@ -23,11 +23,8 @@ def without_unusable_drafts(spec: RolloutSpec) -> RolloutSpec:
 
 def _obstacle(spec: RolloutSpec) -> str | None:
     if spec.engine.speculative_algorithm == "ngram":
-        return (
-            "n-gram drafts depend on earlier requests, which --deterministic excludes"
-            if spec.engine.deterministic
-            else None
-        )
+        reason = "n-gram drafts depend on earlier requests, which --deterministic excludes"
+        return reason if spec.engine.deterministic else None
     if spec.pp > 1 or (spec.sequence_parallel and spec.tp > 1):
         return "MTP drafts do not support pipeline or sequence parallelism"
     if (architecture := read_architecture(spec.hf_checkpoint)).family.mtp is None:
