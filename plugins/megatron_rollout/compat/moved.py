@@ -6,8 +6,7 @@ _PACKAGE = "megatron_rollout"
 #: The modules whose paths had an underscore in 31bfec3, and are otherwise the same.
 _UNDERSCORED = """_partitioning _reasoning_tags _seeds distributed._one_shot driver._routers engine._attention_dp
     engine._attention_dp.engine engine._attention_dp.placement engine._attention_dp.reports engine._megatron_checks
-    engine.speculation._suffix_table
-    engine.speculation._timed_length http._encoding http._in_flight http._structured
+    engine.speculation._suffix_table engine.speculation._timed_length http._encoding http._in_flight http._structured
     kernels._activations kernels._exact kernels._exact.attention kernels._exact.logprobs
     kernels._exact.norms kernels._exact.products kernels._sparse_mla model._activation model._exact
     model._exact.agreement model._exact.coverage model._exact.layer model._exact.probe model._exact.ranks
