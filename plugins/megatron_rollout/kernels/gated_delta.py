@@ -186,11 +186,9 @@ def _chunked(conv: Tensor, scalars: Tensor, state: Tensor, heads: int) -> tuple[
     scales = scalars[:, :: value_heads // heads, :2].split(1, -1)
     # The library's own normalization would compile again for other lengths, while requests wait.
     q, k = (torch.mul(x, scale, out=x.new_empty(x.shape)) for x, scale in zip((q, k), scales, strict=True))
-    v, decay, beta = (
-        v.reshape(1, -1, value_heads, value),
-        scalars[None, ..., 2].log().clamp_(min=-80),
-        scalars[None, ..., 3],
-    )
+    v = v.reshape(1, -1, value_heads, value)
+    decay = scalars[None, ..., 2].log().clamp_(min=-80)
+    beta = scalars[None, ..., 3]
     out, final = chunk_gated_delta_rule(
         q, k, v, decay, beta, scale=1.0, initial_state=state[None], output_final_state=True, state_v_first=True
     )

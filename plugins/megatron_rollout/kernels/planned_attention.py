@@ -260,7 +260,7 @@ def _tilings(
     return Tiling(16, 64, 4, 3, 2), Tiling(32, 64, 4, 3)
 
 
-def _padded(width: int) -> int:
+def padded(width: int) -> int:
     return max(16, triton.next_power_of_2(width))
 
 
@@ -314,7 +314,7 @@ class PlannedAttention:
             )
         self._shape = dict(
             K_BLOCK=keys.stride(0), K_PLACE=keys.stride(1), K_HEAD=keys.stride(2) * (kv_heads > 1), HEADS=heads,
-            GROUP=self.group, D=width, D_PAD=_padded(width), ROPE=key_width - width, ROPE_PAD=_padded(key_width - width),
+            GROUP=self.group, D=width, D_PAD=padded(width), ROPE=key_width - width, ROPE_PAD=padded(key_width - width),
             BLOCK=self.block_size, WINDOW=window, CAP=scale / soft_cap if soft_cap else None,
         )  # fmt: skip
 
@@ -334,7 +334,7 @@ class PlannedAttention:
         return max(1, self.prefill_tiling.rows // self.group)
 
     def _options(self, tiling: Tiling) -> dict[str, Any]:
-        rows, keys = max(tiling.rows, _padded(self.group)), math.gcd(tiling.keys, self.block_size)
+        rows, keys = max(tiling.rows, padded(self.group)), math.gcd(tiling.keys, self.block_size)
         # Limit the registers so that all workers are resident at once.
         registers = min(255, 2048 // (tiling.occupancy * tiling.warps) // 8 * 8)
         return dict(
@@ -367,10 +367,10 @@ class PlannedAttention:
             **self._options(self.decode_tiling),
         )  # fmt: skip
         splits = 2 if rows >= 2 * self.workers else 8 if 4 * rows >= self.workers else 32
-        at_once = max(1, 2048 // (splits * _padded(self.width)))
+        at_once = max(1, 2048 // (splits * padded(self.width)))
         _merge[(rows, triton.cdiv(self.heads, at_once))](
             parts, lse, out, plan["merges"], sinks,
-            HEADS=self.heads, D=self.width, D_PAD=_padded(self.width), SPLITS=splits, AT_ONCE=at_once,
+            HEADS=self.heads, D=self.width, D_PAD=padded(self.width), SPLITS=splits, AT_ONCE=at_once,
         )  # fmt: skip
 
     def prefill(

@@ -144,22 +144,11 @@ def sample(
     n, chunks = logits.shape[0], triton.cdiv(vocab_size, VOCAB_CHUNK)
     # Triton would compile again for each alignment of these arrays, so the rows are rounded up.
     scratch = torch.empty((4, -(-n // 4) * 4, chunks), dtype=torch.float32, device=logits.device)
-    largest, total, place = scratch[0], scratch[1], scratch[2].view(torch.int32)
+    # Each chunk's maximum, sum of exponentials and argmax, and its winner under Gumbel noise.
+    of_chunks = (scratch[0], scratch[1], scratch[2].view(torch.int32), scratch[3] if gumbel else None)
     logprobs = torch.empty(n, dtype=torch.float32, device=logits.device)
     sizes = dict(VOCAB=vocab_size, CHUNK=VOCAB_CHUNK, CHUNKS=chunks)
-    shared = (
-        logits,
-        slots,
-        temperature,
-        greedy,
-        seed,
-        draw,
-        ahead,
-        largest,
-        total,
-        place,
-        scratch[3] if gumbel else None,
-    )
+    shared = (logits, slots, temperature, greedy, seed, draw, ahead, *of_chunks)
     _reduce_chunks[(n, chunks)](*shared, logits.stride(0), **sizes, num_warps=8)
     _draw[(n,)](
         *shared, tokens, logprobs, logits.stride(0),

@@ -13,6 +13,8 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
+from megatron_rollout.kernels.planned_attention import padded
+
 
 @triton.jit
 def _visible(ROWS, POSITIONS, token):
@@ -101,10 +103,10 @@ def select(
     ranks = torch.empty(tokens, length, dtype=torch.int32, device=out.device)
     _score[tokens, min(triton.cdiv(length, 1024), triton.cdiv(2048, tokens))](
         queries, weights, keys, table, rows, positions, ranks, table.shape[1],
-        HEADS=heads, HEADS_PAD=_padded(heads), D=width, D_PAD=_padded(width), BLOCK=block, TOP_K=top_k,
+        HEADS=heads, HEADS_PAD=padded(heads), D=width, D_PAD=padded(width), BLOCK=block, TOP_K=top_k,
         TILE=256 // keys.element_size(),
     )  # fmt: skip
-    _top_k[(tokens,)](ranks, rows, positions, out, length, TOP_K=top_k, TILE=min(2048, _padded(top_k)), num_warps=8)
+    _top_k[(tokens,)](ranks, rows, positions, out, length, TOP_K=top_k, TILE=min(2048, padded(top_k)), num_warps=8)
 
 
 @triton.jit
@@ -170,11 +172,7 @@ def attend(
     out = q.new_empty(tokens, heads, rank)
     _attend[tokens, triton.cdiv(heads, 16)](
         q, cache, *(scales or (None, None)), places, rows, positions, out, scale * math.log2(math.e),
-        HEADS=heads, GROUP=16, RANK=rank, RANK_PAD=_padded(rank), ROPE=width - rank, ROPE_PAD=_padded(width - rank),
+        HEADS=heads, GROUP=16, RANK=rank, RANK_PAD=padded(rank), ROPE=width - rank, ROPE_PAD=padded(width - rank),
         TOP_K=places.shape[1], TILE=64 // q.element_size(), num_stages=2,
     )  # fmt: skip
     return out
-
-
-def _padded(size: int) -> int:
-    return max(16, triton.next_power_of_2(size))
