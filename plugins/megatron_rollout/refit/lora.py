@@ -86,7 +86,8 @@ def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ..
         *experts, rows, columns = expected[name]
         if f"{name}_bias" in expected:  # gpt-oss's experts are stored transposed, but their adapters are not.
             rows, columns = columns, rows
-        both |= {which: _per_expert(matrix, experts) for which, matrix in both.items()}
+        if experts:  # Repeat a matrix [1, rows, columns] that fused experts share.
+            both |= {which: m.expand(*experts, -1, -1) for which, m in both.items() if m.ndim == 3 and len(m) == 1}
         rank = both["A"].shape[-2] if len(shapes.get("A", ())) > 1 else 0
         wanted = {"A": (*experts, rank, columns), "B": (*experts, rows, rank)}
         if {which: matrix.shape for which, matrix in both.items()} != wanted:
@@ -95,11 +96,6 @@ def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ..
         problems = [f"the model has no weight for {listed(unknown)}"] if unknown else []
         raise BadWeights("; ".join([*problems, *wrong]) or "the adapter has no matrices")
     return {name: (both["A"], both["B"]) for name, both in found.items()}
-
-
-def _per_expert(matrix: torch.Tensor, experts: list[int]) -> torch.Tensor:
-    """Repeat a matrix [1, rows, columns] that fused experts share. `experts` is their number, or empty for one weight."""
-    return matrix.expand(*experts, -1, -1) if experts and matrix.ndim == 3 and len(matrix) == 1 else matrix
 
 
 class Adapter:
@@ -175,10 +171,8 @@ class Adapter:
             owner, _, attribute = parameter.rpartition(".")
             self._attachments.enter_context(attached(self._model.get_submodule(owner), attribute, buffers))
             self._buffers[parameter] = buffers
-        embedding, head = (
-            self._buffers.get("embedding.word_embeddings.weight"),
-            getattr(self._model, "output_layer", None),
-        )
+        embedding = self._buffers.get("embedding.word_embeddings.weight")
+        head = getattr(self._model, "output_layer", None)
         if embedding is not None and head is not None and head.weight is None:  # It borrows the embedding's weight.
             self._attachments.enter_context(attached(head, "weight", embedding))
         self._ranks = ranks

@@ -181,15 +181,13 @@ class HFLoader:
         from megatron.core.resharding.utils import named_persistent_buffers
 
         counts = Counter(name for name, _ in tensors)
-        problems = []
-        if names := [name for name, *_ in named_persistent_buffers(self.model)]:
-            problems.append(f"buffers that only the transport reshard can refit: {listed(names)}")
-        if unknown := [name for name in counts if name not in self.expected and not self._ignored(name)]:
-            problems.append(f"unknown names: {listed(unknown)}")
-        if twice := sorted(name for name, count in counts.items() if count > 1):
-            problems.append(f"named twice: {listed(twice)}")
-        if missing := sorted(set(self.expected) - set(counts)) if whole else []:
-            problems.append(f"missing: {listed(missing)}")
+        faulty = {
+            "buffers that only the transport reshard can refit": [n for n, *_ in named_persistent_buffers(self.model)],
+            "unknown names": [name for name in counts if not self._is_known(name)],
+            "named twice": sorted(name for name, count in counts.items() if count > 1),
+            "missing": sorted(set(self.expected) - set(counts)) if whole else [],
+        }
+        problems = [f"{fault}: {listed(names)}" for fault, names in faulty.items() if names]
         for name, shape in tensors:
             wanted = self.expected.get(name) or self.optional.get(name, tuple(shape))
             if tuple(shape) != wanted:
@@ -222,10 +220,9 @@ class HFLoader:
         """Return whether a trainer's FP8 tensor should reach `load_tensors` without being dequantized."""
         return self.weight_map.architecture.fp8 and self.own_name(name) in ChainMap(self.expected, self.optional)
 
-    def _ignored(self, name: str) -> bool:
-        """Return whether an unexpected tensor is allowed: a tied output layer, an MTP layer or a vision encoder."""
-        tied = name == "lm_head.weight" and "lm_head.weight" not in self.expected
-        return tied or "mtp" in name or name.startswith(self._others)
+    def _is_known(self, name: str) -> bool:
+        """Return whether a tensor is expected, or belongs to a tied output layer, an MTP layer or a vision encoder."""
+        return name in self.expected or name == "lm_head.weight" or "mtp" in name or name.startswith(self._others)
 
     def own(self, names: Iterable[str]) -> Iterator[Slice]:
         """Return this rank's slices of these tensors. A fused tensor has one per projection."""

@@ -190,7 +190,11 @@ class DiskTransfer:
         self.link.within(within_s)
         path = directory_of(self.root, version)
         if self._source is not None and version != self._written:  # A late cell reads the existing files.
-            self._write(self._source, path)
+            partial = path.with_name(f"{path.name}.partial")
+            save_hf(self._source, partial, source=self._checkpoint)
+            if self._leads:
+                os.rename(partial, path)
+                remove_old(self.root)
             self._written = version
         if self._destination is not None:
             while not path.is_dir():
@@ -201,13 +205,6 @@ class DiskTransfer:
             self._reader = open_version(path)
             self._destination.loader.check_files(self._reader)
         fault_point("refit_planned")
-
-    def _write(self, source: ModelPart, path: Path) -> None:
-        partial = path.with_name(f"{path.name}.partial")
-        save_hf(source, partial, source=self._checkpoint)
-        if self._leads:
-            os.rename(partial, path)
-            remove_old(self.root)
 
     def move(self) -> None:
         """On the destination, load this rank's slices from the files that `prepare` opened."""
