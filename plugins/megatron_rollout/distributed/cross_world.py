@@ -117,10 +117,9 @@ class CrossWorldGroup:
 
     def _form(self) -> None:
         limit = timedelta(seconds=self.timeout_s)
-        store = self._store
-        if store is None:
+        if self._store is None:
             # A framework's trainer serves this store, and waits until `world_size` clients have connected.
-            store = self._store = dist.TCPStore(*self._where, self.world_size, is_master=False, timeout=limit)
+            self._store = dist.TCPStore(*self._where, self.world_size, is_master=False, timeout=limit)
         gloo_listens_on(self._address)
         # torch's public constructors accept only ranks of the default world.
         with outlives_peers():
@@ -129,7 +128,7 @@ class CrossWorldGroup:
                 self.rank,
                 [],
                 self._backend,
-                dist.PrefixStore(self.name, store),
+                dist.PrefixStore(self.name, self._store),
                 group_name=self.name,  # type: ignore[arg-type]
                 timeout=limit,
             )
@@ -343,7 +342,7 @@ _QUIET = {
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "10",
 }
 _quiet_lock = threading.Lock()
-_quiet_before: list[dict[str, str | None]] = []  # The environment as each active thread found it.
+_quiet_before: list[dict[str, str]] = []  # The environment as each active thread found it.
 
 
 @contextlib.contextmanager
@@ -353,19 +352,17 @@ def outlives_peers() -> Iterator[None]:
     The process must also have called `survive_peer_failures`.
     """
     with _quiet_lock:
-        _quiet_before.append({name: os.environ.get(name) for name in _QUIET})
+        _quiet_before.append({name: os.environ[name] for name in _QUIET if name in os.environ})
         os.environ.update(_QUIET)
     try:
         yield
     finally:
         with _quiet_lock:
-            if len(_quiet_before) == 1:  # Otherwise another thread is still creating a group.
-                for name, value in _quiet_before[0].items():
-                    if value is None:
-                        del os.environ[name]
-                    else:
-                        os.environ[name] = value
-            _quiet_before.pop()
+            before = _quiet_before.pop()
+            if not _quiet_before:  # Otherwise another thread is still creating a group.
+                os.environ.update(before)
+                for name in _QUIET.keys() - before.keys():
+                    del os.environ[name]
 
 
 def survive_peer_failures() -> None:
