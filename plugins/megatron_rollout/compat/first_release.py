@@ -44,7 +44,7 @@ SPLIT_MODULES = split_modules(
     engine.prompt_scores -> engine.prompt_logprobs
     engine.static_memory -> engine.cache.memory
     engine.triton_decode_attention -> compat.frozen.decode_attention
-    engine.triton_invariant -> kernels.rmsnorm kernels.logprobs
+    engine.triton_invariant -> kernels.fused kernels.logprobs
     engine.triton_rope -> kernels.rope
     engine.triton_sampling -> kernels.sampling
     engine.weight_memory -> engine.cache.memory

@@ -75,6 +75,7 @@ MODULES = moved_modules(
     http.ports -> distributed.ports
     http.wire -> http.protocol
     kernels.attention -> compat.frozen.paged_attention
+    kernels.rmsnorm -> kernels.fused
     model.batch_invariant -> model.build
     model.layers.yarn -> model.layers.attention
     nemo_rl_refit -> nemo_rl.refit
@@ -131,7 +132,7 @@ NAMES = moved_names(
     kernels.logprobs -> kernels.exact.logprobs: logprobs=exact_logprobs
     kernels.sampling -> kernels.exact.logprobs: logprobs=exact_logprobs
     kernels.sampling -> kernels.logprobs: score_gradient_ score_sums
-    kernels.sampling -> kernels.rmsnorm: rms_norm
+    kernels.sampling -> kernels.fused: rms_norm
     model.architecture -> model.architecture: Delta=GatedDeltaNetConfig Experts=MoEConfig Latent=MLAConfig
     model.architecture -> model.families: ExpertNames FAMILIES Family
     model.architecture -> model.hf_config: architecture_from_config read_architecture

@@ -1,7 +1,7 @@
-"""Fused elementwise kernels of a generation step: residual add with RMSNorm, and SwiGLU.
+"""A batch-invariant RMSNorm, and the fused kernels of a generation step: residual add with RMSNorm, and SwiGLU.
 
-They round where the training forward rounds, so fusing them adds nothing to the logprob difference. With `fp8`, they
-also quantize their result for the FP8 matrix product that follows.
+The latter round where the training forward rounds, so fusing them adds nothing to the logprob difference. With `fp8`,
+they also quantize their result for the FP8 matrix product that follows.
 """
 
 from __future__ import annotations
@@ -13,6 +13,35 @@ from torch import Tensor
 
 from megatron_rollout.kernels.activations import activate
 from megatron_rollout.kernels.fp8 import attach_quantized, store_quantized
+
+#: The number of elements that one program of `rms_norm` normalizes.
+_NORM_ELEMENTS = 4096
+
+
+@triton.jit
+def _rms_norm(X, WEIGHT, OUT, rows, row_stride, eps, N: tl.constexpr, N_PAD: tl.constexpr, ROWS: tl.constexpr):
+    row = (tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS))[:, None]
+    column = tl.arange(0, N_PAD)[None]
+    real = (row < rows) & (column < N)
+    x = tl.load(X + row * row_stride + column, mask=real, other=0.0).to(tl.float32)
+    weight = tl.load(WEIGHT + column, mask=column < N, other=0.0).to(tl.float32)
+    scale = tl.rsqrt(tl.sum(x * x, 1) / N + eps)
+    tl.store(OUT + row * N + column, (x * scale[:, None] * weight).to(OUT.dtype.element_ty), mask=real)
+
+
+def rms_norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
+    """Return x / sqrt(mean(x²) + eps) · weight over the last dimension, computed in float32, in x's dtype."""
+    n = x.shape[-1]
+    rows = x.reshape(-1, n)
+    rows = rows if rows.stride(-1) == 1 else rows.contiguous()
+    out = torch.empty(rows.shape, dtype=x.dtype, device=x.device)
+    count, width = rows.shape[0], triton.next_power_of_2(n)
+    at_once = max(1, _NORM_ELEMENTS // width)  # Independent of the row count, for batch invariance.
+    if count:
+        _rms_norm[(triton.cdiv(count, at_once),)](
+            rows, weight, out, count, rows.stride(0), eps, N=n, N_PAD=width, ROWS=at_once
+        )
+    return out.view(x.shape)
 
 
 @triton.jit

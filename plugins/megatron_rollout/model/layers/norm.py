@@ -34,9 +34,9 @@ class RMSNorm(torch.nn.Module):
         return self._norm(x, weight)
 
     def _norm_rows(self, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-        from megatron_rollout.kernels import rmsnorm as rmsnorm_kernels
+        from megatron_rollout.kernels.fused import rms_norm
 
-        return rmsnorm_kernels.rms_norm(x, 1 + weight.float() if self.centred else weight, self.eps)
+        return rms_norm(x, 1 + weight.float() if self.centred else weight, self.eps)
 
     def _norm(self, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
         if self.centred:
