@@ -80,6 +80,7 @@ MODULES = moved_modules(
     model.layers.yarn -> model.layers.attention
     nemo_rl_refit -> nemo_rl.refit
     nemo_rl_setup -> nemo_rl.setup
+    patches.gloo -> patches.process_groups
     refit.wire -> refit.sglang_updates
     rollout_rank -> rank.rollout_rank
     step_loop -> rank.step_loop
@@ -101,7 +102,7 @@ NAMES = moved_names(
     compat.frozen.types -> compat.frozen.adapters: adapt
     config -> compat.frozen.config: prefix_caching_from_flags
     device -> patches.cpu_runtime: Event Stream import_uncompiled
-    distributed.parallel -> patches.gloo: SharedGloo gloo_listens_on
+    distributed.parallel -> patches.process_groups: SharedGloo gloo_listens_on
     driver.cell -> types: Item
     driver.cell -> threads: Threads take_all
     driver.cell -> ray_utils: get kill_actors local_pids process_stat start_actors

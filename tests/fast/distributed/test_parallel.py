@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.patches import gloo
+from megatron_rollout.patches import process_groups
 
 LIMIT = timedelta(seconds=200)  # This is far longer than the test waits for a receive to fail.
 
@@ -20,15 +20,15 @@ def test_aborting_one_gloo_group_leaves_the_others_usable(monkeypatch: pytest.Mo
     `cross_world` aborts refits this way. Both ranks are threads of this process.
     """
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    gloo._gloo_devices.cache_clear()
+    process_groups._gloo_devices.cache_clear()
     store = dist.HashStore()
     with ThreadPoolExecutor(4) as pool:
 
-        def group(name: str) -> list[gloo.SharedGloo]:
+        def group(name: str) -> list[process_groups.SharedGloo]:
             own = dist.PrefixStore(name, store)
-            return list(pool.map(lambda rank: gloo.SharedGloo(own, rank, 2, LIMIT), range(2)))
+            return list(pool.map(lambda rank: process_groups.SharedGloo(own, rank, 2, LIMIT), range(2)))
 
-        def summed(ranks: list[gloo.SharedGloo]) -> list[float]:
+        def summed(ranks: list[process_groups.SharedGloo]) -> list[float]:
             tensors = [torch.tensor([1.0]), torch.tensor([2.0])]
             list(pool.map(lambda rank, tensor: rank.allreduce([tensor]).wait(), ranks, tensors))
             return [float(tensor) for tensor in tensors]
@@ -40,4 +40,4 @@ def test_aborting_one_gloo_group_leaves_the_others_usable(monkeypatch: pytest.Mo
             ended[0].recv([torch.zeros(1)], 1, 8).wait(timedelta(milliseconds=1))
         assert all(isinstance(waiting.exception(60), RuntimeError) for waiting in stuck)
         assert summed(other) == summed(group("new")) == [3.0, 3.0]
-    gloo._gloo_devices.cache_clear()
+    process_groups._gloo_devices.cache_clear()

@@ -29,12 +29,12 @@ _AT_TEMPERATURE_1 = """\
 _GROUPS = "test_devices.py::test_every_kind_of_group_uses_the_own_gpu"
 CI_FAULTS = {
     "a group without a device": Fault(
-        ("distributed/nccl_groups.py", 'options["device_id"] = device()', "pass"),
+        ("patches/process_groups.py", 'options["device_id"] = device()', "pass"),
         f"{_GROUPS}[nccl2]",
         "but its NCCL group is on cuda:",
     ),
     "a barrier on the rank's index": Fault(
-        ("distributed/nccl_groups.py", 'getattr(nccl, "wrapped_pg", nccl).bound_device_id = device()', "pass"),
+        ("patches/process_groups.py", 'getattr(nccl, "wrapped_pg", nccl).bound_device_id = device()', "pass"),
         f"{_GROUPS}[nccl-legacy]",
         "but its NCCL group is on cuda:",
     ),

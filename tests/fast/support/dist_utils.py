@@ -315,8 +315,7 @@ def _serve(
     import torch.distributed as dist
     from torch.distributed import distributed_c10d
 
-    from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
-    from megatron_rollout.patches.gloo import SharedGloo
+    from megatron_rollout.patches.process_groups import SharedGloo, bind_groups_to_own_gpu
     from megatron_rollout.patches.storage_pickles import repair_storage_pickles
 
     torch.set_num_threads(1)

@@ -18,9 +18,9 @@ import torch.distributed as dist
 from megatron.core import parallel_state as mpu
 from torch.nn import Module
 
-from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
 from megatron_rollout.patches import patch
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
+from megatron_rollout.patches.process_groups import bind_groups_to_own_gpu
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
