@@ -135,10 +135,12 @@ _SHARED = ExpertNames(shared="mlp.shared_experts")
 _GATED_SHARED = ExpertNames(shared="mlp.shared_expert", shared_gate="mlp.shared_expert_gate")
 _MIMO_MTP = MTPNames("model.mtp_", "{}token_layernorm", "{}hidden_layernorm", "{}input_proj", "{}final_layernorm", True)
 _QWEN_MTP = MTPNames("mtp.", "mtp.pre_fc_norm_embedding", "mtp.pre_fc_norm_hidden", "mtp.fc", "mtp.norm")
+_GLM = Family(qkv_bias="attention_bias", partial_rotary=True, interleaved_rope=True, joint_gate_up=True)
 _MLA = Family(experts=_SHARED, normalized=True, sigmoid=True, latent=True, mtp=MTPNames())
 _QWEN3_5 = Family(
     qk_norm=True, partial_rotary=True, delta=("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a"), mtp=_QWEN_MTP
 )
+_QWEN3_5_MOE = replace(_QWEN3_5, experts=_GATED_SHARED, normalized=True)
 _VLM_PREFIX = "model.language_model."
 _MIXTRAL_EXPERTS = ExpertNames("block_sparse_moe.gate", "block_sparse_moe.experts", ("w1", "w3", "w2"))
 _GEMMA4 = Family(
@@ -166,10 +168,8 @@ FAMILIES = {
     "qwen2": Family(qkv_bias=True),
     "mimo": Family(qkv_bias=True, config_type="qwen2", mtp=_MIMO_MTP),
     "qwen3": Family(qk_norm=True),
-    "glm": Family(qkv_bias="attention_bias", partial_rotary=True, interleaved_rope=True, joint_gate_up=True),
-    "glm4": Family(
-        qkv_bias="attention_bias", partial_rotary=True, interleaved_rope=True, joint_gate_up=True, norms_after=True
-    ),
+    "glm": _GLM,
+    "glm4": replace(_GLM, norms_after=True),
     "qwen2_moe": Family(qkv_bias="qkv_bias", experts=_GATED_SHARED),
     "qwen3_moe": Family(qk_norm=True, experts=ExpertNames()),
     "mixtral": Family(experts=_MIXTRAL_EXPERTS, normalized=True),
@@ -198,24 +198,15 @@ FAMILIES = {
     "kimi_k25": replace(
         _MLA, config_type="deepseek_v3", prefix="language_model.model.", head="language_model.lm_head.weight"
     ),
-    "qwen3_next": Family(
-        qk_norm=True,
-        experts=_GATED_SHARED,
-        normalized=True,
-        partial_rotary=True,
-        delta=("in_proj_qkvz", "in_proj_ba"),
-        mtp=_QWEN_MTP,
-    ),
+    "qwen3_next": replace(_QWEN3_5_MOE, delta=("in_proj_qkvz", "in_proj_ba")),
     "qwen3_vl": Family(qk_norm=True, prefix=_VLM_PREFIX, config_type="qwen3_vl_text"),
     "qwen3_vl_moe": Family(
         qk_norm=True, experts=ExpertNames(), normalized=True, prefix=_VLM_PREFIX, config_type="qwen3_vl_moe_text"
     ),
     "qwen3_5_text": _QWEN3_5,
     "qwen3_5": replace(_QWEN3_5, prefix=_VLM_PREFIX, config_type="qwen3_5_text"),
-    "qwen3_5_moe_text": replace(_QWEN3_5, experts=_GATED_SHARED, normalized=True),
-    "qwen3_5_moe": replace(
-        _QWEN3_5, experts=_GATED_SHARED, normalized=True, prefix=_VLM_PREFIX, config_type="qwen3_5_moe_text"
-    ),
+    "qwen3_5_moe_text": _QWEN3_5_MOE,
+    "qwen3_5_moe": replace(_QWEN3_5_MOE, prefix=_VLM_PREFIX, config_type="qwen3_5_moe_text"),
     "olmo3": Family(
         wide_qk_norm=True,
         windows=True,
