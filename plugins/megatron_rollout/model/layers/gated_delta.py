@@ -8,7 +8,6 @@ whole heads.
 from __future__ import annotations
 
 import functools
-from itertools import accumulate
 from typing import Any
 
 import torch
@@ -65,8 +64,7 @@ class GatedDelta(MegatronModule):
         else:
             packed = packed_seq_params is not None and packed_seq_params.qkv_format == "thd"
             out, _ = self._sequences(tokens, padded_lengths(packed_seq_params) if packed else [s] * b)
-        output, bias = self.out_proj(out.view(b, s, -1).transpose(0, 1).contiguous())
-        return output, bias
+        return self.out_proj(out.view(b, s, -1).transpose(0, 1).contiguous())
 
     # -- generation ---------------------------------------------------------------------------------------------
 
@@ -202,20 +200,11 @@ def delta_rule(
     )
     own, known = written.split([value.shape[-1], key.shape[-1]], -1)
     left = since[..., -1:]
-    steps = zip(
-        *(
-            x.split(widths)
-            for x in (
-                own,
-                known,
-                query * faded,
-                query @ key.mT * between,
-                (key * (left - since).exp()[..., None]).mT,
-                left.exp()[..., None],
-            )
-        ),
-        strict=True,
-    )
+    read = query * faded
+    within = query @ key.mT * between
+    keys = (key * (left - since).exp()[..., None]).mT
+    kept = left.exp()[..., None]
+    steps = zip(*(x.split(widths) for x in (own, known, read, within, keys, kept)), strict=True)
     state = query.new_zeros(widths[0], *key.shape[1:2], key.shape[-1], value.shape[-1])
     if initial is not None:
         state = state + initial
@@ -251,18 +240,11 @@ def _chunks(lens: tuple[int, ...], where: torch.device) -> tuple[Tensor, Tensor,
         widths: The number of sequences that have a first chunk, a second chunk, and so on.
         order: [n], each sequence's index in the sorted order.
     """
-    starts = [0, *accumulate(lens)]
-    counts = [-(-n // _CHUNK) for n in lens]
-    longest_first = sorted(range(len(lens)), key=lambda i: -counts[i])
-    widths = [sum(count > number for count in counts) for number in range(max(counts))]
-    rows = torch.full((sum(counts), _CHUNK), sum(lens))
-    at = 0
-    for number, width in enumerate(widths):
-        for i in longest_first[:width]:
-            tokens = torch.arange(starts[i] + number * _CHUNK, min(starts[i] + (number + 1) * _CHUNK, starts[i + 1]))
-            rows[at, : len(tokens)] = tokens
-            at += 1
-    flat = rows.flatten()
-    place = flat.argsort(stable=True)[: sum(lens)]
+    total = sum(lens)
+    chunks = [F.pad(x, (0, -len(x) % _CHUNK), value=total).view(-1, _CHUNK) for x in torch.arange(total).split(lens)]
+    longest_first = sorted(range(len(lens)), key=lambda i: -len(chunks[i]))
+    widths = [sum(n > number * _CHUNK for n in lens) for number in range(max(map(len, chunks)))]
+    rows = torch.stack([chunks[i][number] for number, width in enumerate(widths) for i in longest_first[:width]])
+    place = rows.flatten().argsort(stable=True)[:total]
     order = torch.tensor(longest_first).argsort()
     return rows.to(where), place.to(where), widths, order.to(where)
