@@ -12,6 +12,7 @@ from zlib import crc32
 import torch
 import torch.nn.functional as F
 from megatron.core.models.gpt import GPTModel
+from megatron.core.pipeline_parallel.utils import is_pp_first_stage, is_pp_last_stage
 from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.transformer.attention import Attention
 from megatron.core.transformer.identity_op import IdentityOp
@@ -106,8 +107,7 @@ def transformer_config(
     if len(set(map(len, a.stages(pp)))) > 1:
         first, *_, last = map(len, a.stages(pp))
         fields.update(num_layers_in_first_pipeline_stage=first, num_layers_in_last_pipeline_stage=last)
-    fields.update(overrides)
-    return TransformerConfig(**fields)
+    return TransformerConfig(**fields | overrides)
 
 
 def build_model(
@@ -130,8 +130,6 @@ def build_model(
     Raises:
         ValueError: The parallel sizes do not divide the model.
     """
-    from megatron.core.pipeline_parallel.utils import is_pp_first_stage, is_pp_last_stage
-
     groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
     architecture.check_parallel(
         tp=config.tensor_model_parallel_size,

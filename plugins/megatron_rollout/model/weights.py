@@ -265,16 +265,19 @@ def _copy_others(source: str | Path, known: Collection[str], path: Path) -> dict
     return dict.fromkeys(others, path.name)
 
 
-def _describes(name: str) -> bool:
-    """Return whether a checkpoint file is config, tokenizer, code or text rather than weights."""
-    return Path(name).suffix in _DESCRIBING and not name.startswith(".") and not name.endswith(".index.json")
-
-
-def _name_dtype(config: dict[str, Any], dtype: torch.dtype) -> None:
-    """Replace the original dtype by that of the saved weights, because transformers converts them to what it says."""
-    name = str(dtype).removeprefix("torch.")
+def _copy_description(source: str | Path, target: Path, dtype: torch.dtype) -> None:
+    """Copy a checkpoint's config, tokenizer, code and text, and make the config describe plain weights of `dtype`."""
+    for file in Path(source).iterdir():
+        describes = file.suffix in _DESCRIBING and not file.name.endswith(".index.json")
+        if file.is_file() and describes and not file.name.startswith("."):
+            shutil.copyfile(file, target / file.name)  # The copy is writable even if the source is not.
+    config = json.loads((target / "config.json").read_text())
+    for level in (config, config.get("text_config", {})):
+        level.pop("quantization_config", None)
     for level in (config, *(value for value in config.values() if isinstance(value, dict))):
-        level.update(dict.fromkeys(level.keys() & {"dtype", "torch_dtype"}, name))
+        for key in level.keys() & {"dtype", "torch_dtype"}:  # transformers converts the weights to what these say.
+            level[key] = str(dtype).removeprefix("torch.")
+    (target / "config.json").write_text(json.dumps(config, indent=2))
 
 
 def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, writes: bool = True) -> None:
@@ -319,12 +322,5 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
                 weight_map |= _copy_others(source, weight_map, staged / f"others-{save}.safetensors")
             index = {"metadata": {}, "weight_map": weight_map}
             (staged / INDEX).write_text(json.dumps(index, indent=1, sort_keys=True))
-            for file in Path(source).iterdir():
-                if file.is_file() and _describes(file.name):
-                    shutil.copyfile(file, staged / file.name)  # The copy is writable even if the source is not.
-            config = json.loads((staged / "config.json").read_text())
-            for level in (config, config.get("text_config", {})):
-                level.pop("quantization_config", None)  # The saved weights are dequantized.
-            _name_dtype(config, max(elements, key=elements.__getitem__))
-            (staged / "config.json").write_text(json.dumps(config, indent=2))
+            _copy_description(source, staged, max(elements, key=elements.__getitem__))
             publish(directory, last=INDEX)

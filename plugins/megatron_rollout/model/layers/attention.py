@@ -53,30 +53,18 @@ def varlen_attention(
     See `AttentionConfig` for the meaning of the last three arguments.
     """
     flash = q.is_cuda and q.dtype in (torch.bfloat16, torch.float16)
-    if soft_cap is None and sinks is None:
-        if flash and q.shape[-1] <= _WIDEST_FLASH_HEAD:
-            return _varlen_flash(q, k, v, q_lens, k_lens, scale, window)
-        if not flash and window is None:
-            return _varlen_padded(q, k, v, q_lens, k_lens, scale)
+    plain = soft_cap is None and sinks is None
+    if plain and flash and q.shape[-1] <= _WIDEST_FLASH_HEAD:
+        from torch.nn.attention.varlen import varlen_attn
+
+        bounds = [_bounds(tuple(lens), q.device) for lens in (q_lens, k_lens)]
+        before = -1 if window is None else window - 1
+        out = varlen_attn(q, k, v, *bounds, max(q_lens), max(k_lens), scale=scale, window_size=(before, 0))
+        return out[0] if isinstance(out, tuple) else out
+    if plain and not flash and window is None:
+        return _varlen_padded(q, k, v, q_lens, k_lens, scale)
     scale = q.shape[-1] ** -0.5 if scale is None else scale
     return chunked_attention(q, k, v, q_lens, k_lens, scale, window=window, soft_cap=soft_cap, sinks=sinks)
-
-
-def _varlen_flash(
-    q: torch.Tensor,
-    k: torch.Tensor,
-    v: torch.Tensor,
-    q_lens: list[int],
-    k_lens: list[int],
-    scale: float | None,
-    window: int | None,
-) -> torch.Tensor:
-    from torch.nn.attention.varlen import varlen_attn
-
-    bounds = [_bounds(tuple(lens), q.device) for lens in (q_lens, k_lens)]
-    before = -1 if window is None else window - 1
-    out = varlen_attn(q, k, v, *bounds, max(q_lens), max(k_lens), scale=scale, window_size=(before, 0))
-    return out[0] if isinstance(out, tuple) else out
 
 
 @functools.lru_cache(maxsize=16)  # All layers reuse the result.
