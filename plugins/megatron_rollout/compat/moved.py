@@ -8,11 +8,11 @@ _UNDERSCORED = """_partitioning _reasoning_tags _seeds distributed._one_shot dri
     engine._attention_dp.engine engine._attention_dp.placement engine._attention_dp.reports engine._megatron_checks
     engine.speculation._suffix_table engine.speculation._timed_length http._encoding http._in_flight http._structured
     kernels._activations kernels._exact kernels._exact.attention kernels._exact.logprobs
-    kernels._exact.norms kernels._exact.products kernels._sparse_mla model._activation model._exact
+    kernels._exact.norms kernels._exact.products kernels._sparse_mla model._exact
     model._exact.agreement model._exact.coverage model._exact.layer model._exact.probe model._exact.ranks
     model._exact.training model._exact.weights model._hub model._indexer_config model._layer_types model._rope_tables
     model._tensor_names model.layers._chunked_attention model.layers._elementwise model.layers._expert_exchange
-    model.layers._normed_attention model.layers._parallel_mlp model.layers._sparse_mla patches._megatron_versions
+    model.layers._sparse_mla patches._megatron_versions
     rank._agreement serve._attention_dp serve._sglang_plugin serve._slowdowns"""
 
 #: Old module path -> current module path.
@@ -76,8 +76,15 @@ MODULES = moved_modules(
     http.wire -> http.protocol
     kernels.attention -> compat.frozen.paged_attention
     kernels.rmsnorm -> kernels.fused
+    model._activation -> model.families
+    model.activation -> model.families
     model.batch_invariant -> model.build
+    model.layers._normed_attention -> model.layers.attention
+    model.layers._parallel_mlp -> model.layers.moe
+    model.layers.normed_attention -> model.layers.attention
+    model.layers.parallel_mlp -> model.layers.moe
     model.layers.yarn -> model.layers.attention
+    model.mtp_weights -> model.weights
     nemo_rl_refit -> nemo_rl.refit
     nemo_rl_setup -> nemo_rl.setup
     patches.gloo -> patches.process_groups

@@ -8,8 +8,7 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from megatron_rollout.compat._adapters import renamed_fields
-from megatron_rollout.model.activation import SILU, Activation
-from megatron_rollout.model.families import ExpertNames, Family
+from megatron_rollout.model.families import SILU, Activation, ExpertNames, Family
 from megatron_rollout.model.indexer_config import IndexerConfig, starting_with_indexers
 
 #: The fields of `AttentionConfig` that the layer's projections and RoPE implement, whatever computes the scores.

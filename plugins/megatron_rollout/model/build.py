@@ -25,11 +25,15 @@ from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.fp8_layout import convert_layer
 from megatron_rollout.model.layers.attention import (
+    BiasedProjection,
     CoreAttention,
     GatedAttention,
+    KeysAsValues,
     NormedProjection,
     PairedAttention,
+    ValueNormAttention,
     ValueProjection,
+    WideNormAttention,
     layer_spec,
     with_head_sizes,
     with_rotary_scale,
@@ -38,15 +42,8 @@ from megatron_rollout.model.layers.elementwise import ScaledResidual, cap_logits
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.gated_delta import GatedDelta
 from megatron_rollout.model.layers.mla import LatentAttention
-from megatron_rollout.model.layers.moe import SparseMLP
+from megatron_rollout.model.layers.moe import ParallelMLP, SparseMLP
 from megatron_rollout.model.layers.norm import RMSNorm
-from megatron_rollout.model.layers.normed_attention import (
-    BiasedProjection,
-    KeysAsValues,
-    ValueNormAttention,
-    WideNormAttention,
-)
-from megatron_rollout.model.layers.parallel_mlp import ParallelMLP
 from megatron_rollout.model.layers.sparse_mla import SelectedAttention, SparseLatentAttention, share_selections
 from megatron_rollout.model.rope_tables import set_frequencies
 

@@ -14,10 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.model.activation import Activation
 from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
 from megatron_rollout.model.config_classes import resolve
-from megatron_rollout.model.families import FAMILIES, ExpertNames, Family
+from megatron_rollout.model.families import FAMILIES, Activation, ExpertNames, Family
 from megatron_rollout.model.indexer_config import indexer_problems, read_indexer
 from megatron_rollout.model.layer_types import (
     attention_layers,

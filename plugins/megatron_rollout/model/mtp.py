@@ -17,7 +17,7 @@ from megatron_rollout.device import device
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.build import decoder_layer_spec, transformer_config
 from megatron_rollout.model.layers.norm import RMSNorm
-from megatron_rollout.model.mtp_weights import MTPWeightMap
+from megatron_rollout.model.weights import MTPWeightMap
 
 
 class MTPHead(torch.nn.Module):

@@ -2,7 +2,7 @@
 
 import torch
 
-from megatron_rollout.model.activation import SILU, Activation
+from megatron_rollout.model.families import SILU, Activation
 from megatron_rollout.model.layers.elementwise import gated
 
 ACTIVATIONS = (SILU, Activation("gelu"), Activation("clamped", 1.702, 1.5))

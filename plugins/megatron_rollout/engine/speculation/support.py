@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.hf_config import read_architecture
-from megatron_rollout.model.mtp_weights import MTPWeightMap
+from megatron_rollout.model.weights import MTPWeightMap
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)

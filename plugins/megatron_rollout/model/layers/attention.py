@@ -19,17 +19,20 @@ import torch
 import torch.nn.functional as F
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
 from megatron.core.tensor_parallel import (
+    ColumnParallelLinear,
     RowParallelLinear,
     gather_from_sequence_parallel_region,
+    mappings,
     set_tensor_model_parallel_attributes,
 )
 from megatron.core.transformer.attention import SelfAttention
 from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.spec_utils import ModuleSpec
+from torch import Tensor
 
 from megatron_rollout.model.architecture import ATTENTION_VARIANTS, AttentionConfig
 from megatron_rollout.model.layers.chunked_attention import chunked_attention
-from megatron_rollout.model.layers.norm import RMSNorm
+from megatron_rollout.model.layers.norm import RMSNorm, WeightlessNorm
 from megatron_rollout.model.layers.rope import deinterleave
 from megatron_rollout.packing import zigzag_indices
 
@@ -37,16 +40,16 @@ _WIDEST_FLASH_HEAD = 256
 
 
 def varlen_attention(
-    q: torch.Tensor,
-    k: torch.Tensor,
-    v: torch.Tensor,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
     q_lens: list[int],
     k_lens: list[int],
     scale: float | None = None,
     window: int | None = None,
     soft_cap: float | None = None,
-    sinks: torch.Tensor | None = None,
-) -> torch.Tensor:
+    sinks: Tensor | None = None,
+) -> Tensor:
     """Compute causal attention over packed sequences, aligning each one's last query with its last key.
 
     `q` and the result are [sum(q_lens), heads, d]. `k` and `v` are [sum(k_lens), kv_heads, d]. `sinks` is [heads].
@@ -68,7 +71,7 @@ def varlen_attention(
 
 
 @functools.lru_cache(maxsize=16)  # All layers reuse the result.
-def _bounds(lens: tuple[int, ...], device: torch.device) -> torch.Tensor:
+def _bounds(lens: tuple[int, ...], device: torch.device) -> Tensor:
     with torch.inference_mode(False):  # A tensor cached during generation may later be saved for backward.
         return torch.tensor([0, *lens]).cumsum(0, dtype=torch.int32).to(device)
 
@@ -78,7 +81,7 @@ def _size_class(length: int) -> int:
     return 0 if length <= 32 else math.ceil(4 * math.log2(length / 32))
 
 
-def _padded_rows(lens: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def _padded_rows(lens: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:
     """Return indices [n, longest] into the packed rows, and the mask of those that are not padding."""
     place = torch.arange(int(lens.max()), device=lens.device)
     real = place < lens[:, None]
@@ -86,13 +89,8 @@ def _padded_rows(lens: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor
 
 
 def _varlen_padded(
-    q: torch.Tensor,
-    k: torch.Tensor,
-    v: torch.Tensor,
-    q_lens: list[int],
-    k_lens: list[int],
-    scale: float | None,
-) -> torch.Tensor:
+    q: Tensor, k: Tensor, v: Tensor, q_lens: list[int], k_lens: list[int], scale: float | None
+) -> Tensor:
     """Run SDPA on groups of similar length, so that one long sequence does not inflate the padding of all others."""
     groups: dict[tuple[int, int], list[int]] = {}
     for piece, lens in enumerate(zip(q_lens, k_lens, strict=True)):
@@ -127,7 +125,7 @@ def _varlen_padded(
 @functools.lru_cache(maxsize=256)  # All layers reuse the result, in forward and backward.
 def _zigzag_pieces(
     lens: tuple[int, ...], cp: int, rank: int, device: torch.device
-) -> tuple[list[int], list[int], torch.Tensor]:
+) -> tuple[list[int], list[int], Tensor]:
     """Return the query lengths, key lengths and key indices of this CP rank's chunks.
 
     `lens` are the full padded lengths. The indices refer to the keys after an all-gather in rank order.
@@ -177,15 +175,13 @@ class CoreAttention(MegatronModule):
         self.window = attention.window if attention else None
         self.soft_cap = attention.soft_cap if attention else None
         self.cp_group = pg_collection.cp
-        self.sinks: torch.Tensor | None = None
+        self.sinks: Tensor | None = None
         if attention and attention.sinks:
             heads = config.num_attention_heads // pg_collection.tp.size()
             self.sinks = torch.nn.Parameter(torch.zeros(heads, dtype=config.params_dtype))
             set_tensor_model_parallel_attributes(self.sinks, is_parallel=True, dim=0, stride=1)
 
-    def forward(
-        self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *_: Any, packed_seq_params: Any, **__: Any
-    ) -> torch.Tensor:
+    def forward(self, query: Tensor, key: Tensor, value: Tensor, *_: Any, packed_seq_params: Any, **__: Any) -> Tensor:
         """Apply attention. megatron-core's mask arguments are ignored, because the mask is always causal."""
         if variant := self._unimplemented:  # The engine builds this module also for variants that only it implements.
             raise NotImplementedError(f"The forward pass for training does not implement attention with {variant}")
@@ -197,7 +193,7 @@ class CoreAttention(MegatronModule):
         q, k, v = (x.transpose(0, 1).flatten(0, 1) for x in (query, key, value))
         return self._packed(q, k, v, [s * cp] * b, cp).reshape(b, s, -1).transpose(0, 1)
 
-    def _packed(self, q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, lens: list[int], cp: int) -> torch.Tensor:
+    def _packed(self, q: Tensor, k: Tensor, v: Tensor, lens: list[int], cp: int) -> Tensor:
         options = self.softmax_scale, self.window, self.soft_cap, self.sinks
         if cp == 1:
             return varlen_attention(q, k, v, lens, lens, *options)
@@ -211,8 +207,8 @@ class GatedAttention(SelfAttention):
     """Attention with an output gate. As in the checkpoints, each head's gate is stored next to its query."""
 
     def get_query_key_value_tensors(
-        self, hidden_states: torch.Tensor, *_: Any, **__: Any
-    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
+        self, hidden_states: Tensor, *_: Any, **__: Any
+    ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         size = self.hidden_size_per_attention_head
         groups = self.linear_qkv(hidden_states)[0].unflatten(-1, (self.num_query_groups_per_partition, -1))
         pairs, key, value = groups.split([groups.shape[-1] - 2 * size, size, size], -1)
@@ -227,12 +223,64 @@ class PairedAttention(SelfAttention):
         super().__init__(*args, **rest)
         self.rotated = rotated
 
-    def get_query_key_value_tensors(self, *args: Any, **rest: Any) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    def get_query_key_value_tensors(self, *args: Any, **rest: Any) -> tuple[Tensor, Tensor, Tensor]:
         query, key, value = super().get_query_key_value_tensors(*args, **rest)
         return self._reordered(query), self._reordered(key), value
 
-    def _reordered(self, x: torch.Tensor) -> torch.Tensor:
+    def _reordered(self, x: Tensor) -> Tensor:
         return torch.cat([deinterleave(x[..., : self.rotated]), x[..., self.rotated :]], -1)
+
+
+class WideNormAttention(SelfAttention):
+    """Attention with one RMSNorm over all query heads and one over all key heads, as in OLMo and MiniMax-M2.
+
+    Each TP rank holds the weights of its own heads. The names differ from `q_layernorm` and `k_layernorm`, whose
+    gradients megatron-core would sum over the ranks.
+    """
+
+    def __init__(self, *args: Any, **rest: Any) -> None:
+        super().__init__(*args, **rest)
+        self.q_norm = self._sharded_norm(self.num_attention_heads_per_partition)
+        self.k_norm = self._sharded_norm(self.num_query_groups_per_partition)
+
+    def _sharded_norm(self, heads: int) -> RMSNorm:
+        norm = RMSNorm(self.config, heads * self.hidden_size_per_attention_head, self.config.layernorm_epsilon)
+        norm.weight.sequence_parallel = False  # type: ignore[attr-defined]
+        set_tensor_model_parallel_attributes(norm.weight, is_parallel=True, dim=0, stride=1)
+        return norm
+
+    def get_query_key_value_tensors(self, *args: Any, **rest: Any) -> tuple[Tensor, Tensor, Tensor]:
+        query, key, value = super().get_query_key_value_tensors(*args, **rest)
+        q, k = query.flatten(-2), key.flatten(-2)
+        if self.pg_collection.tp.size() == 1:
+            return self.q_norm(q).view_as(query), self.k_norm(k).view_as(key), value
+        q_scale, k_scale = self._scales(q, k).split(1, -1)
+        q = (q * q_scale * self.q_norm.weight).to(q.dtype)
+        k = (k * k_scale * self.k_norm.weight).to(k.dtype)
+        return q.view_as(query), k.view_as(key), value
+
+    def _scales(self, q: Tensor, k: Tensor) -> Tensor:
+        """Return 1 / RMS of the queries and of the keys of all TP ranks, [..., 2]. Replicated KV heads do not alter it."""
+        tp = self.pg_collection.tp
+        squares = torch.stack([x.float().square().mean(-1) for x in (q, k)], -1)
+        total = mappings.reduce_from_tensor_model_parallel_region(squares, group=tp)
+        total = mappings.copy_to_tensor_model_parallel_region(total, group=tp)  # Its gradient is a sum over ranks too.
+        return (total / tp.size() + self.q_norm.eps).rsqrt()
+
+
+class ValueNormAttention(SelfAttention):
+    """Gemma 4's attention, which normalizes values too. With `KeysAsValues`, they come from the keys' projection."""
+
+    def __init__(self, *args: Any, **rest: Any) -> None:
+        super().__init__(*args, **rest)
+        self.v_norm = WeightlessNorm(self.config, self.hidden_size_per_attention_head, self.config.layernorm_epsilon)
+
+    def get_query_key_value_tensors(self, hidden_states: Tensor, *_: Any, **__: Any) -> tuple[Tensor, Tensor, Tensor]:
+        groups, size = self.num_query_groups_per_partition, self.hidden_size_per_attention_head
+        queries = self.num_attention_heads_per_partition // groups
+        heads = self.linear_qkv(hidden_states)[0].unflatten(-1, (groups, -1, size))
+        query = heads[..., :queries, :].flatten(2, 3)
+        return self.q_layernorm(query), self.k_layernorm(heads[..., queries, :]), self.v_norm(heads[..., -1, :])
 
 
 def with_head_sizes(module: Any, attention: AttentionConfig) -> Any:
@@ -256,11 +304,25 @@ def with_rotary_scale(attention: Any, rotated: int, scale: float) -> Any:
     """
 
     class YarnAttention(attention):
-        def get_query_key_value_tensors(self, *args: Any, **kwargs: Any) -> tuple[torch.Tensor, ...]:
+        def get_query_key_value_tensors(self, *args: Any, **kwargs: Any) -> tuple[Tensor, ...]:
             query, *rest = super().get_query_key_value_tensors(*args, **kwargs)
             return torch.cat([query[..., :rotated] * scale, query[..., rotated:]], -1), *rest
 
     return YarnAttention
+
+
+class KeysAsValues(ColumnParallelLinear):
+    """A QKV projection without the rows of the values."""
+
+    def __init__(self, input_size: int, output_size: int, *, config: Any, **rest: Any) -> None:
+        super().__init__(input_size, output_size - config.num_query_groups * config.kv_channels, config=config, **rest)
+
+
+class BiasedProjection(RowParallelLinear):
+    """An output projection that adds a bias of its own."""
+
+    def __init__(self, *args: Any, **rest: Any) -> None:
+        super().__init__(*args, **rest | {"bias": True, "skip_bias_add": False})
 
 
 class NormedProjection(RowParallelLinear):
@@ -270,7 +332,7 @@ class NormedProjection(RowParallelLinear):
         super().__init__(input_size, output_size, config=config, **rest)
         self.norm = RMSNorm(config, output_size, config.layernorm_epsilon)
 
-    def forward(self, input_: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
+    def forward(self, input_: Tensor) -> tuple[Tensor, Tensor | None]:
         output, bias = super().forward(input_)
         return self.norm(output), bias
 
@@ -282,7 +344,7 @@ class ValueProjection(RowParallelLinear):
         super().__init__(config.num_attention_heads * size, output_size, config=config, **rest)
         self.padded, self.size = input_size // config.num_attention_heads, size
 
-    def forward(self, input_: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
+    def forward(self, input_: Tensor) -> tuple[Tensor, Tensor | None]:
         if input_.shape[-1] != self.input_size_per_partition:  # In generation, the values are not padded.
             input_ = input_.unflatten(-1, (-1, self.padded))[..., : self.size].flatten(-2)
         return super().forward(input_)

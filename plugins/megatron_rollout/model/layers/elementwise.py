@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from megatron_rollout.device import on_gpu
-from megatron_rollout.model.activation import Activation
+from megatron_rollout.model.families import Activation
 from megatron_rollout.model.layers.exact_forward import ExactForward
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -25,6 +26,7 @@ from megatron_rollout.model.layers.elementwise import gated
 from megatron_rollout.model.layers.expert_exchange import ExpertExchange
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.lora import LowRank, adapter_of, add_lora, lora_linear
+from megatron_rollout.model.layers.norm import RMSNorm, WeightlessNorm
 
 # These layers replace megatron-core's `MoELayer`, whose experts need Transformer Engine. Whole experts are sharded
 # across the TP ranks. Every rank sees all tokens, and the outputs are all-reduced as in a dense layer. The optimizer
@@ -243,6 +245,43 @@ class SparseMLP(MegatronModule):
             out = (out + self.fc2_bias[expert[rows]] * weights).to(out.dtype)
         parts = out.new_zeros(chosen.numel(), out.shape[1]).index_copy(0, rows, out)
         return parts.view(len(tokens), k, -1).sum(1)
+
+
+class _ScaledRouter(Router):
+    """A router that normalizes its input, with a learned scale per channel and one per expert."""
+
+    def __init__(self, experts: MoEConfig, config: TransformerConfig) -> None:
+        super().__init__(experts, config)
+        self.norm = WeightlessNorm(config, config.hidden_size, config.layernorm_epsilon)
+        self.scale = replicated(config, config.hidden_size)
+        self.expert_scale = replicated(config, experts.num_experts)
+
+    def forward(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
+        scores, chosen = super().forward(self.norm(tokens) * self.scale * len(self.scale) ** -0.5)
+        return scores * self.expert_scale[chosen], chosen
+
+
+class ParallelMLP(SparseMLP):
+    """Gemma 4's MoE layer: the normalized sum of a dense MLP and the experts, which each have their own norms.
+
+    Its input is the residual stream. The constructor's `dense` argument builds an MLP that normalizes its output.
+    """
+
+    _router_class = _ScaledRouter
+
+    def __init__(
+        self, *, experts: MoEConfig, dense: Callable[..., torch.nn.Module], config: TransformerConfig, **rest: Any
+    ) -> None:
+        super().__init__(experts=replace(experts, shared_size=0), dense=dense, config=config, **rest)
+        self.dense = dense(config=config, pg_collection=rest["pg_collection"], is_mtp_layer=False)
+        self.before_dense, self.before_experts, self.after_experts, self.norm = (
+            RMSNorm(config, config.hidden_size, config.layernorm_epsilon) for _ in range(4)
+        )
+
+    def forward(self, hidden: Tensor, **options: Any) -> tuple[Tensor, None]:
+        routed, _ = super().forward(self.before_experts(hidden), routed_by=hidden, **options)
+        dense, _ = self.dense(self.before_dense(hidden))
+        return self.norm(dense + self.after_experts(routed)), None
 
 
 def _grouped_linear(x: Tensor, weight: Tensor, ends: Tensor, adapter: LowRank | None) -> Tensor:
