@@ -8,7 +8,7 @@ import torch
 
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
-from trainer_hooks.frameworks.rank import train_actor
+from trainer_hooks.frameworks.rank import state as rank_state
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
 
 
@@ -70,7 +70,7 @@ def test_a_replacement_that_joins_a_running_rollout_first_offloads_after_it(star
 @pytest.mark.parametrize("source_is_awake", [False, True])
 def test_a_replacement_ends_its_heal_like_its_source(start, source_is_awake, monkeypatch):
     for name in ("live_optimizer_state", "load_optimizer_state", "random_states", "load_random_states"):
-        monkeypatch.setattr(train_actor, name, Mock())
+        monkeypatch.setattr(rank_state, name, Mock())
     for name in ("get_rng_state", "set_rng_state"):
         monkeypatch.setattr(torch.cuda, name, Mock())
     source, replacement, sent = start(replacement=False), start(replacement=True), {}

@@ -142,10 +142,17 @@ class _Replies:
     def expire(self) -> None:
         if not self.in_grace:
             self._fail(self.missing[0], "it had not answered at the deadline", strands_peers=True)
-        elif self.cell.alive and self.cell.heartbeat is not None and not self.cell.heartbeat.responsive:
-            self.until += _GRACE_S  # Its answer may only be late. The heartbeats bound how long it may be silent.
+        elif self._may_be_late():
+            self.until = time.monotonic() + _GRACE_S
         else:
             self._record(self.missing[0], TimeoutError("it did not answer"))
+
+    def _may_be_late(self) -> bool:
+        """A rank that is blocked still answers a ping. One that does not is left to the heartbeats."""
+        if not self.cell.alive or self.cell.heartbeat is None:
+            return False
+        is_silent = not finished_calls([self.cell.actors[self.missing[0]].beat.remote()], REPEAT_S)
+        return is_silent or bool(finished_calls(list(self.pending.values()), 0.0))
 
     def _record(self, rank: int, answer: Any) -> None:
         self.answers[rank] = answer

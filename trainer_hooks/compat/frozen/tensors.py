@@ -1,8 +1,11 @@
-"""A function that the train actor of earlier releases used."""
+"""Two names that the ranks of earlier releases used."""
 
 from collections.abc import Mapping
+from typing import TypeVar
 
 import torch
+
+T = TypeVar("T")
 
 
 def tensors(state: Mapping[str, object]) -> dict[str, torch.Tensor]:

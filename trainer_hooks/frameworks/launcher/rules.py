@@ -114,7 +114,7 @@ RULES: dict[tuple[str, str], list[Rule]] = {
         ),
         Rule(
             "--opd-type megatron",
-            "cells cannot hold the teacher; use sglang",
+            "a teacher cannot run in cells; use sglang",
             when=lambda args: option(args, "use_opd"),
         ),
         Rule(
