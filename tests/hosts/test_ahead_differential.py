@@ -9,9 +9,11 @@ from collections import Counter
 from dataclasses import replace
 from itertools import chain
 
+import fake_rollouts
 import pytest
 from fake_rollouts import Run, write_prompts
 
+from trainer_hooks.ahead import OpenRollouts
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.rollouts.ahead import _Step
 
@@ -96,7 +98,9 @@ def row(sample):
 
 
 class Trial:
-    """Five rollouts with a resume after the second, for which the options may change."""
+    """A few rollouts with a resume, for which the options may change."""
+
+    rollouts, resume_at = 5, 2
 
     def __init__(self, seed, job, directory, monkeypatch):
         rng = random.Random(seed)
@@ -110,7 +114,7 @@ class Trial:
             *hooks * (FRAMEWORK == "slime"),
         ]
         self.options = f"""--custom-rm-path {__name__}.reward --rollout-all-samples-process-path {__name__}.records_all
-            --use-tis --num-rollout 5 {" ".join(option for option in optional if rng.random() < 0.5)}"""
+            --use-tis --num-rollout {self.rollouts} {" ".join(option for option in optional if rng.random() < 0.5)}"""
         self.change = " ".join(rng.sample(CHANGES, seed % 3)).format(directory=directory)
         self.context, self.aborts = rng.choice([999, 3 + 8, 3 + 13]), rng.choice([0, 0.1])
         self.surplus = rng.choice([4, 6, 8])
@@ -127,9 +131,9 @@ class Trial:
         CALLS.clear()
         PROCESSED.clear()
         first = self.start(ahead, more)
-        batches = [first.rollout(number) for number in range(2)]
-        run = self.start(ahead, f"{more} {self.change}", events=first.events).resume(1)
-        batches += [run.rollout(number) for number in range(2, 5)]
+        batches = [first.rollout(number) for number in range(self.resume_at)]
+        run = self.start(ahead, f"{more} {self.change}", events=first.events).resume(self.resume_at - 1)
+        batches += [run.rollout(number) for number in range(self.resume_at, self.rollouts)]
         assert run.problems() == []
         return run, batches
 
@@ -168,6 +172,7 @@ def check_with_filter(trial, keeps):
         groups += alone.output.samples
     passing = [group for group in groups if group[0].group_index in closed and keeps(alone.args, group)]
     assert trained == {sample.index: row(sample) for sample in chain(*passing)}
+    return run
 
 
 @pytest.mark.parametrize("seed", range(9))
@@ -180,6 +185,33 @@ def test_a_filter_trains_each_group_that_passes_once_whatever_the_timing(seed, d
     check_with_filter(
         Trial(seed, dense, tmp_path, monkeypatch), [has_verdicts, keeps_by_chance, keeps_in_waves][seed // 2 % 3]
     )
+
+
+class LongTrial(Trial):
+    rollouts, resume_at = 20, 7
+
+
+@pytest.mark.parametrize("seed", [201, 204])
+def test_the_slowest_groups_are_set_aside_and_then_trained(seed, dense, tmp_path, monkeypatch):
+    """One response in fifteen is far longer than the others."""
+
+    def response_of(prompt, seed):
+        rng = random.Random(f"{prompt}/{seed}")
+        return b"a" * (40 if rng.random() < 1 / 15 else rng.randrange(2, 6)) + fake_rollouts.END
+
+    def waiting(rollouts, groups):
+        found = find_waiting(rollouts, groups)
+        set_aside.update(group[0].group_index for group in found)
+        return found
+
+    set_aside, find_waiting = set(), OpenRollouts.waiting
+    monkeypatch.setattr(fake_rollouts, "response_of", response_of)
+    monkeypatch.setattr(OpenRollouts, "waiting", waiting)
+    trial = LongTrial(seed, dense, tmp_path, monkeypatch)
+    trial.context, trial.surplus = 999, 6
+    run = check_with_filter(trial, keeps_by_chance)
+    still_open = {group[0].group_index for group in chain(*run.source.rollouts.groups)}
+    assert set_aside - still_open, "no group was set aside and closed later"
 
 
 @pytest.mark.parametrize("bug", ["rewards twice", "ignores changes", "loses the surplus"])

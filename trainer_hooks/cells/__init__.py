@@ -6,7 +6,7 @@ In reading order:
     connectivity          stalled exchanges and cells that are cut off
     train_group, quorum   optimizer steps; votes and commits
     stragglers, integrity slow cells; diverged weights and non-finite gradients
-    refit                 weight updates of the rollout cells
+    refit                 weight updates in the built-in trainer
     ranks/                what runs inside a trainer cell; begin with `rank`
 
 A dead cell is killed, and the other cells' collectives are aborted, before the quorum changes. Any thread may detect a

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(600)]
     ("name", "lowest", "warns"),
     [
         ("plain", 1.4, False),
-        ("filter, 80% pass", 0.95, False),
+        ("filter, 80% pass", 1.2, False),
         ("filter, 60% pass", 1.2, False),
         ("filter, 40% pass", 1.2, False),
         ("agents, 80% pass", 0.99, True),
@@ -28,8 +28,8 @@ def test_a_run_gains_or_says_why_not(dense, monkeypatch, name, lowest, warns):
     for module in (modelled.sglang_rollout, modelled.data_source):
         monkeypatch.setattr(module, "load_tokenizer", lambda *_, **__: modelled.Bytes())
         monkeypatch.setattr(module, "load_processor", lambda *_, **__: None)
-    (dense / "many.jsonl").write_text("\n".join(json.dumps({"prompt": f"q{i:05d}", "answer": ""}) for i in range(999)))
-    case = Namespace(**bench.COSTS | bench.LENGTHS | bench.MODEL | {"rollouts": 10, "seed": 1} | bench.CASES[name])
+    (dense / "many.jsonl").write_text("\n".join(json.dumps({"prompt": f"q{i:05d}", "answer": ""}) for i in range(2500)))
+    case = Namespace(**bench.COSTS | bench.LENGTHS | bench.MODEL | {"seed": 1} | bench.CASES[name])
     alone, ahead = (modelled.run(dense, case, limit) for limit in (0, 2))
     train_s = alone["generate_s"] / 3
     assert 4 * train_s / (ahead["generate_s"] + train_s) >= lowest and bool(ahead["warning"]) == warns
