@@ -7,12 +7,13 @@ Each step records its verdict, counts and time with a hash of its command and of
 only if that hash changes, or with --again. Only "passed" is a pass. A step with a skipped test is "partly skipped", and one
 that passes with a hash with which it has failed is "passed on retry". Random trials take their seed from that hash.
 
-The exit status is 0 if every chosen step has passed.
+Several processes may run at once, each with its own --only and --work. The exit status is 0 if every chosen step has passed.
 """
 
 from __future__ import annotations
 
 import argparse
+import fcntl
 import fnmatch
 import functools
 import hashlib
@@ -38,7 +39,7 @@ _ENVIRONMENT_LIMIT_S = 1800.0
 
 
 def source_files() -> dict[str, bytes]:
-    """Return the digest of each file that git tracks or would track, by its path."""
+    """Return the digest of each file that git tracks or would track, by its path. Results change no verdict."""
     listed = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT,
@@ -48,7 +49,11 @@ def source_files() -> dict[str, bytes]:
         timeout=60,
     )
     paths = sorted(path for path in set(listed.stdout.split("\0")) if (ROOT / path).is_file())
-    return {path: hashlib.sha256((ROOT / path).read_bytes()).digest() for path in paths if ROOT / path != RECORD}
+    return {
+        path: hashlib.sha256((ROOT / path).read_bytes()).digest()
+        for path in paths
+        if (ROOT / path).parent != RECORD.parent
+    }
 
 
 def step_hash(step: Step, files: Mapping[str, bytes]) -> str:
@@ -118,11 +123,23 @@ class Release:
         return run_step(words, limit_s, self.work / f"{name}.log", self.variables | variables)
 
 
-def run_steps(release: Release, steps: Sequence[Step], record: dict[str, Any], again: bool, end: float) -> None:
+def read_record() -> dict[str, Any]:
+    return json.loads(RECORD.read_text()) if RECORD.exists() else {}
+
+
+def add_to_record(name: str, entry: Mapping[str, Any]) -> None:
+    """Replace one step's entry. Another process may be running other steps."""
+    with open(__file__) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        record = read_record() | {name: entry}
+        write_record(RECORD, {one.name: record[one.name] for one in STEPS if one.name in record})
+
+
+def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) -> None:
     """Run the steps that have no verdict for the present source, and write the record after each."""
     for number, step in enumerate(steps, 1):
         current = step_hash(step, source_files())
-        before = standing(record.get(step.name), current)
+        before = standing(read_record().get(step.name), current)
         progress = f"[{number}/{len(steps)}]"
         if before not in ("not run", "outdated") and not again:
             continue
@@ -138,9 +155,9 @@ def run_steps(release: Release, steps: Sequence[Step], record: dict[str, Any], a
         # Other lines than a count of tests may hold paths of this machine, so only the log has them.
         counts = found["result"] if isinstance(found["result"], str) and found["result"][:1].isdigit() else ""
         counts = counts.partition(" in ")[0]
-        record[step.name] = {"status": status, "counts": counts, "seconds": found["seconds"], "hash": current}
-        write_record(RECORD, {one.name: record[one.name] for one in STEPS if one.name in record})
-        print(progress, _line(step.name, status, record[step.name]), flush=True)
+        entry = {"status": status, "counts": counts, "seconds": found["seconds"], "hash": current}
+        add_to_record(step.name, entry)
+        print(progress, _line(step.name, status, entry), flush=True)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -162,12 +179,11 @@ def main(argv: Sequence[str] | None = None) -> int:
             parser.error(f"{CHECKOUTS[variable][0]} {path} is not a directory; give {CHECKOUTS[variable][1]}")
 
     steps = [step for step in STEPS if any(fnmatch.fnmatch(step.name, pattern) for pattern in args.only)]
-    record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
     if not args.status:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM also stops the running step.
         end = time.monotonic() + args.minutes * 60
-        run_steps(Release(args.work.resolve(), checkouts), steps, record, args.again, end)
-    files = source_files()
+        run_steps(Release(args.work.resolve(), checkouts), steps, args.again, end)
+    files, record = source_files(), read_record()
     verdicts = {step.name: standing(record.get(step.name), step_hash(step, files)) for step in steps}
     for name, status in verdicts.items():
         print(_line(name, status, record.get(name)))

@@ -9,7 +9,7 @@ import logging
 import os
 import uuid
 from argparse import Namespace
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -58,14 +58,17 @@ class History:
         self.ledger = ledger or Ledger()
         self.excluded_gpus = self.ledger.excluded
         self.excluded_gpus.update(excluded_gpus)
+        self._uncommitted: Counter[int] = Counter()  # Samples by rollout, once for each role.
         for event in events:
             self.ledger.see(event)
             self.first = self.first or event
             self.version = max(self.version, event.get("version", 0))
             if event.kind == "accepted":
                 self.accepted.add(event["rollout_id"])
+                self._uncommitted[event["rollout_id"]] = len(event["samples"]) * len(event["roles"])
             elif event.kind == "committed":
                 self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
+                self._uncommitted[event["rollout_id"]] -= len(event["samples"])
             elif event.kind == "checkpoint":
                 self.has_checkpoint = True
             elif event.kind == "restored":
@@ -78,6 +81,11 @@ class History:
         """The rollouts with at least one committed step."""
         return {rollout for steps in self.steps.values() for rollout in steps}
 
+    @property
+    def _covered(self) -> set[int]:
+        """The rollouts whose steps are all in the log. On a full disk, it may have ended before a checkpoint."""
+        return {rollout for rollout in self.trained if self._uncommitted[rollout] <= 0}
+
     def last_step(self, role: str, before_rollout: int) -> Position | None:
         """Return the role's last committed step before a rollout, if any."""
         return max((step for step in self.steps[role].items() if step[0] < before_rollout), default=None)
@@ -86,7 +94,7 @@ class History:
         """Return the rollouts of the complete checkpoints that this run has written to `directory`."""
         if self.first is None or directory is None:
             return set()
-        trained = self.trained
+        trained = self._covered
         began = self.first.time
         own = {rollout for rollout, time in finish_times(directory).items() if rollout in trained and time >= began}
         latest = tracked(directory)
@@ -152,7 +160,7 @@ class History:
         if self._expects_checkpoint(args) and all(tracked(option(own, "save")) is None for own in roles.values()):
             return f"The run should have a checkpoint, but --save {args.save} shows none. Check that storage and try again."
         latest = tracked(option(args, "save"))
-        if latest is not None and latest > max(trained, default=-1) and self._has_saved_to(args.save):
+        if latest is not None and latest > max(self._covered, default=-1) and self._has_saved_to(args.save):
             return (
                 f"--save {args.save} has no checkpoint of this run that its event log covers, because the log ends "
                 f"before rollout {latest}. To continue from that one, pass --load {args.save} and a new --output-dir."
