@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from trainer_hooks.frameworks.launcher import rules
 from trainer_hooks.frameworks.launcher.rules import RULES, rule_problems
 from trainer_hooks.frameworks.settings import Settings
 
@@ -27,7 +28,7 @@ ADAPTERS = [
     ROOT / "trainer_hooks/slime.py",
     ROOT / "trainer_hooks/miles.py",
 ]
-ALL_RULES = [(feature, framework, rule) for (feature, framework), rules in RULES.items() for rule in rules]
+ALL_RULES = [(feature, framework, rule) for (feature, framework), own in RULES.items() for rule in own]
 
 
 def known(framework=""):
@@ -43,6 +44,11 @@ def calls(function):
 def test_every_rule_names_an_option_of_its_framework():
     assert len(RECORDED) == 4
     assert {rule.name for _, framework, rule in ALL_RULES if rule.name not in known(framework)} - UNRECORDED == set()
+
+
+def test_the_launcher_applies_every_part_of_the_table():
+    keys = {tuple(eval(ast.unparse(one), vars(rules)) for one in call.args[1:]) for call in calls("rule_problems")}
+    assert {(*key, rules.BOTH)[:2] for key in keys} == RULES.keys()
 
 
 def test_every_optional_read_names_an_option():
