@@ -88,9 +88,13 @@ class OpenRollouts[S: Response]:
     def groups_to_draw(self, passed: int, unfinished: int) -> int:
         """Return how many groups a filter lacks for a batch and most of K more, at the recent rate of passing."""
         _, size, per_draw = self.sizes
-        rate = (len(self.closed) - self.closed.count(None) + 1) / (len(self.closed) + per_draw / size)
-        missing = math.ceil((size * (1 + self.ahead * _OPEN_SHARE) - passed) / rate) - unfinished
+        missing = math.ceil((size * (1 + self.ahead * _OPEN_SHARE) - passed) / self._passing_rate) - unfinished
         return min(missing, (self.ahead + 1) * per_draw)
+
+    @property
+    def _passing_rate(self) -> float:
+        _, size, per_draw = self.sizes
+        return (len(self.closed) - self.closed.count(None) + 1) / (len(self.closed) + per_draw / size)
 
     @property
     def sets_aside(self) -> bool:
@@ -110,9 +114,10 @@ class OpenRollouts[S: Response]:
         return self.age(group) >= self.ahead and (not self.sets_aside or group[0].index in self.late)
 
     def waiting(self, groups: Iterable[list[S]]) -> list[list[S]]:
-        """Return the groups that stay set aside. Once they fill a draw, they all start again."""
-        unstarted = list(filter(self._is_set_aside, groups))
-        return unstarted if self.sets_aside and len(unstarted) < self.sizes[2] else []
+        """Return the groups that stay set aside. They start again when there are enough for a batch, and no more."""
+        unstarted = list(filter(self._is_set_aside, groups)) if self.sets_aside else []
+        enough = min(int(self.sizes[1] / self._passing_rate), self.sizes[2])
+        return unstarted[enough:] if len(unstarted) >= enough else unstarted
 
     def _is_set_aside(self, group: list[S]) -> bool:
         return group[0].index in self.late and not any(sample.response_length for sample in group)

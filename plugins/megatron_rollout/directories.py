@@ -49,8 +49,9 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
             file.flush()
             os.fsync(file.fileno())
         os.replace(partial, path)
-    finally:
+    except BaseException:
         partial.unlink(missing_ok=True)  # It would hold the last blocks of a full disk.
+        raise
 
 
 def write_atomically(path: Path, text: str) -> None:

@@ -17,6 +17,20 @@ SAMPLE_FIELDS = dict(
     session_id=None,
     non_generation_time=0.0,
 )
+#: The attributes of `args` that `Settings` has replaced, with their names there.
+_PLAIN_SETTINGS = {"framework_name": "framework", "true_on_policy_framework": "framework"} | {
+    name: name
+    for name in (
+        *("given_sglang_options", "derived_sglang_options", "given_data_source_path", "given_megatron_init_path"),
+        *("given_tis_function_path", "dashboard_samples_dir", "gpus_to_grow", "resumes_run", "samples_are_current"),
+        *("server_awaits_weights", "tracks_drawn_groups"),
+    )
+}
+
+
+def plain_settings(args: object) -> dict[str, Any]:
+    """Return the values of `Settings` that a program has put directly into `args`."""
+    return {new: getattr(args, old) for old, new in _PLAIN_SETTINGS.items() if hasattr(args, old)}
 
 
 def backend_and_bucket_bytes(

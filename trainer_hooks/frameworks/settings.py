@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from trainer_hooks.compat._adapters import plain_settings
+
 #: The attribute of `args` that holds `Settings`.
 SETTINGS = "megatron_rollout_settings"
 
@@ -41,7 +43,7 @@ class Settings:
     tracks_drawn_groups = False
 
     def __init__(self, args: object) -> None:
-        vars(self).update(option(args, SETTINGS) or {}, _args=args)
+        vars(self).update(plain_settings(args) | (option(args, SETTINGS) or {}), _args=args)
 
     def __setattr__(self, name: str, value: object) -> None:
         if not hasattr(Settings, name):

@@ -144,7 +144,7 @@ class Runtime:
             configure_s=max(CellTimeouts.configure_s, args.cross_cell_timeout),
         )
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
-        warm = args.use_fault_tolerance and args.max_cell_restarts > 0 and not args.no_warm_spares
+        warm = args.use_fault_tolerance and args.max_cell_restarts > 0 and not getattr(args, "no_warm_spares", False)
         relocation = Relocation(self.log, Ledger(self.log.recovered))
         spares = started.enter_context(closing(WarmSpares(enabled=warm)))
         make_actors, hardware = _place_cells(args, spares, relocation.ledger.proved)

@@ -276,11 +276,11 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
     engine = EngineConfig.for_device("cuda" if device.on_gpu() else "cpu", **settings)
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
-    if cap := attention_dp.requests_per_group(args.max_running_requests_cap, groups):
+    if cap := attention_dp.requests_per_group(getattr(args, "max_running_requests_cap", None), groups):
         engine = replace(engine, max_requests=min(cap, engine.max_requests))
     engine = engine.with_chunk_size(attention_dp.tokens_per_group(args.chunked_prefill_size, groups))
     engine = replace(engine, max_requests=_max_requests(engine, architecture, tp, pp))
-    if limit := args.max_total_tokens:
+    if limit := getattr(args, "max_total_tokens", None):
         engine = _with_cache_of(limit, engine, architecture, tp, pp)
     if device.on_gpu():
         total, cache = device.total_memory(), engine.buffer_size_gb * 2**30
@@ -368,7 +368,7 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         scale_prompt_logprobs=args.scale_prompt_logprobs,
         score_centering=args.enable_score_centering,
         served_model_name=args.served_model_name,
-        await_weights=args.await_weights,
+        await_weights=getattr(args, "await_weights", False),
         separate_reasoning=args.reasoning_parser is not None,
         inline_reasoning=args.reasoning_parser == INLINE_PARSER,
         chat_template=Path(args.chat_template).read_text() if args.chat_template else None,

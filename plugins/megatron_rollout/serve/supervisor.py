@@ -42,7 +42,7 @@ def _check_gpus(needed: int) -> None:
 
 def _gpu_of(args: argparse.Namespace, index: int) -> int:
     """Return the GPU of this node's rank `index`. All GPUs stay visible, because CUDA IPC handles refer to their index."""
-    return args.base_gpu_id + index * args.gpu_id_step
+    return args.base_gpu_id + index * getattr(args, "gpu_id_step", 1)
 
 
 def wait_at_gate(host: str, port: int) -> None:

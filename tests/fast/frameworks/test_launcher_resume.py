@@ -18,9 +18,9 @@ from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.frameworks.checkpoints import restart, resume
-from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
+from trainer_hooks.frameworks.checkpoints.resume import History, prepare_resume
 from trainer_hooks.frameworks.driver import run as host_run
-from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.log import Event, EventLog, read_events
 
 LOSS = NoLiveCells("no cell is left")
 
@@ -251,6 +251,22 @@ def test_a_run_whose_log_lacks_all_steps_of_its_checkpoint_does_not_start_over(a
     save(args, 1)
     with pytest.raises(ConfigError, match="the log ends before rollout 1"):
         prepare_resume(args)
+
+
+def test_a_checkpoint_counts_if_a_role_trains_fewer_samples_than_were_accepted(args):
+    def covered(*later):
+        step = dict(role="actor", rollout_id=0, step_index=0, samples=["0.0"])
+        events = [
+            ("accepted", dict(rollout_id=0, samples=["0.0", "0.1"], roles=["actor"])),
+            ("committed", step),
+            *later,
+        ]
+        return History(Event(at, 1.0, kind, fields) for at, (kind, fields) in enumerate(events)).saved(args.save)
+
+    save(args, 0)
+    assert covered() == set()  # The log may lack a second step.
+    assert covered(("checkpoint", dict(steps={"actor": [0, 0], "critic": None}))) == {0}
+    assert covered(("accepted", dict(rollout_id=1, samples=["1.0"], roles=["actor"]))) == {0}
 
 
 def test_an_active_run_is_not_resumed(args):

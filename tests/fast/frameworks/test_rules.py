@@ -88,3 +88,10 @@ def test_settings_are_plain_values_that_copies_do_not_share():
     assert b"trainer_hooks" not in pickle.dumps(other)
     with pytest.raises(AttributeError, match="no setting gpus"):
         Settings(args).gpus = 8
+
+
+def test_settings_read_the_attributes_of_earlier_releases():
+    args = Namespace(dashboard_samples_dir="samples", framework_name="miles", resumes_run=True)
+    Settings(args).resumes_run = False
+    settings = Settings(args)
+    assert (settings.dashboard_samples_dir, settings.framework, settings.resumes_run) == ("samples", "miles", False)

@@ -74,13 +74,13 @@ def test_a_cells_rendezvous_port_is_reserved_until_torch_listens_on_it():
 def test_one_rank_at_a_time_holds_the_cells_lock(monkeypatch):
     from trainer_hooks.frameworks.rank.engine_guard import CellLock
 
-    store, locks = dist.PrefixStore("cell", dist.HashStore()), [CellLock(), CellLock()]
+    store = dist.PrefixStore("cell", dist.HashStore())
     monkeypatch.setattr(dist.distributed_c10d, "_get_default_store", lambda: store)
 
-    def try_lock(rank):
+    def copy_on(rank):
         monkeypatch.setattr(dist, "get_rank", lambda: rank)
-        return locks[rank].try_lock()
+        return CellLock()
 
-    assert try_lock(0) and not try_lock(1)
-    assert not locks[1].unlock() and not try_lock(1)
-    assert locks[0].unlock() and try_lock(1) and not try_lock(0)
+    assert copy_on(0).try_lock() and not copy_on(1).try_lock()
+    assert not copy_on(1).unlock() and not copy_on(1).try_lock()
+    assert copy_on(0).unlock() and copy_on(1).try_lock() and not copy_on(0).try_lock()

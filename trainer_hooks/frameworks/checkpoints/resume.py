@@ -58,19 +58,21 @@ class History:
         self.ledger = ledger or Ledger()
         self.excluded_gpus = self.ledger.excluded
         self.excluded_gpus.update(excluded_gpus)
-        self._uncommitted: Counter[int] = Counter()  # Samples by rollout, once for each role.
+        self._uncommitted: Counter[int] = Counter()  # Samples of the last rollout, once for each role.
         for event in events:
             self.ledger.see(event)
             self.first = self.first or event
             self.version = max(self.version, event.get("version", 0))
             if event.kind == "accepted":
                 self.accepted.add(event["rollout_id"])
-                self._uncommitted[event["rollout_id"]] = len(event["samples"]) * len(event["roles"])
+                self._uncommitted = Counter({event["rollout_id"]: len(event["samples"]) * len(event["roles"])})
             elif event.kind == "committed":
                 self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
                 self._uncommitted[event["rollout_id"]] -= len(event["samples"])
             elif event.kind == "checkpoint":
                 self.has_checkpoint = True
+                for step in filter(None, event["steps"].values()):  # A role may train fewer samples than were accepted.
+                    del self._uncommitted[step[0]]
             elif event.kind == "restored":
                 self.accepted -= set(event["lost_rollouts"])
                 for role, steps in self.steps.items():

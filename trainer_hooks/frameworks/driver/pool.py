@@ -159,11 +159,11 @@ class ServerPool:
             return
         with self._placing:
             if not self._places:
-                self._set_places(
-                    {n: table.first_slots[at : at + count] for n, (at, count) in enumerate(self._gpu_spans)}
-                )
-                for number in self._places:
-                    self._note_place("cell_restarted", {"side": "rollout", "cell": number, "incarnation": 0})
+                places = [table.first_slots[first : first + count] for first, count in self._gpu_spans]
+                for number, place in enumerate(places):  # The log's writer reads `_last` once there are places.
+                    self._last[number] = place, {"side": "rollout", "cell": number, "incarnation": 0}
+                    self._relocation.note(self._last[number][1], place, "serving")
+                self._set_places(dict(enumerate(places)))
             for number in self._places:
                 if self._args.max_cell_restarts and self._should_move(number, table):
                     slots, named = self._last[number]

@@ -19,6 +19,7 @@ def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None
     problems = ahead_problems(args) + rule_problems(args, AHEAD)
     for is_wrong, problem in (
         (args.max_rollouts_ahead < 0, "it must be 0 or more"),
+        (args.update_weights_interval < 1, "it needs --update-weights-interval 1"),
         (not is_tested, f"this version of {framework} is not supported; see docs/compatibility.md"),
         (args.rollout_function_path not in OWN_ROLLOUTS, f"it replaces {args.rollout_function_path}; choose one"),
         (script_is_asynchronous(), "it needs a weight update after each rollout; use train.py"),

@@ -77,26 +77,19 @@ class CellLock:
     """
 
     _KEY = "rollout-engine-lock"
-    _FREE = ""
 
     def __init__(self) -> None:
-        self._held_in: dist.Store | None = None
         self.acquire = SimpleNamespace(remote=lambda: ray.put(self.try_lock()))
         self.release = SimpleNamespace(remote=lambda: ray.put(self.unlock()))
 
     def try_lock(self) -> bool:
         """Take the lock if it is free, and return whether this rank holds it."""
-        store = dist.distributed_c10d._get_default_store()
         holder = str(dist.get_rank())
-        if store.compare_set(self._KEY, self._FREE, holder).decode() == holder:
-            self._held_in = store
-        return self._held_in is not None
+        return dist.distributed_c10d._get_default_store().compare_set(self._KEY, "", holder).decode() == holder
 
     def unlock(self) -> bool:
-        """Release the lock, and return whether this rank held it."""
-        store = self._held_in
-        self._held_in = None
-        return store is not None and store.delete_key(self._KEY)
+        """Free the lock unless another rank holds it, and return whether it is free. Any copy of this object can."""
+        return self.try_lock() and dist.distributed_c10d._get_default_store().delete_key(self._KEY)
 
 
 def rotating_once(args: Namespace, is_retry: bool) -> AbstractContextManager[object]:
