@@ -31,7 +31,8 @@ def start_ray(**options: Any) -> None:
     Without `address`, the new node listens only on the loopback interface. It gets the GPU count from torch, because
     Ray's own detection fails on some virtual machines.
     """
-    os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # Otherwise every worker runs uv again.
+    if os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0") == "0":  # Otherwise every worker runs uv again.
+        ray._private.ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = False  # Ray reads the variable at its import.
     os.environ.setdefault("RAY_worker_niceness", "0")  # At the default of 15, other processes would starve the cells.
     from megatron_rollout.device import gpu_count  # Imported late, because it loads torch.
 

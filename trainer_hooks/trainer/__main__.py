@@ -15,7 +15,6 @@ from megatron_rollout import __version__
 from trainer_hooks.failures import reject
 from trainer_hooks.trainer.waiting import waiting_for
 
-os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # Otherwise every worker runs uv again.
 os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # Otherwise a late cell restart starts a second Ray node.
 
 

@@ -74,3 +74,12 @@ def test_a_temporary_connection_starts_only_a_protected_node(init, monkeypatch, 
         ray.shutdown.assert_not_called()
     assert init.call_args.kwargs["address"] == address and init.call_args.kwargs["include_dashboard"] is False
     ray.shutdown.assert_called_once()
+
+
+@pytest.mark.parametrize(("variable", "runs_uv"), [(None, False), ("1", True)])
+def test_workers_do_not_run_uv_again_although_ray_was_imported_first(init, monkeypatch, variable, runs_uv):
+    name = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+    monkeypatch.setattr(ray._private.ray_constants, name, True)
+    monkeypatch.setenv(name, variable) if variable else monkeypatch.delenv(name)
+    placement.start_ray()
+    assert getattr(ray._private.ray_constants, name) is runs_uv

@@ -139,7 +139,9 @@ class Rules:
         if supervised.started_on != supervised.place:
             return
         has_fault = server.is_stale or not server.accepts_weights
-        could_not_start = not server.joined and (server.node.has("server_starts_fail") or world.storage.until["outage"])
+        is_late = world.start_s > self.plan.start_s and kernel.now() - supervised.start_at > 3 * self.plan.start_s + 120
+        is_hindered = is_late or server.node.has("server_starts_fail") or world.storage.until["outage"]
+        could_not_start = is_hindered and not server.joined
         senders = [state for state in world.cell_states.values() if state.holds_state]
         had_no_sender = any(state.lies_on("server_pushes_fail") for state in senders) and world.phase == "update"
         self._violate_if(
