@@ -19,6 +19,7 @@ import functools
 import hashlib
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -153,8 +154,8 @@ def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) 
             continue
         status = "passed on retry" if found["status"] == "passed" and before in _FAILURES else found["status"]
         # Other lines than a count of tests may hold paths of this machine, so only the log has them.
-        counts = found["result"] if isinstance(found["result"], str) and found["result"][:1].isdigit() else ""
-        counts = counts.partition(" in ")[0]
+        is_count = re.match(r"\d+ (passed|failed|skipped|errors?)\b", str(found["result"]))
+        counts = found["result"].partition(" in ")[0] if is_count else ""
         entry = {"status": status, "counts": counts, "seconds": found["seconds"], "hash": current}
         add_to_record(step.name, entry)
         print(progress, _line(step.name, status, entry), flush=True)
