@@ -196,7 +196,7 @@ class TrainGroup(Membership):
                 raise StepFailed(f"{left[0]} fails whenever it is tried: {cause}{named}")
             # The first retry keeps the shares, because other ones would change the bits after a passing error.
             suspects = set(self._raised) if seen[kind] > 1 and is_partial and not worn else set()
-            self._rotation += bool(suspects)
+            self._rotation += bool(suspects) and not self._nonfinite.rotate_shares  # Two moves could undo each other.
         raise StepFailed(f"{left[0]} was discarded {_ATTEMPTS} times; last cause: {cause}")
 
     def _attempt(
@@ -315,7 +315,7 @@ class TrainGroup(Membership):
         wrong = diverged({cell: tuple(vote.fingerprint for vote in votes[cell]) for cell in by_trust})
         deaths = dict.fromkeys(wrong, DeathCause(DeathKind.DIVERGED, f"its weights differ from the others' at {step}"))
         flagged = [cell for cell, cast in votes.items() if any(vote.nonfinite for vote in cast)]
-        for cell in () if wrong else self._nonfinite.observe(flagged, votes):
+        for cell in self._nonfinite.observe(flagged, () if wrong else votes):  # Wrong weights end any suspicion.
             ranks = [rank for rank, vote in enumerate(votes[cell]) if vote.nonfinite]
             cell.faulty_ranks = ranks or range(len(cell.actors))
             deaths[cell] = DeathCause(DeathKind.NON_FINITE, "other cells computed finite ones from the same samples")
