@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from threading import Thread
 from typing import Any
 
 from megatron_rollout import ray_utils
@@ -43,6 +44,7 @@ class Cell:
         failed_on: The GPUs on which it has died.
         died_at: When it has died.
         down_since: When the first of its incarnations died that no useful work has followed.
+        starter: The thread that starts a replacement. It outlives a suspension, and holds the GPUs until it ends.
     """
 
     index: int
@@ -65,6 +67,7 @@ class Cell:
     failed_on: Sequence[Slot] = ()
     died_at: float = math.inf
     down_since: float = math.inf
+    starter: Thread | None = None
 
     @property
     def alive(self) -> bool:

@@ -427,13 +427,12 @@ class Fleet:
             if self._closed.is_set():
                 return
             due = [cell for cell in self.those(State.DEAD) if cell.retry_at <= self._clock() and not cell.ending]
-            launched = [
-                Cell(one.index, one.incarnation + 1, down_since=one.down_since) for one in due if not self._blocked(one)
-            ]
+            due = [cell for cell in due if not (self._blocked(cell) or (cell.starter and cell.starter.is_alive()))]
+            launched = [Cell(one.index, one.incarnation + 1, down_since=one.down_since) for one in due]
             self.cells.update({cell.index: cell for cell in launched})
             self.changed.notify_all()
             for cell in launched:
-                self._starts.start(f"start-{self._name}-{cell.index}", self._replace, cell)
+                cell.starter = self._starts.start(f"start-{self._name}-{cell.index}", self._replace, cell)
 
     def _has_moved(self, cell: Cell) -> bool:
         """Look for other GPUs for a cell that is given up, and return whether it has them."""
