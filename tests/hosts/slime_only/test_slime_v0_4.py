@@ -164,7 +164,7 @@ def train_on_a_stale_sample(save):
     manager.versions = ["5", "4"]
     boxes = manager.generate(0)
     FrameworkCells.async_train = lambda *_: []
-    run = mock.Mock()
+    run = mock.MagicMock()
     for _ in ("critic", "actor"):
         cells = object.__new__(v0_4._Cells)
         cells.run = run
