@@ -75,7 +75,7 @@ class ClusterChaos(SlimeChaos):
         """Raise SessionFailed unless the run ends with a clean audit and the fault-free baseline's weights."""
         baseline = self.baseline()
         last = sum(_ROLLOUTS[name] for name in names)
-        last += names[-1] in (*_RUNS[2], "restart-shrinks")  # Also train the rollout that the failure interrupted.
+        last += names[-1] in (*_RUNS[2], *_RUNS[3], "restart-shrinks")  # Also train the interrupted rollout.
         options = ["--scenarios", *names, "--num-rollout", str(last + 1), "--rollout-python", sys.executable]
         output = self._run([*options, *setup.options], "scenarios", save_interval=2)
         if problems := audit(read_events(output / "events.jsonl")).problems:
