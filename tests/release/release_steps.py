@@ -31,8 +31,12 @@ ENVIRONMENTS = {
 }
 
 _SOURCE = ("plugins/", "trainer_hooks/", "pyproject.toml")
-_FAST = (*_SOURCE, "tests/fast/", "tests/simulated_gpu/", "benchmarks/", "docs/recipes/")
-_GPU = (*_FAST, "tests/gpu/")
+_SUPPORT: tuple[str, ...] = (*_SOURCE, "tests/fast/support/", "tests/fast/conftest.py", "tests/simulated_gpu/")
+_SUPPORT += ("benchmarks/", "docs/recipes/")
+_FAST = (*_SUPPORT, "tests/fast/")
+_GPU = (*_SUPPORT, "tests/gpu/")
+#: The folders of tests/fast whose slow tests are a step of their own, so that an interruption or a fix repeats less.
+_SLOW = ("cells", "engine", "simulated_gpu", "trainer")
 _HOSTS: tuple[str, ...] = (*_SOURCE, "tests/hosts/", "tests/fast/compat/", "tests/fast/support/", "benchmarks/ahead/")
 _HOSTS += ("docs/recipes/", "docs/reference/")
 _BENCHMARKS = (*_SOURCE, "benchmarks/", "tests/fast/support/", "tests/hosts/support/")
@@ -50,6 +54,14 @@ class Step:
 
 def _hosts(environment: str, tests: str) -> str:
     return f'"$ENVS/{environment}/bin/python" -m pytest {tests}'
+
+
+def _slow(tests: str) -> str:
+    return f"{_RUN} pytest {tests} -n 2 --dist loadfile -m slow"
+
+
+def _simulated_gpu(initials: str) -> str:
+    return f'{_RUN} tests/simulated_gpu/run pytest tests/gpu/test_[{initials}]*.py -n 2 -m "not real_gpu"'
 
 
 def _benchmarks(*commands: str) -> str:
@@ -101,8 +113,12 @@ STEPS = (
         " ".join(f'{name.upper().replace("-", "_")}_PYTHON="$ENVS/{name}/bin/python"' for name in _CLIENTS)
         + f' NEMO_RL="$NEMO_RL" {_RUN} pytest tests/clients',
     ),
-    Step("slow", 120, _FAST, f"{_RUN} pytest tests/fast -n 2 --dist loadfile -m slow"),
-    Step("simulated-gpu", 120, _GPU, f'{_RUN} tests/simulated_gpu/run pytest tests/gpu -n 2 -m "not real_gpu"'),
+    *(Step(f"slow-{name}", 60, (*_SUPPORT, f"tests/fast/{name}/"), _slow(f"tests/fast/{name}")) for name in _SLOW),
+    Step("slow-others", 60, _FAST, _slow("tests/fast" + "".join(f" --ignore tests/fast/{name}" for name in _SLOW))),
+    *(
+        Step(f"simulated-gpu-{initials}", 60, _GPU, _simulated_gpu(initials))
+        for initials in ("a-d", "e-f", "g-r", "s-z")
+    ),
     Step("schedules", 15, _BENCHMARKS, _benchmarks('simulate.py --schedules 2000 --first-seed "$SEED"')),
     Step(
         "differential",
