@@ -266,3 +266,8 @@ def test_what_cannot_work_is_rejected_at_once(dense):
         "episode",
     ]
     assert len(error.value.problems) == len(names) and all(name in str(error.value) for name in names)
+
+
+def test_a_run_without_weight_updates_is_rejected(dense):
+    with pytest.raises(ConfigError, match="it needs --update-weights-interval 1"):
+        parsed(dense, f"{AHEAD} --update-weights-interval 0")

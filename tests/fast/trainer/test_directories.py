@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from megatron_rollout.directories import STAGING, claim, publish, stage
+from megatron_rollout.directories import STAGING, claim, publish, replacing, stage
 
 
 def save(directory: Path, **files: str) -> None:
@@ -44,3 +44,12 @@ def test_a_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "other" / "thesis.txt").write_text("mine")
     with pytest.raises(ValueError, match="neither empty nor written by a run: it contains thesis.txt"):
         claim(tmp_path / "other")
+
+
+@pytest.mark.parametrize("error", [OSError, KeyboardInterrupt])
+def test_a_failed_replacement_keeps_the_old_file_and_frees_its_space(tmp_path, error):
+    (tmp_path / "state.pt").write_text("old")
+    with pytest.raises(error), replacing(tmp_path / "state.pt") as file:
+        file.write(b"half")
+        raise error
+    assert visible(tmp_path) == {"state.pt": "old"}
