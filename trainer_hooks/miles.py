@@ -13,7 +13,7 @@ from argparse import Namespace
 from types import SimpleNamespace
 from typing import Any
 
-from megatron_rollout.patches import patch, patched
+from megatron_rollout.patches import Original, patch, patched, wrapper_of
 from trainer_hooks.frameworks.launcher.launch import Framework, launch, submit_by_shell
 from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
@@ -88,10 +88,14 @@ def _submit_by_backend(options: str) -> None:
     from miles.utils.external_utils.command_utils.base_backend import BaseCommandBackend
     from miles.utils.external_utils.command_utils.ray_backend import backend as on_ray
 
-    def execute_train(backend: BaseCommandBackend, train_args: str, *given: object, **named: object) -> None:
-        execute(backend, f"{train_args} {options}", *given, **named)
+    @wrapper_of(BaseCommandBackend, "execute_train")
+    def execute_train(original: Original, backend: object, train_args: str, *given: object, **named: object) -> None:
+        """Append the plugin's options."""
+        original(backend, f"{train_args} {options}", *given, **named)
 
-    def submit_launcher(backend: BaseCommandBackend, *, request: Any, **named: object) -> None:
+    @wrapper_of(on_ray.RayCommandBackend, "_execute_train_inner")
+    def submit_launcher(original: Original, backend: object, *, request: Any, **named: object) -> None:
+        """Make launch scripts submit the launcher."""
         model = on_ray.shell_safe_model_args
         script = f"trainer_hooks.miles {shlex.quote(request.train_script)}"
         with patched(
@@ -100,12 +104,7 @@ def _submit_by_backend(options: str) -> None:
             lambda kind: f"{script} {model(kind)}",
             reason="Miles quotes the script as one word, so the launcher's name goes before the model options.",
         ):
-            execute_on_ray(backend, request=request.model_copy(update={"train_script": "-m"}), **named)
-
-    execute = patch(BaseCommandBackend, "execute_train", execute_train, reason="Append the plugin's options.")
-    execute_on_ray = patch(
-        on_ray.RayCommandBackend, "_execute_train_inner", submit_launcher, reason="Launch scripts submit the launcher."
-    )
+            original(backend, request=request.model_copy(update={"train_script": "-m"}), **named)
 
 
 FRAMEWORK = Framework(

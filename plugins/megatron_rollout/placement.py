@@ -25,6 +25,12 @@ logger = logging.getLogger(__name__)
 _ATTEMPTS = 4
 
 
+def without_api_server() -> contextlib.AbstractContextManager[object]:
+    """Return the context in which every Ray node of ours must start."""
+    reason = "Ray's API server queries cloud metadata addresses, even without a dashboard."
+    return patched("ray._private.node.Node", "start_api_server", lambda node, **_: None, reason=reason)
+
+
 def start_ray(**options: Any) -> None:
     """Call `ray.init(**options)`, and retry if the node times out during startup.
 
@@ -42,11 +48,9 @@ def start_ray(**options: Any) -> None:
     handler = signal.getsignal(signal.SIGTERM)
     for attempt in range(1, _ATTEMPTS + 1):
         try:
-            reason = "Ray's API server queries cloud metadata addresses, even without a dashboard."
-            no_api_server = patched("ray._private.node.Node", "start_api_server", lambda node, **_: None, reason=reason)
             reason = "Make a local Ray node listen on loopback only."  # By default, it accepts work on every interface.
             loopback_only = patched("ray._private.ray_constants", "ENABLE_RAY_CLUSTER", False, reason=reason)
-            with no_api_server, loopback_only if local else contextlib.nullcontext():
+            with without_api_server(), loopback_only if local else contextlib.nullcontext():
                 ray.init(log_to_driver=False, logging_level="ERROR", include_dashboard=False, **options)
             if callable(handler) and threading.current_thread() is threading.main_thread():
                 signal.signal(signal.SIGTERM, handler)  # Restore the caller's handler, which Ray replaced.

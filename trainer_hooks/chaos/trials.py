@@ -27,6 +27,7 @@ from typing import Any
 from megatron_rollout.fault_injection import HOWS
 from megatron_rollout.process import end_with_parent
 from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.threads import wait_until
 from trainer_hooks.audit import audit
 from trainer_hooks.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault, relative_distance
 from trainer_hooks.log import Event, read_events
@@ -307,10 +308,7 @@ class TrainerRun:
             words = (self.output / "output.txt").read_text(errors="replace").strip().splitlines()
             last = next((line for line in reversed(words) if "error:" in line), words[-1] if words else "")
             raise SessionFailed(f"status {status}: {last}")
-        until = time.monotonic() + _GONE_S
-        while (left := self.left_behind()) and time.monotonic() < until:
-            time.sleep(0.2)
-        if left:
+        if not wait_until(lambda: not self.left_behind(), _GONE_S, 0.2) and (left := self.left_behind()):
             raise SessionFailed(f"it left behind {', '.join(left)}")
 
     @property

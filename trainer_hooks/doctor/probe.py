@@ -127,17 +127,11 @@ def framework(name: str) -> dict[str, Any]:
 
 
 def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:
-    from megatron_rollout.patches import require
     from trainer_hooks.frameworks.miles.version import has_rollout_manager
 
     adapters.for_installed_version().use_servers(args)
     if adapters.name == "slime":
         importlib.import_module("trainer_hooks.frameworks.slime.server")
-        require(
-            "slime.backends.sglang_utils.sglang_engine",
-            "launch_server_process",
-            reason="Start the Megatron server instead of SGLang.",
-        )
     elif has_rollout_manager():
         importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").prepare_manager(args)
     else:

@@ -15,7 +15,7 @@ import ray
 from ray import ObjectRef
 from ray.actor import ActorHandle
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
 from trainer_hooks.frameworks.settings import option
@@ -88,6 +88,12 @@ class RayWithThreads:
         from trainer_hooks.cells.ranks.rank import CONCURRENCY  # Imported late because it loads torch.
 
         return lambda cls: _ActorClass(_create_rank, cls, {**options, "concurrency_groups": CONCURRENCY})
+
+
+def require_rendezvous_port(framework: str) -> None:
+    """Check the method of the framework's train actor that `FrameworkRank` overrides."""
+    actor = f"{framework}.ray.train_actor.TrainRayActor"
+    require(actor, "_get_current_node_ip_and_free_port", params=("start_port",), reason="Each cell reserves its port.")
 
 
 def _create_rank(request: ActorRequest) -> ActorHandle:

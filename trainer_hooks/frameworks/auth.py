@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import secrets
 from argparse import Namespace
+from collections.abc import Mapping
 from typing import Any
 
 import httpx
 
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.settings import option
 
 NO_TOKEN = "none"
@@ -39,20 +40,22 @@ def uses_miles_router(args: Namespace) -> bool:
     return bool(option(args, "use_miles_router")) or getattr(router, "value", router) == "miles"
 
 
+def with_token(token: str, method: str, url: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Add the token to the options of a request to a server or to the router."""
+    if method.upper() == "POST" and url.endswith("/workers"):  # The router needs it to reach this server.
+        return {**options, "json": {**options["json"], "api_key": token}}
+    return {**options, "headers": {**(options.get("headers") or {}), "Authorization": f"Bearer {token}"}}
+
+
 def authorize_engine_actor(args: Namespace) -> None:
     """Send the token from an engine actor, which calls only its own server and the router."""
     if (token := token_of(args)) is None:
         return
-    import requests
 
-    def request(session: requests.Session, method: str, url: str, **options: Any) -> Any:
-        if method.upper() == "POST" and url.endswith("/workers"):  # The router needs it to reach this server.
-            options["json"] = {**options["json"], "api_key": token}
-        else:
-            options["headers"] = {**(options.get("headers") or {}), "Authorization": f"Bearer {token}"}
-        return original(session, method, url, **options)
-
-    original = patch(requests.Session, "request", request, reason="The engine actors send no token to their servers.")
+    @wrapper_of("requests.Session", "request")
+    def request(original: Original, session: object, method: str, url: str, **options: Any) -> Any:
+        """Add the token, which the engine actors do not send to their servers."""
+        return original(session, method, url, **with_token(token, method, url, options))
 
 
 def authorize_rollout_functions(args: Namespace | None) -> None:
@@ -60,12 +63,10 @@ def authorize_rollout_functions(args: Namespace | None) -> None:
     if (token := token_of(args)) is None:
         return
 
-    def build_request(*given: object, **named: object) -> httpx.Request:
+    @wrapper_of(httpx.AsyncClient, "build_request")
+    def build_request(original: Original, *given: object, **named: object) -> Any:
+        """Add the token, without which rollout functions would abort requests."""
         request = original(*given, **named)
         if request.url.path in _DIRECT_ROUTES:
             request.headers.setdefault("Authorization", f"Bearer {token}")
         return request
-
-    original = patch(
-        httpx.AsyncClient, "build_request", build_request, reason="Rollout functions abort requests without a token."
-    )

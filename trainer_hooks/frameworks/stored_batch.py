@@ -20,7 +20,7 @@ import ray
 import torch
 from ray import ObjectRef
 
-from megatron_rollout.patches import patch, patched
+from megatron_rollout.patches import Original, patched, wrapper_of
 from megatron_rollout.patches.checked import Overlay
 from megatron_rollout.sharding import BATCH_WIDE
 from trainer_hooks.frameworks.trainer_protocols import Batch
@@ -117,23 +117,17 @@ def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[obje
 def read_shards(rank: FrameworkRank, module: ModuleType | str) -> None:
     """Let `module.process_rollout_data` of slime or miles-rl accept one `Shard` per data-parallel rank."""
 
-    def process_shard(*args: object, **kwargs: object) -> Batch:
-        given = inspect.signature(process).bind(*args, **kwargs).arguments
+    @wrapper_of(module, "process_rollout_data", params=("rollout_data_ref", "dp_rank"))
+    def process_shard(original: Original, *args: object, **kwargs: object) -> Any:
+        """Let each rank fetch its own samples from the object store."""
+        given = inspect.signature(original).bind(*args, **kwargs).arguments
         shard = given["rollout_data_ref"][given["dp_rank"]]
         columns: Batch = {}
         if isinstance(shard, Shard):
             rank.rows = shard.schedule["partition"]
             header, columns = shard.load(rank.timeouts.progress_s)
             given["rollout_data_ref"] = [SimpleNamespace(inner=ray.put(header))] * len(given["rollout_data_ref"])
-        return process(**given) | columns
-
-    process = patch(
-        module,
-        "process_rollout_data",
-        process_shard,
-        params=("rollout_data_ref", "dp_rank"),
-        reason="Each rank fetches its own samples from the object store.",
-    )
+        return original(**given) | columns
 
 
 def with_filler(batch: Batch) -> tuple[Batch, int]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import ray
 
-from megatron_rollout.patches import PatchError, patched
+from megatron_rollout.patches import Original, PatchError, wrapper_of
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.failures import save_traceback
@@ -55,18 +55,13 @@ def run(job: Job) -> int:
 
 
 def _hide_worker_deaths(started: ExitStack) -> None:
-    """Drop Ray's paragraph of IDs about a dead worker. The run reports the cell and the cause in one line."""
-
-    def print_others(data: dict[str, Any], ignore_prefix: bool) -> None:
-        lines = [line for line in data["lines"] if not str(line).startswith("A worker died or was killed")]
-        original({**data, "lines": lines}, ignore_prefix)
-
-    reason = "The built-in trainer reports a dead cell itself."
     with suppress(PatchError):  # Another version of Ray merely prints more.
-        target = patched(
-            "ray._private.worker", "print_to_stdstream", print_others, reason=reason, params=("data", "ignore_prefix")
-        )
-        original = started.enter_context(target)
+
+        @wrapper_of("ray._private.worker", "print_to_stdstream", params=("data", "ignore_prefix"), until=started)
+        def print_others(original: Original, data: dict[str, Any], ignore_prefix: bool) -> None:
+            """Drop Ray's paragraph of IDs about a dead worker. The run reports the cell and the cause in one line."""
+            lines = [line for line in data["lines"] if not str(line).startswith("A worker died or was killed")]
+            original({**data, "lines": lines}, ignore_prefix)
 
 
 def train(job: Job, runtime: Runtime, report: Report) -> None:

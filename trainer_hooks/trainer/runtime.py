@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 import time
-import uuid
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
@@ -25,20 +24,18 @@ from megatron_rollout.placement import Cells, place_cells, start_ray
 from megatron_rollout.refit.checksums import combined
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.memory import report_memory
-from trainer_hooks.cells.quorum import Arbiter, Step
-from trainer_hooks.cells.ranks.collectives import StoreServer
+from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.ranks.rank import CONCURRENCY
 from trainer_hooks.cells.refit import PairResult, WeightSync, pairing
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet, RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
-from trainer_hooks.control import ControlServer, shown
-from trainer_hooks.faults import FaultPlan, parse_fault
+from trainer_hooks.control import shown
 from trainer_hooks.ledger import Gpu, Ledger
 from trainer_hooks.log import EventLog
+from trainer_hooks.run_base import RunBase
 from trainer_hooks.run_health import RunHealth
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import processes, rollout_ranks
@@ -88,29 +85,24 @@ def _report_exclusions_at_end(log: EventLog, started: ExitStack) -> None:
     started.callback(health.report_exclusions)
 
 
-class Runtime:
+class Runtime(RunBase[ModelGroup]):
     """Starts all parts of a run, and registers their shutdown on the exit stack `started`."""
 
     def __init__(self, args: argparse.Namespace, started: ExitStack) -> None:
         self.args = args
-        # Maps "actor" (the same object as `group`) and, if there is one, "critic" to their trainer cells.
-        self.groups: dict[str, ModelGroup] = {}
         self.tokens_per_s: float | None = None
-        self.rollout_id = 0
         self.profile = Profile(args)
         if args.ray_address:
             start_ray(address=args.ray_address)
         else:
             start_ray(num_cpus=processes(args), object_store_memory=_OBJECT_STORE_BYTES)
         started.callback(ray.shutdown)
-        store = started.enter_context(closing(StoreServer(ray.util.get_node_ip_address()))).address
-        self.log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl", outlast_failures=True))
-        _report_exclusions_at_end(self.log, started)
-        first = next(self.log.recovered, None)  # A resumed run keeps its original name.
-        self.run = uuid.uuid4().hex[:12] if first is None else str(first["run"])
-        self.log.append(
-            "run_started",
-            run=self.run,
+        log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl", outlast_failures=True))
+        _report_exclusions_at_end(log, started)
+        super().__init__(
+            log,
+            Ledger(log.recovered),
+            args.inject_fault,
             trainer_cells=args.num_trainer_cells,
             rollout_cells=args.num_rollout_cells,
             resumed=args.load is not None,
@@ -118,14 +110,13 @@ class Runtime:
             colocated=args.colocate,
             model=model_name(args.hf_checkpoint) if "hf_checkpoint" in args.given else "built-in task",
         )
-        self._start_cells(store, started)
-        self.faults = FaultPlan([parse_fault(f) for f in args.inject_fault], self._actors_of, self.log)
+        started.callback(self.store.close)
+        self._start_cells(started)
+        started.callback(self.close)
         self.group.on_split = partial(self.faults.point, "split")
-        for role, group in self.groups.items():
-            group.on_heal = partial(self.faults.healing, "trainer" if role == "actor" else role)
         self.generation.while_waiting = self.maintain
         if args.control_port is not None:
-            started.enter_context(closing(ControlServer(args, self.faults, self.groups, self._owner, self._facts)))
+            self.start_control_api(args)
         transport = "disk" if args.rollout_backend == "sglang" else args.refit_transport
         directory = args.update_weight_disk_dir or os.path.join(args.output_dir, "weights")
         options: dict[str, dict[str, Any]] = {
@@ -134,7 +125,7 @@ class Runtime:
         }
         self.sync = WeightSync(self.group, self.generation, transport, options.get(transport, {}))
 
-    def _start_cells(self, store: str, started: ExitStack) -> None:
+    def _start_cells(self, started: ExitStack) -> None:
         args = self.args
         timeouts = CellTimeouts(
             refit_s=args.refit_timeout,
@@ -145,11 +136,9 @@ class Runtime:
         )
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
         warm = args.use_fault_tolerance and args.max_cell_restarts > 0 and not getattr(args, "no_warm_spares", False)
-        relocation = Relocation(self.log, Ledger(self.log.recovered))
         spares = started.enter_context(closing(WarmSpares(enabled=warm)))
-        make_actors, hardware = _place_cells(args, spares, relocation.ledger.proved)
+        make_actors, hardware = _place_cells(args, spares, self.relocation.ledger.proved)
         make_rollouts = partial(make_actors, "rollout")
-        arbiter = Arbiter(self.log)
 
         def start_trainers(spec: TrainSpec) -> ModelGroup:
             colocated = args.colocate and spec.role == "actor"
@@ -157,20 +146,14 @@ class Runtime:
                 spec,
                 partial(make_actors, spec.role),
                 colocated=rollout_spec(rollout_config(args), args.hf_checkpoint) if colocated else None,
-                num_cells=args.num_trainer_cells,
                 args=args,
-                arbiter=arbiter,
-                store=store,
                 timeouts=timeouts,
-                log=self.log,
                 restarts=restarts,
-                wait=args.on_cell_failure == "wait",
-                rebalance=not args.deterministic,
                 hardware=hardware[spec.role],
-                relocation=relocation,
+                **self.group_options(args),
             )
             started.callback(group.shutdown)
-            self.groups[spec.role] = group
+            self.add_group(group)
             if "hf_checkpoint" in args.given:  # The built-in task needs next to no memory.
                 report_memory(spec.role, group.on_all(lambda actor: actor.memory_use.remote(), timeouts.progress_s))
             return group
@@ -192,7 +175,7 @@ class Runtime:
             timeouts=timeouts,
             step=lambda: self.rollout_id,
             hardware=hardware.get("rollout"),
-            relocation=relocation,
+            relocation=self.relocation,
             log=self.log,
         )
         started.callback(self.fleet.close)
@@ -215,8 +198,7 @@ class Runtime:
         """Return the fleet that manages a side. A colocated rollout cell is managed through its trainer cell."""
         return self.fleet if side == "rollout" and not self.args.colocate else self.group
 
-    def _facts(self) -> dict[str, Any]:
-        """Return the run's status for the control API."""
+    def _rollout_status(self) -> dict[str, Any]:
         live = [cell.index for cell in self.group.live]
         owners = pairing(self.fleet.cells, live, len(self.group.cells)) if live else {}
         pairs = {cell: trainer for trainer, cells in owners.items() for cell in cells}
@@ -226,18 +208,11 @@ class Runtime:
             version, pids = (None, []) if there is None else (there.version, list(there.pids))
             return {**shown(cell), "version": version, "pair": pairs.get(cell.index), "pids": pids}
 
-        return {
-            "rollout_id": self.rollout_id,
-            "num_rollout": self.args.num_rollout,
-            "version": self.group.version,
-            "tokens_per_s": self.tokens_per_s,
-            "rollout": [row(cell) for cell in tuple(self.fleet.cells.values())],
-        }
+        return {"tokens_per_s": self.tokens_per_s, "rollout": [row(cell) for cell in tuple(self.fleet.cells.values())]}
 
     def _actors_of(self, side: str, cell: int) -> Sequence[Any]:
-        group = self.groups.get({"trainer": "actor"}.get(side, side))
-        found = (group or self.generation).cells.get(cell)
-        return found.actors if found is not None and getattr(found, "alive", True) else []
+        found = self.generation.cells.get(cell) if side == "rollout" else None
+        return super()._actors_of(side, cell) if found is None else found.actors
 
     def _await_replacements(self) -> None:
         """With fault injection, wait until the previous rollout's faults are detected and repaired."""

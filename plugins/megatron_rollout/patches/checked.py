@@ -7,11 +7,15 @@ docs/reference/patches.md is generated from the calls to these functions, so wri
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import pkgutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import CodeType
 from typing import Any
+
+#: The first argument of a wrapper. See `wrapper_of`.
+type Original = Callable[..., Any]
 
 
 class PatchError(RuntimeError):
@@ -57,15 +61,34 @@ def require(owner: Any, name: str, *, reason: str, params: Sequence[str] = (), u
 
 
 def patch(owner: Any, name: str, replacement: Any, *, reason: str, params: Sequence[str] = ()) -> Any:
-    """Check an attribute as `require` does, set it to `replacement` and return its previous value.
-
-    If a target with `params` can be patched twice in a process, keep those parameters visible in the replacement, for
-    example with `functools.wraps`.
-    """
+    """Check an attribute as `require` does, set it to `replacement` and return its previous value."""
     owner = _resolve(owner, reason)
     original = require(owner, name, reason=reason, params=params)
     _assign(owner, name, replacement)
     return original
+
+
+def wrapper_of(
+    owner: Any, name: str, *, params: Sequence[str] = (), until: contextlib.ExitStack | None = None
+) -> Callable[[Original], None]:
+    """Return a decorator that patches a function, for good or `until` a stack is closed.
+
+    The wrapper receives the original function before the arguments, and the first line of its docstring is the reason.
+    Callers still see the original's signature and attributes.
+    """
+
+    def install(wrapper: Original) -> None:
+        def replacement(*args: object, **kwargs: object) -> Any:
+            return wrapper(original, *args, **kwargs)
+
+        reason = (wrapper.__doc__ or "").partition("\n")[0]
+        found = (patched if until else patch)(owner, name, replacement, reason=reason, params=params)
+        original = until.enter_context(found) if until else found
+        functools.update_wrapper(replacement, original)
+        if inspect.iscoroutinefunction(wrapper):
+            inspect.markcoroutinefunction(replacement)
+
+    return install
 
 
 @contextlib.contextmanager

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from megatron_rollout.device import FORMER_NCCL, device, nccl_backend, on_gpu, release_cached_memory
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, patch, wrapper_of
 
 _address: ContextVar[str] = ContextVar("address", default="")
 
@@ -59,7 +59,11 @@ def bind_groups_to_own_gpu(c10d: ModuleType = distributed_c10d) -> None:
     `c10d` is torch's module, or one that has imported torch's function by name.
     """
 
-    def create_group(size: int, rank: int, ranks: list[int], backend: str, *rest: Any, **options: Any) -> Any:
+    @wrapper_of(c10d, "_new_process_group_helper")
+    def create_group(
+        create: Original, size: int, rank: int, ranks: list[int], backend: str, *rest: Any, **options: Any
+    ) -> Any:
+        """Make an NCCL group and its barriers use the rank's own GPU, and not the GPU whose index is the rank."""
         is_nccl = on_gpu() and distributed_c10d.BackendConfig(backend).device_backend_map.get("cuda") == "nccl"
         if not is_nccl or options.get("device_id") is not None:
             return create(size, rank, ranks, backend, *rest, **options)
@@ -77,10 +81,3 @@ def bind_groups_to_own_gpu(c10d: ModuleType = distributed_c10d) -> None:
             nccl = group._get_backend(device())
             getattr(nccl, "wrapped_pg", nccl).bound_device_id = device()  # TORCH_DISTRIBUTED_DEBUG wraps it.
         return group, store
-
-    create = patch(
-        c10d,
-        "_new_process_group_helper",
-        create_group,
-        reason="An NCCL group and its barriers use the rank's own GPU, and not the GPU whose index is the rank.",
-    )

@@ -36,6 +36,14 @@ _DRAIN_S = 1.0
 _ENVIRONMENT = dict(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", NCCL_CUMEM_ENABLE="0", NCCL_NVLS_ENABLE="0")
 #: Training scripts allow one hardware queue, in which reading a step's results would wait for the next step.
 _LEAST_CONNECTIONS = 8
+#: What a rank imports before it serves.
+RANK_MODULES = (
+    "megatron_rollout.rank.worker",
+    "megatron_rollout.rank.rollout_rank",
+    "megatron_rollout.http.app",
+    "megatron_rollout.serve.supervisor",
+    "transformers.models.auto.tokenization_auto",
+)
 
 
 def _rank_environment() -> dict[str, str]:
@@ -158,13 +166,7 @@ def _warm_up(checkpoint: str) -> bool:
     from megatron_rollout import device
     from megatron_rollout.model.hf_config import read_architecture
 
-    device.preload(
-        "megatron_rollout.rank.worker",
-        "megatron_rollout.rank.rollout_rank",
-        "megatron_rollout.http.app",
-        "megatron_rollout.serve.supervisor",
-        "transformers.models.auto.tokenization_auto",
-    )
+    device.preload(*RANK_MODULES)
     from megatron_rollout.model.build import transformer_config
 
     with contextlib.suppress(ValueError, OSError):  # The server reports a bad checkpoint when it starts.

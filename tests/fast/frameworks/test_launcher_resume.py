@@ -13,6 +13,7 @@ from dist_utils import wait_for
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.ray_utils import process_stat
+from trainer_hooks import run_base
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
@@ -27,7 +28,7 @@ LOSS = NoLiveCells("no cell is left")
 
 @pytest.fixture
 def args(tmp_path, monkeypatch):
-    monkeypatch.setattr(host_run, "StoreServer", lambda host: None)
+    monkeypatch.setattr(run_base, "StoreServer", lambda host: None)
     monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
     (tmp_path / "saved").mkdir()
     return SimpleNamespace(

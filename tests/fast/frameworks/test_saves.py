@@ -1,5 +1,6 @@
 """Slow storage and deaths during a save cost neither a cell nor a checkpoint, and a replacement loads none."""
 
+import sys
 import time
 from dataclasses import replace
 from types import SimpleNamespace
@@ -56,14 +57,12 @@ def test_an_asynchronous_save_is_repeated_when_its_cell_dies(tmp_path):
 @pytest.mark.parametrize("awaits_heal", [False, True])
 def test_a_replacement_loads_no_checkpoint(awaits_heal, monkeypatch):
     loads = []
-    patched = {}
-
-    def patch(owner, name, replacement, **_):
-        patched[name] = replacement
-        return lambda: loads.append(name)
-
-    monkeypatch.setattr(hooks, "patch", patch)
-    model = SimpleNamespace(__name__="framework.model", __package__="framework")
+    model = SimpleNamespace(
+        __package__="framework", load_checkpoint=lambda: loads.append("model"), save_checkpoint=print
+    )
+    actor = SimpleNamespace(load_checkpoint=lambda: loads.append("reference"))
+    monkeypatch.setitem(sys.modules, "framework", SimpleNamespace(actor=actor))
     hooks._checkpoints(SimpleNamespace(awaits_heal=awaits_heal), model)
-    patched["load_checkpoint"]()
-    assert loads == ([] if awaits_heal else ["load_checkpoint"])
+    model.load_checkpoint()
+    actor.load_checkpoint()
+    assert loads == ([] if awaits_heal else ["model", "reference"])

@@ -1,8 +1,13 @@
 """Checked patches replace what exists and reject what is missing or changed."""
 
+import asyncio
+import inspect
+from contextlib import ExitStack
+from types import SimpleNamespace
+
 import pytest
 
-from megatron_rollout.patches import PatchError, patch, patched, require
+from megatron_rollout.patches import PatchError, patch, patched, require, wrapper_of
 
 
 class Upstream:
@@ -46,3 +51,55 @@ def test_temporary_patch_is_undone_after_an_error(owner):
 
 def test_owner_can_be_an_import_path():
     assert require("json.decoder.JSONDecoder", "decode", reason="Test.", params=("s",)).__name__ == "decode"
+
+
+def test_wrappers_of_a_method_nest_and_keep_its_signature():
+    class Actor:
+        def train(self, rollout_id, data=None):
+            return [self, rollout_id]
+
+        train.concurrency_group = "steps"  # Ray reads such attributes.
+
+    signature = inspect.signature(Actor.train)
+    for name in ("inner", "outer"):
+
+        @wrapper_of(Actor, "train", params=("rollout_id", "data"))
+        def named(original, actor, rollout_id, name=name):
+            """Test."""
+            return [*original(actor, rollout_id), name]
+
+    actor = Actor()
+    assert actor.train(3) == [actor, 3, "inner", "outer"]
+    assert (inspect.signature(Actor.train), Actor.train.concurrency_group) == (signature, "steps")
+
+
+def test_an_asynchronous_wrapper_stays_a_coroutine_function():
+    owner = SimpleNamespace(sleep=asyncio.sleep)
+
+    @wrapper_of(owner, "sleep")
+    async def doubled(original, result):
+        """Test."""
+        return 2 * await original(0, result)
+
+    assert inspect.iscoroutinefunction(owner.sleep) and asyncio.run(owner.sleep(4)) == 8
+
+
+def test_a_temporary_wrapper_ends_with_its_stack():
+    owner = SimpleNamespace(measure=len)
+    with ExitStack() as stack:
+        wrapper_of(owner, "measure", until=stack)(lambda original, text: -original(text))
+        assert owner.measure("abc") == -3
+    assert owner.measure is len
+
+
+def test_a_wrapper_gives_its_docstring_as_the_reason():
+    with pytest.raises(PatchError, match="expects .scheduler.*Count steps") as raised:
+
+        @wrapper_of(Upstream, "step", params=("scheduler",))
+        def counted(original):
+            """Count steps.
+
+            These details are for the reader.
+            """
+
+    assert "details" not in str(raised.value) and Upstream.step(1, 2) == "original"

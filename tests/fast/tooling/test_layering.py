@@ -30,7 +30,7 @@ LAYERS = {
     "trainer_hooks": [
         "formats log_schema log failures ledger run_health log_summary stored_samples sample_digest arguments ahead",
         "cells faults",
-        "audit view control",
+        "audit view control run_base",
         "trainer frameworks",
         "slime miles",
         "chaos doctor __main__",

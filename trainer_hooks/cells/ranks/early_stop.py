@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 import threading
 import traceback
@@ -12,7 +11,7 @@ from typing import Any
 
 from torch.distributed import Store
 
-from megatron_rollout.patches import patched
+from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.threads import wait_until
 
 #: How long a rank waits for the others to hear of the failure. After that, the cell runs on to the vote.
@@ -102,7 +101,8 @@ def stop_points(reached: Callable[[bool], None]) -> Iterator[None]:
     from megatron.core.pipeline_parallel import schedules
     from megatron.core.utils import get_model_config
 
-    def run(schedule: Any, *, forward_step_func: Callable[..., Any], **options: Any) -> Any:
+    def run(schedule: Original, *, forward_step_func: Callable[..., Any], **options: Any) -> Any:
+        """Abandon a lost step at the next stop point."""
         chunks = options["model"] if isinstance(options["model"], list) else [options["model"]]
         config, forward_only = get_model_config(chunks[0]), options.get("forward_only", False)
         stages, stage = mpu.get_pipeline_model_parallel_world_size(), mpu.get_pipeline_model_parallel_rank()
@@ -126,15 +126,8 @@ def stop_points(reached: Callable[[bool], None]) -> Iterator[None]:
             traceback.clear_frames(error.__traceback__)
             raise
 
+    params = "forward_step_func", "model", "num_microbatches", "forward_only"
     with ExitStack() as patches:
         for name in _SCHEDULES:
-            patches.enter_context(
-                patched(
-                    schedules,
-                    name,
-                    functools.partial(run, getattr(schedules, name, None)),
-                    params=("forward_step_func", "model", "num_microbatches", "forward_only"),
-                    reason="Abandon a lost step at the next stop point.",
-                )
-            )
+            wrapper_of(schedules, name, params=params, until=patches)(run)
         yield

@@ -28,17 +28,19 @@ _EXCLUDING = "exclude", "exclude_nodes", "readmit"
 
 @old_members("recovery:HardwareMembers", *_EXCLUDING)
 class Hardware:
-    """What a fleet needs to know about its hardware. This base class stands for hardware that never changes."""
+    """What a fleet needs to know about its hardware. Without a `table`, that hardware never changes."""
 
     #: The table in which cells can move to other GPUs, if there is one.
     table: SlotTable | None = None
 
     def refresh(self) -> None:
         """Update the view of the cluster. Called with every heartbeat, so it must not block."""
+        if self.table is not None:
+            self.table.refresh()
 
     def available(self, cell: int) -> bool:
         """Return whether the cell has hardware to start on."""
-        return True
+        return self.table is None or self.table.available(cell)
 
     def describe(self, cell: int, ranks: Sequence[int]) -> str:
         """Name the GPUs of these ranks (all if empty), or return "" if they are unknown."""
@@ -51,7 +53,7 @@ class Hardware:
 
     def known_faulty(self, cell: int) -> bool:
         """Return whether the cell lies on a GPU that was proved faulty."""
-        return False
+        return self.table is not None and self.table.known_faulty(cell)
 
 
 @old_members("recovery:SharedMembers", *_EXCLUDING)
@@ -66,15 +68,6 @@ class SharedHardware(Hardware):
     def __init__(self, table: SlotTable, started_on: Mapping[int, list[Slot]]) -> None:
         self.table = self._table = table
         self._started_on = started_on
-
-    def refresh(self) -> None:
-        self._table.refresh()
-
-    def available(self, cell: int) -> bool:
-        return self._table.available(cell)
-
-    def known_faulty(self, cell: int) -> bool:
-        return self._table.known_faulty(cell)
 
     def slots_of(self, cell: int) -> list[Slot]:
         return self._started_on.get(cell) or self._table.of_cell(cell)

@@ -152,9 +152,8 @@ class Relocation:
             request = next((one for one in self._requests.values() if one.instead_of == like), None)
             if request is None or request is not self._requests.get(owner):
                 self._withdraw(owner)
-                request = self._requests[owner] = request or _Request(
-                    table, table.reserve(like), time.monotonic(), like
-                )
+                request = request or _Request(table, table.reserve(like), time.monotonic(), like)
+                self._requests[owner] = request
             if is_placed(request.slots):
                 self._requests = {other: one for other, one in self._requests.items() if one is not request}
                 return request.slots
@@ -167,9 +166,8 @@ class Relocation:
 
     def _withdraw(self, owner: Owner) -> None:
         with self._lock:
-            if (request := self._requests.pop(owner, None)) and all(
-                one is not request for one in self._requests.values()
-            ):
+            request = self._requests.pop(owner, None)
+            if request and all(one is not request for one in self._requests.values()):
                 request.table.release(request.slots)
 
 

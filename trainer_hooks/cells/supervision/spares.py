@@ -317,13 +317,9 @@ def _own_assignment() -> _Assignment:
 
 
 def _adopt(assignment: _Assignment) -> None:
-    patch(ray, "get_gpu_ids", lambda: assignment.gpus, reason="A warm spare uses the GPU of the rank that it replaces.")
-    patch(
-        ray.runtime_context.RuntimeContext,
-        "get_assigned_resources",
-        lambda _: assignment.resources,
-        reason="A warm spare uses the GPU of the rank that it replaces.",
-    )
+    reason = "A warm spare uses the GPU of the rank that it replaces."
+    patch(ray, "get_gpu_ids", lambda: assignment.gpus, reason=reason)
+    patch(ray.runtime_context.RuntimeContext, "get_assigned_resources", lambda _: assignment.resources, reason=reason)
 
 
 def _problem() -> str:

@@ -12,15 +12,15 @@ import functools
 import importlib
 import importlib.util
 import os
-import socket
 import sys
-import time
 import types
 from typing import Any
 
 import wrapt
 
+from megatron_rollout.distributed.ports import answers
 from megatron_rollout.patches import patch, patched
+from megatron_rollout.threads import wait_until
 from trainer_hooks.frameworks.miles.version import is_package
 
 _slime = importlib.util.find_spec("slime")
@@ -166,10 +166,7 @@ def wait_for_the_router(module: Any) -> None:
 
     def start_router(*args: Any, **kwargs: Any) -> Any:
         address = start(*args, **kwargs)
-        for _ in range(600):
-            with contextlib.suppress(OSError), socket.create_connection(address, timeout=1):
-                break
-            time.sleep(0.2)
+        wait_until(lambda: answers(address), 120.0, 0.2)
         return address
 
     _stand_in(module, "_start_router", start_router)

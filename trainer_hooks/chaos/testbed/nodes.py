@@ -14,6 +14,7 @@ import psutil
 from ray.cluster_utils import Cluster
 
 from megatron_rollout.patches import patched
+from megatron_rollout.placement import without_api_server
 from megatron_rollout.ray_utils import process_stat
 
 
@@ -33,20 +34,9 @@ class Nodes:
     def add(self) -> Any:
         options = {"include_dashboard": False, "no_monitor": True, "node_ip_address": "127.0.0.1"}
         on_sigterm = signal.getsignal(signal.SIGTERM)
-        with (
-            patched(
-                "ray._private.utils",
-                "get_dashboard_dependency_error",
-                ImportError,
-                reason="The chaos testbed starts faster without Ray's dashboard.",
-            ),
-            patched(
-                "ray._private.node.Node",
-                "start_api_server",
-                lambda node, **_: None,
-                reason="Ray's API server queries cloud metadata addresses, even without a dashboard.",
-            ),
-        ):
+        reason = "The chaos testbed starts faster without Ray's dashboard."
+        no_dashboard = patched("ray._private.utils", "get_dashboard_dependency_error", ImportError, reason=reason)
+        with no_dashboard, without_api_server():
             node = self.cluster.add_node(
                 num_cpus=self._gpus + 5,
                 num_gpus=self._gpus,

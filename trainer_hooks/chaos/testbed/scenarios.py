@@ -22,6 +22,7 @@ import httpx
 import psutil
 
 from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.threads import wait_until
 from trainer_hooks.chaos.testbed import gates
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
@@ -231,10 +232,8 @@ class Scenarios(GatedRun):
         expect("rolled back", [event["lost_rollouts"][0] for event in self._events("restored")], [lost])
 
     def _expect_gone(self, processes: list[Any]) -> None:
-        deadline = time.monotonic() + 120.0
-        while (left := [one for one in processes if process_stat(one.pid)]) and time.monotonic() < deadline:
-            time.sleep(0.5)
-        expect("leftover processes", left, [])
+        wait_until(lambda: not any(process_stat(one.pid) for one in processes), 120.0, 0.5)
+        expect("leftover processes", [one for one in processes if process_stat(one.pid)], [])
 
     def _advance(self, rollouts: int = 1) -> None:
         for _ in range(rollouts):
@@ -246,12 +245,9 @@ class Scenarios(GatedRun):
         self._read_gate()
 
     def _until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + _WAIT_S
-        while not condition():
-            expect("the driver's exit status", self.driver.poll(), None)
-            if time.monotonic() > deadline:
-                raise ScenarioFailed(f"the run hung for {_WAIT_S:g} s in rollout {self.rollout}")
-            time.sleep(0.3)
+        if not wait_until(lambda: condition() or self.driver.poll() is not None, _WAIT_S, 0.3):
+            raise ScenarioFailed(f"the run hung for {_WAIT_S:g} s in rollout {self.rollout}")
+        expect("the driver's exit status", self.driver.poll(), None)
 
     def _events(self, kind: str) -> list[Event]:
         return [one for one in read_events(self._output / "events.jsonl")[self._first_event :] if one.kind == kind]

@@ -1,11 +1,6 @@
 """Importing this module imports what the rank of a rollout server needs. It is for the fork server in `forks.py`."""
 
 from megatron_rollout import device
+from megatron_rollout.serve.rank_process import RANK_MODULES
 
-device.preload(
-    "megatron_rollout.rank.worker",
-    "megatron_rollout.rank.rollout_rank",
-    "megatron_rollout.http.app",
-    "megatron_rollout.serve.supervisor",
-    "transformers.models.auto.tokenization_auto",
-)
+device.preload(*RANK_MODULES)

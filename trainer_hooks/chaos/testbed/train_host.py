@@ -14,13 +14,11 @@ import contextlib
 import json
 import os
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import httpx
-
-from megatron_rollout.distributed.ports import bind_socket
+from megatron_rollout.distributed.ports import answers, bind_socket
+from megatron_rollout.threads import wait_until
 from trainer_hooks.chaos.testbed import on_ray
 from trainer_hooks.chaos.testbed.job import make_job, options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
@@ -92,13 +90,9 @@ def router(python: str) -> Iterator[int]:
         --health-failure-threshold 2 --health-success-threshold 1"""
     process = subprocess.Popen([python, "-m", "sglang_router", "launch", *options.split()], env=outside())
     try:
-        while process.poll() is None:
-            with contextlib.suppress(httpx.TransportError):
-                httpx.get(f"http://127.0.0.1:{port}/workers", timeout=5)
-                break
-            time.sleep(0.5)
-        else:
-            raise RuntimeError(f"the router ended with status {process.returncode}")
+        wait_until(lambda: process.poll() is not None or answers(("127.0.0.1", port)), 600.0, 0.5)
+        if not answers(("127.0.0.1", port)):
+            raise RuntimeError(f"the router does not listen, and its exit status is {process.returncode}")
         yield port
     finally:
         process.kill()

@@ -6,6 +6,7 @@ The frameworks save the position after the model. A failure in between leaves a 
 
 from __future__ import annotations
 
+import functools
 import inspect
 from typing import Any
 
@@ -13,20 +14,7 @@ from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.rollouts.staleness import flattened
 from trainer_hooks.frameworks.settings import option
-from trainer_hooks.frameworks.trainer_protocols import DataSource, PromptManager
-
-
-class _EarlySaver:
-    """Saves a data source ahead of the framework, whose own save of the same rollout then does nothing."""
-
-    def __init__(self, data_source: DataSource) -> None:
-        self._saved: set[int] = set()
-        self._save = patch(data_source, "save", self.save_once, reason="Keep the position saved after generation.")
-
-    def save_once(self, rollout_id: int) -> None:
-        if rollout_id not in self._saved:
-            self._save(rollout_id)
-            self._saved.add(rollout_id)
+from trainer_hooks.frameworks.trainer_protocols import PromptManager
 
 
 def _may_checkpoint(manager: PromptManager, rollout_id: int) -> bool:
@@ -49,14 +37,18 @@ def with_early_position(manager: Any) -> type:
     generate = require(manager, "_get_rollout_data", reason="Save the dataset position after generation.")
 
     class Saving(manager):
-        _early_saver: _EarlySaver | None = None
+        _saves_once = False
 
         def _save_position(self, rollout_id: int, data: Any) -> None:
             if isinstance(self.data_source, KeepsOpenSamples):
                 self.data_source.release(flattened(data[0]))
-            if _may_checkpoint(self, rollout_id):
-                self._early_saver = self._early_saver or _EarlySaver(self.data_source)
-                self._early_saver.save_once(rollout_id)
+            if not _may_checkpoint(self, rollout_id):
+                return
+            if not self._saves_once:  # The framework's own save of the same rollout then does nothing.
+                self._saves_once = True
+                once = functools.cache(self.data_source.save)
+                patch(self.data_source, "save", lambda rollout_id: once(rollout_id), reason="Keep the early position.")
+            self.data_source.save(rollout_id)
 
     # Ray may pickle these methods with a copy of their local class, for which `super()` would fail.
     class SyncManager(Saving):

@@ -17,7 +17,7 @@ from megatron.core import parallel_state as mpu
 from torch import Tensor
 from torch.nn import Module
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.ranks.state import raw_tensor
@@ -46,40 +46,38 @@ class CheckpointRecord:
     def install(self, model: ModuleType) -> None:
         """Patch the framework's `model` module, which loads and saves the trained model."""
 
+        @wrapper_of(model, "save_checkpoint")
         def save_with_record(
+            original: Original,
             rollout: int,
             chunks: Sequence[Module],
             optimizer: object,
-            scheduler: OptimizerParamScheduler,
+            scheduler: object,
             **options: object,
         ) -> None:
+            """Record what a checkpoint holds."""
             parts = [(0, 0)] * dist.get_world_size()
             dist.all_gather_object(parts, _own_part(chunks))
             model.get_args().trainer_cell_record = _Record(
                 weights=dict(parts), schedule=getattr(scheduler, "num_steps", 0)
             )
-            save(rollout, chunks, optimizer, scheduler, **options)
+            original(rollout, chunks, optimizer, scheduler, **options)
 
-        def read_record(saved: Namespace, *arguments: object, **options: object) -> None:
+        @wrapper_of("megatron.training.checkpointing", "check_checkpoint_args")
+        def read_record(original: Original, saved: Namespace, *arguments: object, **options: object) -> None:
+            """Read a checkpoint's record."""
             self._loaded = getattr(saved, "trainer_cell_record", None)
-            check(saved, *arguments, **options)
+            original(saved, *arguments, **options)
 
+        @wrapper_of(model, "load_checkpoint")
         def load_and_verify(
-            chunks: Sequence[Module], optimizer: object, scheduler: OptimizerParamScheduler, **options: object
+            original: Original, chunks: Sequence[Module], optimizer: object, scheduler: object, **options: object
         ) -> object:
+            """Compare what was loaded with what was saved."""
             self._loaded = None
-            found = load(chunks, optimizer, scheduler, **options)
+            found = original(chunks, optimizer, scheduler, **options)
             self._verify(model.get_args(), chunks, getattr(scheduler, "num_steps", 0))
             return found
-
-        save = patch(model, "save_checkpoint", save_with_record, reason="Record what a checkpoint holds.")
-        load = patch(model, "load_checkpoint", load_and_verify, reason="Compare what was loaded with what was saved.")
-        check = patch(
-            "megatron.training.checkpointing",
-            "check_checkpoint_args",
-            read_record,
-            reason="Read a checkpoint's record.",
-        )
 
     def _verify(self, args: Namespace, chunks: Sequence[Module], position: int) -> None:
         self._position = position

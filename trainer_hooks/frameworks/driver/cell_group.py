@@ -104,23 +104,16 @@ class FrameworkCells:
         self.cells = TrainGroup(
             self.role,
             self._start,
-            num_cells=args.num_trainer_cells,
             split=self.split,
-            arbiter=self.run.arbiter,
-            store=self.run.store.address,
             timeouts=self.timeouts,
-            log=self.run.log,
             restarts=RestartPolicy(max_restarts=args.max_cell_restarts),
-            wait=args.on_cell_failure == "wait",
-            rebalance=not args.deterministic,
             hardware=self._hardware(),
-            relocation=self.run.relocation,
+            **self.run.group_options(args),
         )
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
-        self.run.groups[self.role] = self.cells
+        self.run.add_group(self.cells)
         self._saver = Saver(args, self.cells)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
-        self.cells.on_heal = functools.partial(self.run.faults.healing, self.side)
         self.cells.on_down = lambda cell, why: self._stop_if_state_is_lost()
         atexit.register(self._end)
         if self.role == "actor" and args.control_port is not None:

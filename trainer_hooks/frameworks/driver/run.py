@@ -5,69 +5,42 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-import uuid
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-import ray
 from ray.actor import ActorHandle
 
-from megatron_rollout.compat._adapters import renamed_method
-from trainer_hooks.cells.quorum import Arbiter
-from trainer_hooks.cells.ranks.collectives import StoreServer
 from trainer_hooks.cells.supervision.hardware import SlotTable
-from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.checkpoints.resume import History, ledger_of_earlier_logs
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import EventLog
-
-if TYPE_CHECKING:
-    from trainer_hooks.control import ControlServer
+from trainer_hooks.run_base import RunBase
 
 
-@renamed_method(old="steer", new="start_control_api")
-class Run:
-    """Holds the rendezvous store, the event log, the GPUs and the injected faults. An existing log is continued."""
+class Run(RunBase[TrainGroup]):
+    """Also holds the GPUs and the servers. An existing event log is continued."""
 
     def __init__(self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str]) -> None:
         path = Path(directory) / "events.jsonl"
-        self.store = StoreServer(ray.util.get_node_ip_address())
-        self.log = EventLog(path, outlast_failures=True)
-        self.history = History(self.log.recovered, ledger=ledger_of_earlier_logs(path))
-        self.relocation = Relocation(self.log, self.history.ledger)
+        log = EventLog(path, outlast_failures=True)
+        self.history = History(log.recovered, ledger=ledger_of_earlier_logs(path))
+        self.tracker = RunTracker(log)
+        started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
+        super().__init__(log, self.history.ledger, faults, resumed=self.history.first is not None, **started)
         self.slots: SlotTable | None = None
-        first = self.history.first
-        self.arbiter = Arbiter(self.log)
-        self.tracker = RunTracker(self.log)
-        self.log.append(
-            "run_started",
-            run=uuid.uuid4().hex[:12] if first is None else first["run"],
-            resumed=first is not None,
-            trainer_cells=trainer_cells,
-            rollout_cells=0,
-            checksums=checksums,
-            generates=False,
-        )
         self.accepted: set[tuple[int, str]] = set()
-        self.groups: dict[str, TrainGroup] = {}
-        self.engines: Callable[[], Sequence[ActorHandle | None]] = lambda: []
-        self.faults = FaultPlan([parse_fault(f) for f in faults], self._actors_of, self.log)
         # By role. Cleared while colocated engines or the other role hold the GPU memory that a starting cell needs.
         self.may_start: dict[str, threading.Event] = defaultdict(threading.Event)
         #: The servers, once they have been sent weights.
         self.pool: ServerPool | None = None
         #: Held while the trainers work for the script or for a rescue. The actor and the critic share it with their GPUs.
         self.trainers = threading.RLock()
-        self.steering: ControlServer | None = None
-        self._rollout_id = 0
         self._growth: GpuRequest | None = None
         self._grows_after: int | None = None
 
@@ -110,29 +83,13 @@ class Run:
             for engine in engines:
                 self.log.append("refit", version=version, trainer_cell=cell, rollout_cell=engine, ok=True)
 
-    def start_control_api(self, args: Namespace) -> None:
-        """Start the control server."""
-        from trainer_hooks.control import ControlServer  # Imported late because it needs httptools.
-
-        def owner(side: str) -> TrainGroup:
-            if side == "rollout":
-                raise ValueError("the framework replaces its engines itself")
-            return self.groups["actor"]
-
-        def facts() -> dict[str, object]:
-            return {
-                "rollout_id": self._rollout_id,
-                "num_rollout": args.num_rollout,
-                "version": self.groups["actor"].version,
-                "tokens_per_s": None,
-                "rollout": [],
-            }
-
-        self.steering = ControlServer(args, self.faults, self.groups, owner, facts)
+    def engines(self) -> Sequence[ActorHandle | None]:
+        """Return the first actor of each server, or None for one that is out of service."""
+        return [server.handle for server in self.pool.engines()] if self.pool else []
 
     def begin(self, rollout_id: int) -> None:
         """Start a rollout. With fault injection, wait for replacements and then arm the rollout's faults."""
-        self._rollout_id = rollout_id
+        self.rollout_id = rollout_id
         if not self.faults.faults:
             return
         for role, group in self.groups.items():
@@ -141,20 +98,9 @@ class Run:
         self.faults.arm()
 
     def _actors_of(self, side: str, cell: int) -> Sequence[ActorHandle]:
-        """Return the actors of a cell, or [] if it is down."""
         if side == "rollout":
-            engines = self.engines()
-            return [engines[cell]] if cell < len(engines) and engines[cell] is not None else []
-        group = self.groups.get("actor" if side == "trainer" else side)
-        found = None if group is None else group.cells.get(cell)
-        return found.actors if found is not None and found.alive else []
-
-    def close(self) -> None:
-        """Stop the control API, and write the events that a failing disk has held back."""
-        self.log.flush()
-        if self.steering is not None:
-            self.steering.close()
-            self.steering = None
+            return [engine for engine in self.engines()[cell : cell + 1] if engine is not None]
+        return super()._actors_of(side, cell)
 
 
 run_of = functools.cache(Run)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
 
 from megatron_rollout.packing import pad_length
 from trainer_hooks.frameworks.cell_data import CellData
@@ -13,13 +12,23 @@ from trainer_hooks.frameworks.stored_batch import StoredSamples
 from trainer_hooks.frameworks.trainer_protocols import BuildDpSchedule, DpSchedule
 
 
-class _Schedule(NamedTuple):
+class Schedule:
     """The rows and micro-batches of each data-parallel rank. See `CellData` for `counts` and `fillers`."""
 
-    partitions: list[list[int]]
-    micro_batches: list[list[list[int]]]
-    counts: list[int]
-    fillers: list[list[int]]
+    def __init__(self, ranks: int) -> None:
+        self.partitions: list[list[int]] = [[] for _ in range(ranks)]
+        self.micro_batches: list[list[list[int]]] = [[] for _ in range(ranks)]
+        self.counts: list[int] = []
+        self.fillers: list[list[int]] = []
+
+    def add_step(self, by_rank: Sequence[Sequence[Sequence[int]]], filler: int) -> None:
+        """Append a step, given the rows of each rank's micro-batches. Those with the padding sample come last."""
+        for rows, micro_batches, own in zip(self.partitions, self.micro_batches, by_rank, strict=True):
+            for one in sorted(own, key=lambda one: filler in one):
+                micro_batches.append(list(range(len(rows), len(rows) + len(one))))
+                rows.extend(one)
+        self.counts.append(len(by_rank[0]))
+        self.fillers.append([sum(one.count(filler) for one in own) for own in by_rank])
 
 
 def schedule_cell(
@@ -55,7 +64,7 @@ def _schedule(
     rollout_ids: Sequence[int],
     steps: Sequence[Sequence[int]],
     filler: int,
-) -> _Schedule:
+) -> Schedule:
     """Call the framework's schedule once per step, because it assumes that all steps have the same size."""
 
     def build_step(rows: Sequence[int]) -> DpSchedule:
@@ -67,24 +76,18 @@ def _schedule(
         return build(options, config, lengths, global_batch_size=len(set(ids)), rollout_indices=ids)
 
     ranks = range(config["dp_size"])
-    found = _Schedule([[] for _ in ranks], [[] for _ in ranks], [], [])
+    found = Schedule(len(ranks))
     for rows in steps:
         try:
-            partitions, micro_batches, counts, _ = build_step(rows)
+            partitions, micro_batches, *_ = build_step(rows)
         except AssertionError:
             # The framework splits micro-batches until the ranks have equally many, and may run out of samples. It
             # cannot with a multiple of the alignment. Padding costs compute, so it is added only now.
             missing = pad_length(len(rows), _alignment(config)) - len(rows)
             rows = [*rows, *[filler] * missing]
-            partitions, micro_batches, counts, _ = build_step(rows)
-        for rank in ranks:
-            own = [[rows[partitions[rank][i]] for i in one] for one in micro_batches[rank]]
-            for one in sorted(own, key=lambda one: filler in one):
-                start = len(found.partitions[rank])
-                found.partitions[rank].extend(one)
-                found.micro_batches[rank].append(list(range(start, start + len(one))))
-        found.counts.extend(counts)
-        found.fillers.append([sum(rows[i] == filler for i in partition) for partition in partitions])
+            partitions, micro_batches, *_ = build_step(rows)
+        by_rank = [[[rows[partitions[rank][i]] for i in one] for one in micro_batches[rank]] for rank in ranks]
+        found.add_step(by_rank, filler)
     return found
 
 

@@ -13,9 +13,8 @@ import time
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
 
-import ray
-
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
 
@@ -84,8 +83,5 @@ class RunTracker:
 def finish_wandb_on_ranks(group: TrainGroup, timeout_s: float = _FINISH_S) -> None:
     """Let the live ranks write out their W&B runs before they are killed. A failure only gives a warning."""
     calls = [actor.finish_wandb.remote() for cell in group.live for actor in cell.actors]
-    ray.wait(calls, num_returns=len(calls), timeout=timeout_s)  # One rank's failure must not cut the others short.
-    try:
-        ray.get(calls, timeout=0)
-    except ray.exceptions.RayError as error:
-        logger.warning("W&B may lack the last metrics of the %s: %s", group.role, error)
+    if errors := dict(failures(dict(enumerate(calls)), timeout_s)):
+        logger.warning("W&B may lack the last metrics of the %s: %s", group.role, errors[min(errors)])

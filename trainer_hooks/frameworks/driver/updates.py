@@ -19,6 +19,7 @@ logger = logging.getLogger(__name__)
 class UpdatingCells(FrameworkCells):
     """A subclass provides `_sender`."""
 
+    _update_class = WeightUpdate
     #: Whether the weights have changed since the last update.
     _has_trained = False
 
@@ -29,13 +30,10 @@ class UpdatingCells(FrameworkCells):
     def _sender(self) -> Sender:
         raise NotImplementedError
 
-    def _update_class(self) -> type[WeightUpdate]:
-        return WeightUpdate
-
     @functools.cached_property
     def _update(self) -> WeightUpdate:
         pairing = Pairing(self.size, self.args.colocate)
-        return self._update_class()(self.args, self.run, self.cells, self._pool, pairing, self._sender())
+        return self._update_class(self.args, self.run, self.cells, self._pool, pairing, self._sender())
 
     def update_weights(self) -> None:
         """Send the weights to all live servers. See `WeightUpdate.send` for the errors."""

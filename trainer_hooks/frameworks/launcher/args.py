@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.flags import natural, option_group, positive
-from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.model.hf_config import Architecture, read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, out_of_range
@@ -118,7 +118,7 @@ def token_problems(args: argparse.Namespace) -> list[str]:
 def common_problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option of both frameworks that Megatron rollouts do not support."""
     problems = token_problems(args) + rule_problems(args, ROLLOUTS)
-    if option(args, "use_rollout_indexer_replay") and _lacks_indexer(args.hf_checkpoint):
+    if option(args, "use_rollout_indexer_replay") and (model := model_of(args)) and model.indexer is None:
         problems.append(f"--use-rollout-indexer-replay: the model of {args.hf_checkpoint} has no sparse attention")
     if option(args, "multimodal_keys"):
         problems += [f"--multimodal-keys: {line}" for line in _image_problems(args)]
@@ -133,11 +133,12 @@ def common_problems(args: argparse.Namespace) -> list[str]:
     return problems + model_problems(args.hf_checkpoint, max(1, gpus // pp), pp, option(args, "sglang_context_length"))
 
 
-def _lacks_indexer(checkpoint: str) -> bool:
+def model_of(args: argparse.Namespace) -> Architecture | None:
+    """Return the architecture of --hf-checkpoint, or None if it cannot be read, which `common_problems` reports."""
     try:
-        return read_architecture(checkpoint).indexer is None
-    except (ValueError, OSError):  # `model_problems` reports this.
-        return False
+        return read_architecture(args.hf_checkpoint)
+    except (ValueError, OSError):
+        return None
 
 
 def _image_problems(args: argparse.Namespace) -> list[str]:

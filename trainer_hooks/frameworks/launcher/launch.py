@@ -31,7 +31,7 @@ from typing import Any
 from megatron_rollout import __version__
 from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.config import ConfigError
-from megatron_rollout.patches import PatchError, patch
+from megatron_rollout.patches import Original, PatchError, patch, wrapper_of
 from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.compat._adapters import host_keyword
@@ -153,7 +153,9 @@ def install(framework: Framework) -> None:
     is_tested = framework.other_version() is None
     framework = framework.for_installed_version()
 
-    def parse_args(add_custom_arguments: _AddArguments | None = None, **more: object) -> Any:
+    @wrapper_of(module, "parse_args")
+    def parse_args(original: Original, add_custom_arguments: _AddArguments | None = None, **more: object) -> Any:
+        """Make the framework accept our options."""
         seen: list[argparse.ArgumentParser] = []
 
         def add(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
@@ -190,8 +192,6 @@ def install(framework: Framework) -> None:
         if not any(tested[:12] in found for tested in (framework.tested, *framework.also_tested)):
             logger.warning("this is %s; whole runs are tested with commit %s only", found, framework.tested)
         return parsed
-
-    original = patch(module, "parse_args", parse_args, reason="The framework accepts our options.")
 
 
 @adapted(host_keyword)
@@ -263,15 +263,15 @@ def framework_version(framework: Framework) -> str:
 def submit_by_shell(command_utils: ModuleType, name: str, framework: str, options: str) -> None:
     """Make the function `name`, through which a launch script runs `ray job submit`, submit our launcher with `options`."""
 
-    def exec_command(command: str, *given: object, **named: object) -> Any:
+    @wrapper_of(command_utils, name)
+    def exec_command(original: Original, command: str, *given: object, **named: object) -> Any:
+        """Make launch scripts submit our launcher."""
         if "ray job submit" in command:
             job, python, script = command.partition(" -- python3 ")
             if not python:
                 raise ConfigError([f"this {framework} does not submit `python3 SCRIPT`; see docs/compatibility.md"])
             command = f"{job}{python}-m trainer_hooks.{framework} {script} {options}"
-        return run(command, *given, **named)
-
-    run = patch(command_utils, name, exec_command, reason="Launch scripts submit our launcher.")
+        return original(command, *given, **named)
 
 
 def derive_actor(module: str, name: str, derive: Callable[[type], type]) -> None:
@@ -286,8 +286,8 @@ def derive_actor(module: str, name: str, derive: Callable[[type], type]) -> None
 def tie_to_driver(manager: Any) -> None:
     """Start the rollout manager near the driver, and end it with the driver. A kept one would skip prompts."""
 
-    def tied(**given: object) -> object:
+    @wrapper_of(manager, "options")
+    def tied(original: Original, **given: object) -> object:
+        """End the manager with the driver, and not with a worker node."""
         own = {name: given[name] for name in given.keys() - {"lifetime", "name", "namespace", "get_if_exists"}}
-        return options(**{"scheduling_strategy": near_driver(), **own})
-
-    options = patch(manager, "options", tied, reason="The manager ends with the driver, and not with a worker node.")
+        return original(**{"scheduling_strategy": near_driver(), **own})

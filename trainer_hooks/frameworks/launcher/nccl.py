@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 from argparse import Namespace
 
 from megatron_rollout.config import ConfigError
+from trainer_hooks.frameworks.launcher.versions import ask_python
 from trainer_hooks.frameworks.settings import option
 
-_PROBE_S = 300.0
 #: Prints the NCCL version and backend of an environment, unless its packages show that they are those in `sys.argv`.
 #: Importing torch takes seconds, so the usual case avoids it.
 _PROBE = """
@@ -55,13 +53,7 @@ def check_nccl(args: Namespace) -> None:
 
     if not (ours := nccl_version()):
         return
-    environment = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
-    try:
-        command = [python, "-P", "-c", _PROBE, dotted(ours), nccl_backend()]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_PROBE_S)
-    except (OSError, subprocess.TimeoutExpired):
-        return
-    match done.stdout.split()[-3:]:
+    match ask_python(python, _PROBE, dotted(ours), nccl_backend())[-3:]:
         case [theirs, _, backend] if theirs.isdecimal() and (problem := backend_mismatch(nccl_backend(), backend)):
             raise ConfigError([f"{problem}. {BACKEND_REMEDY}"])
         case [theirs, cuda, _] if theirs.isdecimal() and int(theirs) != ours:

@@ -20,10 +20,16 @@ def compare_version(place: str, version: str) -> None:
         logger.warning("The launcher has megatron-rollout %s, but %s has %s. %s.", __version__, place, version, remedy)
 
 
+def ask_python(python: str, code: str, *arguments: str) -> list[str]:
+    """Run `code` in the servers' environment on this node. Return the words that it prints, or none if it fails."""
+    command = [python, "-E", "-P", "-c", code, *arguments]
+    with contextlib.suppress(OSError, subprocess.SubprocessError):  # It may exist only on the servers' nodes.
+        return subprocess.run(command, capture_output=True, text=True, timeout=300, check=True).stdout.split()
+    return []
+
+
 def check_version(args: Namespace) -> None:
     """Examine `--rollout-python` on this node before any server starts, since an older one may refuse its flags."""
-    if python := option(args, "rollout_python"):
-        with contextlib.suppress(OSError, subprocess.SubprocessError):  # It may exist only on the servers' nodes.
-            command = [python, "-E", "-P", "-c", "from megatron_rollout import __version__; print(__version__)"]
-            found = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout
-            compare_version(f"--rollout-python {python}", found.split()[-1])
+    python = option(args, "rollout_python")
+    if python and (words := ask_python(python, "from megatron_rollout import __version__; print(__version__)")):
+        compare_version(f"--rollout-python {python}", words[-1])

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from types import SimpleNamespace
+from typing import Any
 
 import torch
 from miles.backends.megatron_utils.ft.types import TrainStepOutcome
 from miles.utils.replay_base import all_replay_managers
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, patch, wrapper_of
 from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.miles.push import PushingRank
 from trainer_hooks.frameworks.rank import hooks
@@ -30,33 +30,33 @@ def install(rank: FrameworkRank) -> None:
     from miles.utils import distributed_utils
     from miles.utils.tracking_utils import tracking
 
-    gather_log_data = log_utils.gather_log_data
-    get_rollout_data = actor.get_rollout_data
     groups = log_utils.MultiPGUtil
     group = distributed_utils.GeneralPGUtil
 
-    def rollout_data_of_cell(
-        args: Namespace, *arguments: object, **options: object
-    ) -> tuple[Batch, AbstractContextManager[object]]:
-        data, held = get_rollout_data(args, *arguments, **options)
+    @wrapper_of(actor, "get_rollout_data")
+    def rollout_data_of_cell(original: Original, *arguments: object, **options: object) -> tuple[Batch, object]:
+        """Keep the padding sample out of the logged rewards."""
+        data, held = original(*arguments, **options)
         if "raw_reward" in data:  # It covers the whole batch, whose last row is the padding sample.
             data["raw_reward"] = data["raw_reward"][:-1]
         return data, held
 
+    @wrapper_of(log_utils, "gather_log_data")
     def gather_over_cells(
+        original: Original,
         name: str,
         args: Namespace,
         rollout_id: int,
         log: dict[str, _Metric],
         reduction_by_key: dict[str, str] | None = None,
-    ) -> dict[str, float] | None:
-        """Reduce metrics that are (sum, count) pairs or means. Minima and maxima remain those of the first cell."""
+    ) -> Any:
+        """Average the rollout metrics across cells. Minima and maxima remain those of the first cell."""
         extremes = reduction_by_key or {}
         names = [key for key in log if key not in extremes]
         pairs = torch.tensor([_pair(log[key], rank.num_cells) for key in names], dtype=torch.float64)
         rank.add_metrics([pairs])
         summed = dict(zip(names, map(tuple, pairs.tolist()), strict=True))
-        return gather_log_data(name, args, rollout_id, {**log, **summed}, reduction_by_key)
+        return original(name, args, rollout_id, {**log, **summed}, reduction_by_key)
 
     def sum_metrics(tensor: torch.Tensor, *arguments: object, **options: object) -> None:
         groups.all_reduce(tensor, *arguments, **options)
@@ -72,8 +72,6 @@ def install(rank: FrameworkRank) -> None:
     allow_masked_samples("miles.backends.training_utils.loss_hub.advantages")
     miles_store.read_shards(rank)
     hooks.log_once(rank, tracking)
-    patch(actor, "get_rollout_data", rollout_data_of_cell, reason="Keep the padding sample out of the logged rewards.")
-    patch(log_utils, "gather_log_data", gather_over_cells, reason="Average the rollout metrics across cells.")
     metrics = SimpleNamespace(all_reduce=sum_metrics, gather_object=groups.gather_object)
     patch(log_utils, "MultiPGUtil", metrics, reason="Sum the training metrics across cells.")
     whitening = SimpleNamespace(create=lambda _: SimpleNamespace(all_reduce=sum_for_whitening))

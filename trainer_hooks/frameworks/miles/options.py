@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import copy
 import importlib
 import inspect
@@ -12,13 +13,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from megatron_rollout.model.families import FAMILIES
-from megatron_rollout.model.hf_config import read_architecture
-from megatron_rollout.patches import patched, require
+from megatron_rollout.patches import Original, require, wrapper_of
 from megatron_rollout.serve.args import option_problems
 from trainer_hooks.frameworks.auth import uses_miles_router
 from trainer_hooks.frameworks.launcher.args import (
     common_problems,
     group_problems,
+    model_of,
     raise_if,
     setting_problems,
     smallest_cell,
@@ -49,7 +50,8 @@ def read_with[T](
     given = argparse.Namespace()
     flat = argparse.Namespace()
 
-    def before_checks(args: argparse.Namespace) -> None:
+    def before_checks(first_check: Original, args: argparse.Namespace) -> None:
+        """Translate options before Miles validates them."""
         nonlocal given
         given = copy.copy(args)
         if wants_megatron(args) and args.deterministic:  # Miles sends seeds only with SGLang's flag.
@@ -62,7 +64,8 @@ def read_with[T](
         prepare(args)
         first_check(args)
 
-    def after_checks(args: argparse.Namespace) -> None:
+    def after_checks(last_check: Original, args: argparse.Namespace) -> None:
+        """Read the SGLang options that Miles has derived."""
         nonlocal flat
         last_check(args)
         flat = keep(args)
@@ -72,12 +75,9 @@ def read_with[T](
             if name.startswith("sglang_") and "router" not in name and value != getattr(given, name, None)
         }
 
-    first_check = module.miles_validate_args
-    last_check = module.sglang_validate_args
-    with (
-        patched(module, "miles_validate_args", before_checks, reason="Translate options before Miles validates them."),
-        patched(module, "sglang_validate_args", after_checks, reason="Read the SGLang options that Miles has derived."),
-    ):
+    with contextlib.ExitStack() as patches:
+        wrapper_of(module, "miles_validate_args", until=patches)(before_checks)
+        wrapper_of(module, "sglang_validate_args", until=patches)(after_checks)
         parsed = parse()
     return flat, parsed
 
@@ -103,7 +103,7 @@ def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> lis
             "sglang-router 0.3.2 drops requests for sampling masks and flat top logprobs; add --use-miles-router"
         )
     shares_outer = option(args, "experts_shared_outer_loras") and not option(args, "lora_train_only")
-    if shares_outer and _joins_experts(args.hf_checkpoint):
+    if shares_outer and (model := model_of(args)) and model.family == FAMILIES["qwen3_5_moe"]:
         hint = "this model's experts are one tensor, which takes no adapter; train without theirs"
         found.append(f"--experts-shared-outer-loras: {hint}")
     if (option(args, "sglang_pp_size") or 1) > 1 and not _counts_stages():
@@ -156,14 +156,6 @@ def _counts_stages() -> bool:
     from miles.backends.sglang_utils.sglang_engine import compute_engine_launch_cmd
 
     return "pp_size" in inspect.signature(compute_engine_launch_cmd).parameters
-
-
-def _joins_experts(checkpoint: str) -> bool:
-    """Whether Miles sends one adapter for all experts of a layer."""
-    try:
-        return read_architecture(checkpoint).family == FAMILIES["qwen3_5_moe"]
-    except (ValueError, OSError):
-        return False  # `common_problems` reports it.
 
 
 def engine_command(launch_command: Callable[..., str], command: Sequence[str], *given: object, **named: object) -> str:

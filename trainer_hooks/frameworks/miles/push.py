@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from ray.actor import ActorHandle
 
 from megatron_rollout.fault_injection import fault_point
-from megatron_rollout.patches import patched
+from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineLost, EngineProxy
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
@@ -32,26 +32,21 @@ class PushingRank(FrameworkRank):
         updater = self.weight_updater
         updater.weight_version = version
 
-        def send(*arguments: object, **options: object) -> object:
+        def send(original: Original, *arguments: object, **options: object) -> object:
+            """Report each weight bucket as progress."""
             self.moved()
             fault_point("refit")
-            return original_send(*arguments, **options)
+            return original(*arguments, **options)
 
-        def connect(engines: Sequence[ActorHandle], *arguments: object, **options: object) -> None:
-            original_connect(engines, *arguments, **options)
+        def connect(original: Original, engines: Sequence[ActorHandle], *arguments: object, **options: object) -> None:
+            """Make a colocated updater also pause and resume the engines that are on other GPUs."""
+            original(engines, *arguments, **options)
             updater.rollout_engines = engines
 
         name = "_send_base_params" if self.args.colocate else "_update_weight_implementation"
-        with (
-            self.phase("refit"),
-            patched(updater, name, send, reason="Report each weight bucket as progress.") as original_send,
-            patched(
-                updater,
-                "connect_rollout_engines",
-                connect,
-                reason="A colocated updater does not pause or resume the engines that are on other GPUs.",
-            ) as original_connect,
-        ):
+        with self.phase("refit"), ExitStack() as patches:
+            wrapper_of(updater, name, until=patches)(send)
+            wrapper_of(updater, "connect_rollout_engines", until=patches)(connect)
             yield
 
     @functools.cached_property

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from miles.ray.rollout import train_data_conversion
 from miles.utils import object_store
 
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import Original, require, wrapper_of
 from trainer_hooks.frameworks.stored_batch import Put, Shard, store_batch
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
@@ -37,18 +36,12 @@ def store(args: Namespace, batch: Batch) -> Batch:
 def store_samples_separately(args: Namespace) -> None:
     """Patch the process that builds batches. Mooncake cannot hold Ray's references, so there the driver calls `store`."""
 
-    def put_stored(backend: object, value: object, value_spec: object = None) -> object:
+    @wrapper_of(object_store.RayObjectStore, "put", params=("value", "value_spec"))
+    def put_stored(original: Original, backend: object, value: object, value_spec: object = None) -> object:
+        """Give the driver only the lengths and references of the samples."""
         if isinstance(value, dict) and "tokens" in value:
             value = store(args, value)
-        return put(backend, value, value_spec)
-
-    put = patch(
-        object_store.RayObjectStore,
-        "put",
-        put_stored,
-        params=("value", "value_spec"),
-        reason="The driver receives only the lengths and references of the samples.",
-    )
+        return original(backend, value, value_spec)
 
 
 def with_stored_samples(manager: Any) -> type:
@@ -64,21 +57,16 @@ def with_stored_samples(manager: Any) -> type:
 
 def read_shards(rank: FrameworkRank) -> None:
     """Let Miles' trainer accept one `Shard` per data-parallel rank."""
+    from miles.backends.training_utils import data
 
+    @wrapper_of(data, "process_rollout_data", params=("args", "rollout_data_ref", "dp_rank"))
     def process_shard(
-        args: Namespace, rollout_data_ref: Sequence[object], dp_rank: int, *rest: object, **options: object
-    ) -> tuple[Batch, AbstractContextManager[object]]:
+        original: Original, args: Namespace, rollout_data_ref: Any, dp_rank: int, *rest: object, **options: object
+    ) -> Any:
+        """Let each rank fetch its own samples from the object store."""
         shard = rollout_data_ref[dp_rank]
         if not isinstance(shard, Shard):
-            return process(args, rollout_data_ref, dp_rank, *rest, **options)
+            return original(args, rollout_data_ref, dp_rank, *rest, **options)
         rank.rows = shard.schedule["partition"]
         header, columns = shard.load(rank.timeouts.progress_s)
         return train_data_conversion.process_rollout_data_shard(args, header | columns), nullcontext()
-
-    process = patch(
-        "miles.backends.training_utils.data",
-        "process_rollout_data",
-        process_shard,
-        params=("args", "rollout_data_ref", "dp_rank"),
-        reason="Each rank fetches its own samples from the object store.",
-    )

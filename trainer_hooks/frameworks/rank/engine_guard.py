@@ -6,10 +6,9 @@ Here that rank records the error, stops sending and completes the update with it
 
 from __future__ import annotations
 
-import functools
 import time
 from argparse import Namespace
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import wait
 from contextlib import AbstractContextManager
 from types import ModuleType, SimpleNamespace
@@ -22,7 +21,7 @@ from ray.actor import ActorHandle
 
 from megatron_rollout.device import release_cached_memory
 from megatron_rollout.distributed.cross_world import abort_group, in_thread, outlives_peers
-from megatron_rollout.patches import patch, patched
+from megatron_rollout.patches import Original, patch, patched, wrapper_of
 
 
 class _WeightUpdater(Protocol):
@@ -124,13 +123,7 @@ class EngineGuard:
         )
 
         self.install_in(update_weight_from_distributed, update_weight_from_tensor)
-        self._repack = patch(
-            update_weight_from_tensor,
-            "post_process_weights",
-            self._repack_all,
-            params=("rollout_engines",),
-            reason="The INT4 engines that a cell has adopted must repack their weights too.",
-        )
+        wrapper_of(update_weight_from_tensor, "post_process_weights", params=("rollout_engines",))(self._repack_all)
 
     def install_in(self, broadcasting: ModuleType, colocated: ModuleType, *others: ModuleType) -> None:
         """Patch the modules of a framework's two updaters, and the `others` through which they call the engines."""
@@ -138,26 +131,10 @@ class EngineGuard:
         for updater_module in (broadcasting, colocated, *others):
             patch(updater_module, "ray", guarded, reason="A dead engine must not raise on one rank of a cell.")
         for updater_module in (broadcasting, colocated):
-            patch(
-                updater_module,
-                "connect_rollout_engines_from_distributed",
-                functools.partial(self._connect, updater_module.connect_rollout_engines_from_distributed),
-                params=("args", "group_name", "rollout_engines"),
-                reason="The trainer must not wait for a dead engine to join its process group.",
-            )
-            patch(
-                updater_module,
-                "update_weights_from_distributed",
-                functools.partial(self._broadcast, updater_module.update_weights_from_distributed),
-                reason="Broadcasts stop when an engine has died.",
-            )
-        self._send = patch(
-            colocated,
-            "_send_to_colocated_engine",
-            self._send_colocated,
-            params=("ipc_engine", "ipc_gather_group"),
-            reason="Tensors that are shared with a dead engine over CUDA IPC would never be freed.",
-        )
+            params = "args", "group_name", "rollout_engines"
+            wrapper_of(updater_module, "connect_rollout_engines_from_distributed", params=params)(self._connect)
+            wrapper_of(updater_module, "update_weights_from_distributed")(self._broadcast)
+        wrapper_of(colocated, "_send_to_colocated_engine", params=("ipc_engine", "ipc_gather_group"))(self._send)
 
     def abort(self) -> None:
         """Unblock the live engines, and this rank's GPU, if they wait in the broadcast group."""
@@ -189,17 +166,13 @@ class EngineGuard:
         return []
 
     def _connect(
-        self,
-        connect: Callable[..., dist.ProcessGroup],
-        args: Namespace,
-        name: str,
-        engines: Sequence[ActorHandle],
-        **kwargs: object,
+        self, original: Original, args: Namespace, name: str, engines: Sequence[ActorHandle], **kwargs: object
     ) -> Any:
+        """Do not wait for a dead engine to join the trainer's process group."""
         deadline = time.monotonic() + self._timeout_s
         release_cached_memory()  # NCCL allocates outside torch's cache.
         with outlives_peers():
-            group = in_thread(lambda: connect(args, name, engines, **kwargs))
+            group = in_thread(lambda: original(args, name, engines, **kwargs))
             while self.error is None and not wait([group], 1.0).done:
                 pings = [getattr(engine, self._ping).remote() for engine in engines]
                 self._get(ray.wait(pings, num_returns=len(pings), timeout=0.2)[0])
@@ -213,26 +186,29 @@ class EngineGuard:
             self._fail(error)
             return None
 
-    def _broadcast(self, broadcast: Callable[..., object], *args: object, **kwargs: object) -> Any:
+    def _broadcast(self, original: Original, *args: object, **kwargs: object) -> Any:
+        """Stop the broadcasts when an engine has died."""
         if self.error is None:
             try:
-                return broadcast(*args, **kwargs)
+                return original(*args, **kwargs)
             except RuntimeError as error:
                 self._fail(error)
         return []
 
-    def _repack_all(self, *, rollout_engines: Sequence[ActorHandle], **kwargs: object) -> None:
+    def _repack_all(self, original: Original, *, rollout_engines: Sequence[ActorHandle], **kwargs: object) -> None:
+        """Make the INT4 engines that a cell has adopted repack their weights too."""
         adopted = self._updater.distributed_rollout_engines if self._updater.use_distribute else []
-        self._repack(rollout_engines=[*rollout_engines, *adopted], **kwargs)
+        original(rollout_engines=[*rollout_engines, *adopted], **kwargs)
 
-    def _send_colocated(
+    def _send(
         self,
-        hf_named_tensors: object,
-        *,
+        original: Original,
+        *given: object,
         ipc_engine: EngineProxy | None,
         ipc_gather_group: dist.ProcessGroup,
         **kwargs: object,
     ) -> Any:
+        """Share no tensors with a dead engine over CUDA IPC, because they would never be freed."""
         if ipc_engine is None:
             # On a reconnect, slime would create gather groups on those ranks alone that have none.
             self._updater._ipc_gather_group = dist.GroupMember.NON_GROUP_MEMBER
@@ -241,4 +217,4 @@ class EngineGuard:
         dist.all_reduce(failed, group=ipc_gather_group)
         if failed.item():
             return [], None
-        return self._send(hf_named_tensors, ipc_engine=ipc_engine, ipc_gather_group=ipc_gather_group, **kwargs)
+        return original(*given, ipc_engine=ipc_engine, ipc_gather_group=ipc_gather_group, **kwargs)

@@ -5,12 +5,11 @@ Both frameworks call `install` through `--custom-megatron-init-path`, before the
 
 from __future__ import annotations
 
-import functools
 import importlib
 import logging
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from types import ModuleType
 from typing import Any
 
@@ -25,7 +24,7 @@ from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.rope_tables import use_checkpoint_rope
 from megatron_rollout.packing import pad_length, zigzag_indices
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import Original, require, wrapper_of
 from megatron_rollout.types import GREEDY_BELOW
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.settings import Settings
@@ -54,12 +53,13 @@ def _patch_setup(framework: str) -> ModuleType:
     model = importlib.import_module(f"{framework}.backends.megatron_utils.model")
     keep_router_biases_in_float32()
 
-    @functools.wraps(model.setup_model_and_optimizer)
-    def setup_exact_model(args: Namespace, role: str = "actor", **options: object) -> Any:
+    @wrapper_of(model, "setup_model_and_optimizer", params=("args", "role"))
+    def setup_exact_model(original: Original, args: Namespace, role: str = "actor", **options: object) -> Any:
+        """Make the policy exact."""
         from megatron_rollout.model.exact.probe import fingerprint
         from megatron_rollout.model.exact.training import make_exact
 
-        built = setup(args, role, **options)
+        built = original(args, role, **options)
         if role == "actor":
             architecture = read_architecture(args.hf_checkpoint)
             # Only a KL term and the frameworks' own checks compare the reference model with the policy.
@@ -72,14 +72,7 @@ def _patch_setup(framework: str) -> ModuleType:
             logprobs.install(framework, model)
         return built
 
-    setup = patch(
-        model, "setup_model_and_optimizer", setup_exact_model, reason="Make the policy exact.", params=("args", "role")
-    )
     return model
-
-
-def _around(ordinary: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
-    return functools.wraps(ordinary)(functools.partial(wrapper, ordinary))
 
 
 class _Logprobs:
@@ -102,21 +95,20 @@ class _Logprobs:
             reason="Compute logprobs as the rollout does.",
             params=("logits", "args", "unconcat_tokens", "total_lengths", "response_lengths"),
         )
-        exact = _around(ordinary, self._compute)
         for path, module in list(sys.modules.items()):  # Several modules have imported it by name.
             if path.partition(".")[0] == framework and vars(module).get(name) is ordinary:
-                patch(module, "get_log_probs_and_entropy", exact, reason="Compute logprobs as the rollout does.")
-        loss, step = _around(model.loss_function, self._loss), _around(model.train_one_step, self._step)
-        patch(model, "loss_function", loss, reason="Compare the logprobs with the rollout's.")
-        patch(model, "train_one_step", step, reason="Report the largest difference from the rollout's logprobs.")
-        forward = _around(actor.forward_only, self._forward_only)
-        patch(actor, "forward_only", forward, reason="Leave the reference model its own kernels.")
+                wrapper_of(module, "get_log_probs_and_entropy")(self._compute)
+        wrapper_of(model, "loss_function")(self._loss)
+        wrapper_of(model, "train_one_step")(self._step)
+        wrapper_of(actor, "forward_only")(self._forward_only)
 
-    def _forward_only(self, ordinary: Callable[..., Any], *arguments: object, **options: object) -> Any:
+    def _forward_only(self, ordinary: Original, *arguments: object, **options: object) -> Any:
+        """Leave the reference model its own kernels."""
         self.is_on = self._exact_reference or options.get("store_prefix") != "ref_"
         return ordinary(*arguments, **options)
 
-    def _compute(self, ordinary: Callable[..., Any], logits: Tensor, **options: Any) -> Any:
+    def _compute(self, ordinary: Original, logits: Tensor, **options: Any) -> Any:
+        """Compute logprobs as the rollout does."""
         if not self.is_on:
             return ordinary(logits, **options)
         self._latest = self._exact(logits.detach(), options)
@@ -148,8 +140,9 @@ class _Logprobs:
         return [found[rows] for rows, _ in own]
 
     def _loss(
-        self, ordinary: Callable[..., Any], args: Namespace, batch: Mapping[str, Any], *rest: object, **options: object
+        self, ordinary: Original, args: Namespace, batch: Mapping[str, Any], *rest: object, **options: object
     ) -> Any:
+        """Compare the logprobs with the rollout's."""
         self._latest = []
         result = ordinary(args, batch, *rest, **options)
         trained = batch.get("log_probs") or self._latest  # The old logprobs, as in the framework's mean difference.
@@ -160,7 +153,8 @@ class _Logprobs:
             self._differences.append(difference.where(torch.cat(masks).bool(), 0.0))
         return result
 
-    def _step(self, ordinary: Callable[..., Any], *arguments: Any, **options: object) -> Any:
+    def _step(self, ordinary: Original, *arguments: Any, **options: object) -> Any:
+        """Report the largest difference from the rollout's logprobs."""
         args, _, step_id, *_ = arguments
         self.is_on = True
         self._differences = []

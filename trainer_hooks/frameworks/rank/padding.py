@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, wrapper_of
 
 
 class Padding:
@@ -53,23 +53,18 @@ class Padding:
 
 def allow_masked_samples(advantages: str) -> None:
     """Patch the two computations that need an unmasked token. The framework's module `advantages` has one of them."""
-
-    def roll_and_count(*arguments: object, **options: object) -> tuple[Tensor, Tensor]:
-        rolled, tokens = roll(*arguments, **options)
-        return rolled, tokens.clamp(min=1)
-
-    def returns_of_all(*arguments: object, **options: object) -> object:
-        given = inspect.signature(returns).bind(*arguments, **options).arguments
-        given["loss_masks"] = [mask if mask.any() else torch.ones_like(mask) for mask in given["loss_masks"]]
-        return returns(**given)
-
     gpt = importlib.import_module("megatron.core.models.gpt.gpt_model")
     if hasattr(gpt, "roll_tensor"):  # Later releases compute the loss elsewhere, and do not divide by zero.
-        roll = patch(gpt, "roll_tensor", roll_and_count, reason="The MTP loss of a masked micro-batch is 0, not NaN.")
-    returns = patch(
-        advantages,
-        "get_reinforce_plus_plus_returns",
-        returns_of_all,
-        params=("loss_masks",),
-        reason="It rejects a fully masked sample, although the loss ignores that sample's returns.",
-    )
+
+        @wrapper_of(gpt, "roll_tensor")
+        def roll_and_count(original: Original, *arguments: object, **options: object) -> tuple[Tensor, Tensor]:
+            """Make the MTP loss of a masked micro-batch 0, not NaN."""
+            rolled, tokens = original(*arguments, **options)
+            return rolled, tokens.clamp(min=1)
+
+    @wrapper_of(advantages, "get_reinforce_plus_plus_returns", params=("loss_masks",))
+    def returns_of_all(original: Original, *arguments: object, **options: object) -> object:
+        """Accept a fully masked sample, whose returns the loss ignores."""
+        given = inspect.signature(original).bind(*arguments, **options).arguments
+        given["loss_masks"] = [mask if mask.any() else torch.ones_like(mask) for mask in given["loss_masks"]]
+        return original(**given)

@@ -12,7 +12,7 @@ from datetime import timedelta
 import torch
 from megatron.core.distributed.param_and_grad_buffer import shard_buffer
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, patch, wrapper_of
 from trainer_hooks.cells.supervision.health import CellTimeouts
 
 logger = logging.getLogger(__name__)
@@ -41,19 +41,13 @@ def keep_router_biases_in_float32() -> None:
     The frameworks allocate their backups of the weights before that use, and restore them in every rollout.
     """
 
-    def convert_all_but_biases(wrapper: torch.nn.Module, config: object, module: torch.nn.Module) -> None:
+    @wrapper_of("megatron.core.transformer.module.Float16Module", "__init__", params=("config", "module"))
+    def convert_all_but_biases(original: Original, wrapper: object, config: object, module: torch.nn.Module) -> None:
+        """Keep a router's bias in float32, also in the framework's backups."""
         biases = {one: one.expert_bias for one in module.modules() if getattr(one, "enable_expert_bias", False)}
-        convert(wrapper, config, module)
+        original(wrapper, config, module)
         for router, bias in biases.items():
             router.expert_bias = bias
-
-    convert = patch(
-        "megatron.core.transformer.module.Float16Module",
-        "__init__",
-        convert_all_but_biases,
-        params=("config", "module"),
-        reason="A router's bias stays in float32, also in the framework's backups.",
-    )
 
 
 def gradients(model: Sequence[torch.nn.Module]) -> list[torch.Tensor]:

@@ -286,7 +286,8 @@ def use_our_server(sglang_engine: ModuleType, args: Namespace, start: Callable[[
 
 
 def require_port_search(engine: type) -> None:
-    """Check the method of the framework's engine actor that `ServerActor` overrides."""
+    """Check what `ServerActor` and `use_our_server` replace in the framework's engine actor and its module."""
+    require(engine.__module__, "launch_server_process", reason="Start the Megatron server instead of SGLang.")
     reason = "Engines claim their ports, so that no other job on the node chooses them."
     require(engine, "_get_current_node_ip_and_free_port", params=("start_port", "consecutive"), reason=reason)
 

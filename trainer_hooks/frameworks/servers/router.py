@@ -15,7 +15,7 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.patches import patch, patched
+from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.threads import Background
 from trainer_hooks.frameworks.auth import token_of, uses_miles_router
 from trainer_hooks.frameworks.settings import option
@@ -42,12 +42,13 @@ def hold_requests(wait: Callable[[Any], Awaitable[None]]) -> None:
     """Make the asynchronous HTTP clients of this process await `wait(url)` before each request."""
 
     def hold(client: str, method: str, url_of: Callable[..., object]) -> None:
-        async def send_when_served(*given: object, **named: object) -> object:
-            await wait(url_of(*given, **named))
-            return await send(*given, **named)
-
         if importlib.util.find_spec(client.partition(".")[0]):
-            send = patch(client, method, send_when_served, reason="Requests wait for a new server or router.")
+
+            @wrapper_of(client, method)
+            async def send_when_served(original: Original, *given: object, **named: object) -> object:
+                """Let a request wait for a new server or router."""
+                await wait(url_of(*given, **named))
+                return await original(*given, **named)
 
     for client in ("httpx.AsyncClient", "httpx2.AsyncClient"):
         hold(client, "send", lambda _, request, **options: request.url)
@@ -59,7 +60,8 @@ def recording_routers() -> Iterator[dict[int, RouterProcess]]:
     """Collect the routers that the framework starts in this context, by port."""
     routers: dict[int, RouterProcess] = {}
 
-    def record(process: BaseProcess, *given: object, **named: Any) -> None:
+    def record(construct: Original, process: BaseProcess, *given: object, **named: Any) -> None:
+        """Note a router's options, with which it is restarted if it dies."""
         construct(process, *given, **named)
         if getattr(named.get("target"), "__name__", "") == "run_router":
             (options,) = named["args"]
@@ -67,9 +69,8 @@ def recording_routers() -> Iterator[dict[int, RouterProcess]]:
             port = options.sglang_router_port if is_miles_router else options.port
             routers[port] = RouterProcess(process, named["target"], options)
 
-    with patched(
-        BaseProcess, "__init__", record, reason="A dead router is restarted with the same options."
-    ) as construct:
+    with contextlib.ExitStack() as patches:
+        wrapper_of(BaseProcess, "__init__", until=patches)(record)
         yield routers
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,7 +16,7 @@ from slime.utils.routing_replay import RoutingReplay
 
 from megatron_rollout.device import preload
 from megatron_rollout.fault_injection import fault_point
-from megatron_rollout.patches import patch, patched
+from megatron_rollout.patches import Original, patch, wrapper_of
 from megatron_rollout.refit.checksums import tensor_checksum
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.rank import hooks
@@ -41,33 +41,23 @@ def install(rank: FrameworkRank) -> None:
     from slime.observability import logging_utils, train_metric_utils
     from slime.utils import distributed_utils
 
-    def contribution_over_cells(total: float, *, dp_size: int, **options: object) -> Any:
-        return contribution(total, dp_size=dp_size * rank.num_cells, **options)
+    @wrapper_of(train_metric_utils, "rollout_log_metric_contribution", params=("dp_size",))
+    def contribution_over_cells(original: Original, total: float, *, dp_size: int, **options: object) -> Any:
+        """Count the ranks of all cells in a rollout metric."""
+        return original(total, dp_size=dp_size * rank.num_cells, **options)
 
-    def reduce_log_over_cells(log: dict[str, Any], **options: object) -> Any:
-        """Reduce metrics, each of which is a (sum, count) pair or a value to average."""
+    @wrapper_of(train_metric_utils, "gather_and_reduce_log_dict")
+    def reduce_log_over_cells(original: Original, log: dict[str, Any], **options: object) -> Any:
+        """Reduce the rollout metrics across cells. Each is a (sum, count) pair or a value to average."""
         cells = rank.num_cells
         pairs = torch.tensor([v if isinstance(v, tuple) else (v / cells, 1 / cells) for v in log.values()])
         rank.add_metrics([pairs])
-        return reduce_log(dict(zip(log, map(tuple, pairs.tolist()), strict=True)), **options)
+        return original(dict(zip(log, map(tuple, pairs.tolist()), strict=True)), **options)
 
     hooks.install(rank, model)
     allow_masked_samples("slime.backends.megatron_utils.loss")
     read_shards(rank, actor)
     hooks.log_once(rank, logging_utils)
-    contribution = patch(
-        train_metric_utils,
-        "rollout_log_metric_contribution",
-        contribution_over_cells,
-        params=("dp_size",),
-        reason="Rollout metrics are averaged over all cells.",
-    )
-    reduce_log = patch(
-        train_metric_utils,
-        "gather_and_reduce_log_dict",
-        reduce_log_over_cells,
-        reason="Rollout metrics are averaged over all cells.",
-    )
     patch(train_metric_utils, "dist", hooks.OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
     patch(
         distributed_utils,
@@ -197,27 +187,25 @@ class SlimeRank(FrameworkRank):
         """Count each bucket as progress, disconnect from `leaving` after the last, and unblock the engines on errors."""
         name = "_send_hf_params" if hasattr(updater, "_send_hf_params") else "_update_bucket_weights_from_distributed"
 
-        def send_bucket(chunk: Sequence[tuple[str, torch.Tensor]], *arguments: object, **options: object) -> Any:
+        def send_bucket(
+            send: Original, chunk: Sequence[tuple[str, torch.Tensor]], *more: object, **named: object
+        ) -> Any:
+            """Count each bucket of weights as progress."""
             self.moved()
             fault_point("refit")
             if self.args.check_weights:
                 checksums.update({name: tensor_checksum(tensor) for name, tensor in chunk})
-            return send(chunk, *arguments, **options)
+            return send(chunk, *more, **named)
 
-        def update_and_leave() -> None:
+        def update_and_leave(update: Original) -> None:
+            """Let the engines leave a process group before slime destroys it."""
             update()
             if leaving:
                 self._guard.disconnect(leaving)
 
-        with (
-            patched(updater, name, send_bucket, reason="Each bucket of weights counts as progress.") as send,
-            patched(
-                updater,
-                "update_weights",
-                update_and_leave,
-                reason="Engines leave a process group before slime destroys it.",
-            ) as update,
-        ):
+        with ExitStack() as patches:
+            wrapper_of(updater, name, until=patches)(send_bucket)
+            wrapper_of(updater, "update_weights", until=patches)(update_and_leave)
             try:
                 yield
             except Exception:

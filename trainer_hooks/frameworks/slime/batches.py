@@ -5,7 +5,7 @@ from __future__ import annotations
 import array
 from argparse import Namespace
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from types import ModuleType, SimpleNamespace
 
@@ -13,7 +13,7 @@ import numpy as np
 import ray
 from slime.utils.misc import Box
 
-from megatron_rollout.patches import patched
+from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.stored_batch import Put, redirected_puts, store_batch
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
@@ -38,17 +38,16 @@ class Splitter:
 
         def package(padded: Batch, put: Put) -> None:
             rows = [[row] for row in range(len(padded["tokens"]))]
-            with (
-                redirected_puts(splitting, put),
-                _fast_tensors(splitting),
-                patched(
-                    splitting,
-                    "build_dp_schedule",
-                    lambda *_, **__: (rows, [[[0]]] * len(rows), [1], [len(rows)]),
-                    params=("total_lengths", "global_batch_size"),
-                    reason="Convert each sample separately, because the driver assigns them to cells later.",
-                ),
-            ):
+
+            def separately(original: Original, *_: object, **__: object) -> object:
+                """Convert each sample separately, because the driver assigns them to cells later."""
+                return rows, [[[0]]] * len(rows), [1], [len(rows)]
+
+            with redirected_puts(splitting, put), ExitStack() as patches:
+                params = "total_lengths", "global_batch_size"
+                wrapper_of(splitting, "build_dp_schedule", params=params, until=patches)(separately)
+                if hasattr(splitting, "tensorize_rollout_data_for_training"):
+                    wrapper_of(splitting, "tensorize_rollout_data_for_training", until=patches)(_tensorize_arrays)
                 self.split(args, {"dp_size": len(rows)}, padded)
 
         return store_batch(batch, package)
@@ -58,23 +57,11 @@ class Splitter:
         return [Box(ray.put(self.store(args, batch)))]
 
 
-def _fast_tensors(splitting: ModuleType) -> AbstractContextManager[object]:
-    """Return a context in which slime builds its tensors from arrays. `array` reads a list 8 times faster than torch."""
-
-    def tensorize_arrays(shard: Batch) -> None:
-        for name in _TYPE_CODES.keys() & shard.keys():
-            shard[name] = [_as_array(row, _TYPE_CODES[name]) for row in shard[name]]
-        tensorize(shard)
-
-    if not hasattr(splitting, "tensorize_rollout_data_for_training"):
-        return nullcontext()
-    tensorize = splitting.tensorize_rollout_data_for_training
-    return patched(
-        splitting,
-        "tensorize_rollout_data_for_training",
-        tensorize_arrays,
-        reason="torch converts lists of Python numbers slowly.",
-    )
+def _tensorize_arrays(original: Original, shard: Batch) -> None:
+    """Build the tensors from arrays, because `array` reads a list 8 times faster than torch."""
+    for name in _TYPE_CODES.keys() & shard.keys():
+        shard[name] = [_as_array(row, _TYPE_CODES[name]) for row in shard[name]]
+    original(shard)
 
 
 def _as_array(row: object, type_code: str) -> object:

@@ -10,15 +10,14 @@ from typing import Any
 from ray.actor import ActorHandle
 from slime.ray import actor_group, placement_group, rollout
 
-from megatron_rollout.patches import patch, require
-from trainer_hooks.frameworks.actor_start import RayWithThreads
+from megatron_rollout.patches import patch
+from trainer_hooks.frameworks.actor_start import RayWithThreads, require_rendezvous_port
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
-from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
+from trainer_hooks.frameworks.driver.weight_update import Sender
 from trainer_hooks.frameworks.launcher.launch import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.rank.train_actor import cell_actor
 from trainer_hooks.frameworks.slime import manager as slime_manager
 from trainer_hooks.frameworks.slime.actor import SlimeRank
-from trainer_hooks.frameworks.slime.batches import Splitter
 from trainer_hooks.frameworks.slime.sender import DiskUpdate, SlimeSender
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
@@ -26,30 +25,20 @@ from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, P
 class SlimeCells(UpdatingCells):
     """Replaces slime's `RayTrainGroup`."""
 
+    _rank_class = SlimeRank
+    _splitter = slime_manager.splitter()
+
     def __init__(self, args: Namespace, *arguments: Any, actor_cls: type | None = None, **options: Any) -> None:
         from slime.backends.megatron_utils.actor import MegatronTrainRayActor
 
         super().__init__(copy.copy(args), *arguments, **options)
-        self.actor_class = cell_actor(self._rank_class(), actor_cls or MegatronTrainRayActor)
+        self.actor_class = cell_actor(self._rank_class, actor_cls or MegatronTrainRayActor)
         self.groups: dict[int, actor_group.RayTrainGroup] = {}
+        if args.update_weight_transport == "disk":
+            self._update_class = DiskUpdate
 
     def _sender(self) -> Sender:
         return SlimeSender(self, self.groups)
-
-    def _update_class(self) -> type[WeightUpdate]:
-        return DiskUpdate if self.args.update_weight_transport == "disk" else WeightUpdate
-
-    def _rank_class(self) -> type[SlimeRank]:
-        return SlimeRank
-
-    def _splitter(self) -> Splitter:
-        return slime_manager.splitter()
-
-    def create(self, rollout_manager: ActorHandle | None = None) -> list[Any]:
-        starts = super().create(rollout_manager)
-        if self.role == "actor":
-            self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
-        return starts
 
     def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
         group = actor_group.RayTrainGroup(args, 1, self.size, places, **self._options, actor_cls=self.actor_class)
@@ -60,19 +49,14 @@ class SlimeCells(UpdatingCells):
         return starts
 
     def store(self, batch: Batch) -> Batch:
-        return self._splitter().store(self.args, batch)
+        return self._splitter.store(self.args, batch)
 
     def _scheduler(self) -> tuple[BuildDpSchedule, str]:
-        return self._splitter().module.build_dp_schedule, "global_batch_sizes"
+        return self._splitter.module.build_dp_schedule, "global_batch_sizes"
 
 
 def install_cells(cells: type[SlimeCells], derive_manager: Callable[[type], type]) -> None:
-    require(
-        "slime.ray.train_actor.TrainRayActor",
-        "_get_current_node_ip_and_free_port",
-        params=("start_port",),
-        reason="Each cell reserves its rendezvous port.",
-    )
+    require_rendezvous_port("slime")
     derive_actor("slime.ray.rollout", "RolloutManager", derive_manager)
     patch(actor_group, "ray", RayWithThreads(), reason="Train actors need threads for heartbeats and votes.")
     patch(placement_group, "RayTrainGroup", cells, reason="slime's scripts train in cells.")

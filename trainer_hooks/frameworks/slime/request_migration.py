@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 import httpx
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.servers.partial_response import PartialResponse, known, updated
 from trainer_hooks.frameworks.settings import option
@@ -97,7 +97,11 @@ class RequestMigration:
 
         current: ContextVar[_Request | None] = ContextVar("request", default=None)
 
-        async def post_with_id(url: str, payload: dict[str, object], *more: object, **named: object) -> Any:
+        @wrapper_of(sglang_rollout, "post")
+        async def post_with_id(
+            post: Original, url: str, payload: dict[str, object], *more: object, **named: object
+        ) -> Any:
+            """Give a request an ID, so that it can be aborted on its own."""
             if (request := current.get()) is None:
                 return await post(url, payload, *more, **named)
             self._running[request.rid] = request
@@ -106,8 +110,11 @@ class RequestMigration:
             finally:
                 del self._running[request.rid]
 
-        @functools.wraps(sglang_rollout.generate)
-        async def generate_across_servers(args: Namespace, sample: Sample, sampling_params: dict[str, Any]) -> Any:
+        @wrapper_of(sglang_rollout, "generate", params=("args", "sample", "sampling_params"))
+        async def across_servers(
+            generate: Original, args: Namespace, sample: Sample, sampling_params: dict[str, Any]
+        ) -> Any:
+            """Continue a request that was aborted for migration from its partial response."""
             # A saved response has no top logprobs, which score centering needs.
             if option(args, "use_score_centering") or not _continuable(sample, sampling_params):
                 return await generate(args, sample, sampling_params)
@@ -133,15 +140,6 @@ class RequestMigration:
                     clean_up_tokenization_spaces=False,
                 )
             return sample
-
-        post = patch(sglang_rollout, "post", post_with_id, reason="A request needs an ID to be aborted on its own.")
-        generate = patch(
-            sglang_rollout,
-            "generate",
-            generate_across_servers,
-            params=("args", "sample", "sampling_params"),
-            reason="A request that was aborted for migration continues from its partial response.",
-        )
 
     def keep_saving(self, stopped: threading.Event) -> None:
         """Call `save` periodically in a background thread, until `stopped` is set."""
@@ -243,8 +241,12 @@ class RequestMigration:
 
 def retry_streams() -> None:
     """Make slime's streaming rollout, which bypasses the retries of `post`, start a response again if it is cut off."""
+    if not importlib.util.find_spec(module := "slime.rollout.sglang_streaming_rollout"):
+        return
 
-    async def generate_whole(args: Namespace, sample: Sample, sampling_params: dict[str, Any]) -> Any:
+    @wrapper_of(module, "generate_streaming")
+    async def whole(generate: Original, args: Namespace, sample: Sample, sampling_params: dict[str, Any]) -> Any:
+        """Keep a dead server from failing the rollout."""
         sample.status = sample.Status.PENDING
         before = {name: copy.copy(value) for name, value in vars(sample).items()}
         for attempt in itertools.count(1):
@@ -258,12 +260,6 @@ def retry_streams() -> None:
                     raise
             vars(sample).update({name: copy.copy(value) for name, value in before.items()})
             await asyncio.sleep(1.0)
-
-    if importlib.util.find_spec(module := "slime.rollout.sglang_streaming_rollout"):
-        generate = patch(
-            module, "generate_streaming", generate_whole, reason="A dead server must not fail the rollout."
-        )
-        vars(generate_whole).update(vars(generate))  # Newer versions read the function's `abort_mode`.
 
 
 def _continuable(sample: Sample, sampling_params: Mapping[str, object]) -> bool:

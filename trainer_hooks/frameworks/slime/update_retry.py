@@ -15,7 +15,7 @@ from ray.actor import ActorHandle
 from slime.ray import actor_group, placement_group
 
 from megatron_rollout.distributed.cross_world import survive_peer_failures
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.weight_update import repeat_update
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy, rotating_once
@@ -32,19 +32,16 @@ class GuardedActor:
     _repeats = False
 
     def init(self, *args: object, **kwargs: object) -> Any:
-        def connect_proxies(engines: Sequence[ActorHandle], *more: object, **named: object) -> None:
-            connect([EngineProxy(engine) for engine in engines], *more, **named)
-
         survive_peer_failures()
         start = super().init(*args, **kwargs)  # type: ignore[misc]
         self._guard = EngineGuard(self.weight_updater)
         self._guard.install()
-        connect = patch(
-            self.weight_updater,
-            "connect_rollout_engines",
-            connect_proxies,
-            reason="Servers stay paused until the driver knows that the update is complete.",
-        )
+
+        @wrapper_of(self.weight_updater, "connect_rollout_engines")
+        def connect_proxies(original: Original, engines: Sequence[ActorHandle], *more: object, **named: object) -> None:
+            """Keep the servers paused until the driver knows that the update is complete."""
+            original([EngineProxy(engine) for engine in engines], *more, **named)
+
         return start
 
     def update_weights(self) -> str:

@@ -13,7 +13,7 @@ import ray
 from ray.actor import ActorHandle
 from slime.data import batch_builder
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, patch, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
@@ -56,6 +56,8 @@ class _Rank(SlimeRank):
 
 
 class _Cells(SlimeCells):
+    _rank_class = _Rank
+    _splitter = _SPLITTER
     #: The options that `_withhold` has removed, and the groups that are running.
     withheld: ClassVar[dict[str, object]] = {}
     running: ClassVar[list[_Cells]] = []
@@ -64,12 +66,6 @@ class _Cells(SlimeCells):
         args = copy.copy(args)
         vars(args).update(self.withheld)
         super().__init__(args, *arguments, **options)
-
-    def _rank_class(self) -> type[SlimeRank]:
-        return _Rank
-
-    def _splitter(self) -> Splitter:
-        return _SPLITTER
 
     @functools.cached_property
     def _pool(self) -> ServerPool:
@@ -214,19 +210,14 @@ def _remove_engine(serving: Any, number: int) -> object:
 
 
 def _end_cells_first() -> None:
-    def close_after_cells(startup: object, **options: object) -> None:
+    @wrapper_of("slime.ray.placement_group.RolloutStartup", "close")
+    def close_after_cells(original: Original, startup: object, **options: object) -> None:
+        """End the cells before slime 0.4.0 releases their GPUs, which would look like the death of all."""
         try:
             for group in _Cells.running[::-1]:
                 group._end()
         finally:
-            close(startup, **options)
-
-    close = patch(
-        "slime.ray.placement_group.RolloutStartup",
-        "close",
-        close_after_cells,
-        reason="slime 0.4.0 releases the GPUs before its script ends, which would look like the death of all cells.",
-    )
+            original(startup, **options)
 
 
 def _withhold(args: Namespace) -> dict[str, object]:

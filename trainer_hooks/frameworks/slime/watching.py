@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from argparse import Namespace
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.threads import wait_until
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
@@ -42,19 +42,13 @@ class _SlimeWatchingManager(WatchingManager):
 
 
 def _stop_aborting_dead_servers(service: ServerService) -> None:
-    async def abort_while_alive(url: str, *args: object, **kwargs: object) -> None:
-        task = asyncio.ensure_future(abort(url, *args, **kwargs))
+    @wrapper_of("slime.backends.sglang_utils.server_control", "abort_server_until_idle", params=("url",))
+    async def abort_while_alive(original: Original, url: str, *args: object, **kwargs: object) -> None:
+        """Stop when the server is dead. slime would retry /abort_request for a minute."""
+        task = asyncio.ensure_future(original(url, *args, **kwargs))
         while not task.done():
             await asyncio.wait([task], timeout=1.0)
             if url in service.dead_urls:
                 task.cancel()
                 return
         task.result()
-
-    abort = patch(
-        "slime.backends.sglang_utils.server_control",
-        "abort_server_until_idle",
-        abort_while_alive,
-        params=("url",),
-        reason="slime retries /abort_request on a dead server for a minute.",
-    )

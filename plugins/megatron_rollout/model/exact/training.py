@@ -157,14 +157,11 @@ class _Layer:
         experts = self._exact.architecture.experts
         if chosen is None or experts is None:
             return contextlib.nullcontext()
+        reason = "Differentiate the experts of the exact forward pass."
         if hasattr(router := self._module.mlp.router, "replayed"):
-            return patched(router, "replayed", chosen, reason="Differentiate the experts of the exact forward pass.")
-        return patched(
-            "megatron.core.transformer.moe.router",
-            "topk_routing_with_score_function",
-            functools.partial(_given_routing, experts, chosen),
-            reason="Differentiate the experts of the exact forward pass.",
-        )
+            return patched(router, "replayed", chosen, reason=reason)
+        given = functools.partial(_given_routing, experts, chosen)
+        return patched("megatron.core.transformer.moe.router", "topk_routing_with_score_function", given, reason=reason)
 
     def _compare(self, x: Tensor, ordinary: Tensor, exact: Tensor) -> None:
         """Raise RuntimeError if a setting that we do not know makes the trainer's layer compute something else."""

@@ -23,7 +23,7 @@ from megatron.core.tensor_parallel import (
 from torch import Tensor
 
 from megatron_rollout.model.layers.fp8 import Fp8Weight
-from megatron_rollout.patches import patch, patched
+from megatron_rollout.patches import Original, patch, wrapper_of
 
 
 class LowRank(NamedTuple):
@@ -113,15 +113,12 @@ def attached(module: Any, parameter: str, adapter: LowRank) -> Iterator[None]:
         if restore := reroute_linear(module):
             stack.callback(restore)
         if isinstance(module, VocabParallelEmbedding):
-            stack.enter_context(
-                patched(
-                    module,
-                    "forward",
-                    lambda input_: _lora_embedding(module, input_, adapter),
-                    reason="Add a LoRA adapter inside megatron-core's embedding, before the all-reduce.",
-                    params=("input_",),
-                )
-            )
+
+            @wrapper_of(module, "forward", params=("input_",), until=stack)
+            def embed(original: Original, input_: Tensor) -> Tensor:
+                """Add a LoRA adapter inside megatron-core's embedding, before the all-reduce."""
+                return _lora_embedding(module, input_, adapter)
+
         setattr(module, f"{parameter}_lora", adapter)
         stack.callback(delattr, module, f"{parameter}_lora")
         yield

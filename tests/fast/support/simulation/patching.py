@@ -15,7 +15,7 @@ import ray
 from megatron_rollout import ray_utils
 from megatron_rollout.threads import Threads
 from simulation import cluster, kernel, ranks, servers
-from trainer_hooks import log
+from trainer_hooks import log, run_base
 from trainer_hooks.cells.ranks import rank
 from trainer_hooks.cells.supervision import health, remote_exits
 from trainer_hooks.cells.supervision.fleet import Fleet
@@ -90,7 +90,7 @@ def simulated(verbose=False):
         replace(actor_start.RayWithThreads, limit_s=None)
         no_exit_hooks = SimpleNamespace(register=lambda hook: None, unregister=lambda hook: None)
         replace(cell_group, atexit=no_exit_hooks, report_memory=lambda *_: None)
-        replace(run, StoreServer=lambda host: SimpleNamespace(address=""))
+        replace(run_base, StoreServer=lambda host: SimpleNamespace(address=""))
         replace(restart, _replace_process=_raise_restart, print=print if verbose else lambda *_, **__: None)
         replace(
             manager,

@@ -10,10 +10,10 @@ import ray
 from miles.ray import placement_group
 from ray.actor import ActorHandle
 
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import patch
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathKind, first_line
-from trainer_hooks.frameworks.actor_start import RayWithThreads
+from trainer_hooks.frameworks.actor_start import RayWithThreads, require_rendezvous_port
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.checkpoints.resume import miles_critic_options
@@ -53,7 +53,6 @@ class ManagedCells(UpdatingCells):
         """Keep the manager in the driver. Ranks receive it with each update, so that replacements need no setup."""
         self._manager = rollout_manager
         ray.get(rollout_manager.set_train_parallel_config.remote(self._config), timeout=self.timeouts.start_s)
-        self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
 
     def _sender(self) -> Sender:
         return _MilesSender(self)
@@ -138,12 +137,7 @@ def use_group(cells: type[ManagedCells], group_class: type[AsyncGroup] = AsyncGr
         group = cells(args, num_nodes, num_gpus_per_node, pg, num_gpus_per_actor=0.4, **options)
         return group_class(group, rollout_manager)
 
-    require(
-        "miles.ray.train_actor.TrainRayActor",
-        "_get_current_node_ip_and_free_port",
-        params=("start_port",),
-        reason="Each cell reserves its rendezvous port.",
-    )
+    require_rendezvous_port("miles")
     for derive in (with_early_position, with_replaceable_engines):
         derive_actor("miles.ray.placement_group", "RolloutManager", derive)
     tie_to_driver(placement_group.RolloutManager)

@@ -13,9 +13,10 @@ from miles.ray import actor_group, rollout
 from ray.actor import ActorHandle
 
 from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.cells.supervision.hardware import Hardware
 from trainer_hooks.frameworks.cell_data import CellData
+from trainer_hooks.frameworks.driver.schedule import Schedule
 from trainer_hooks.frameworks.launcher.launch import derive_actor
 from trainer_hooks.frameworks.miles.push import PushingRank
 from trainer_hooks.frameworks.miles.rollout_manager.cells import (
@@ -41,8 +42,6 @@ def install(rank: FrameworkRank) -> None:
     from miles.backends.training_utils.data import DataIterator
     from miles.utils import distributed_utils, tracking_utils
 
-    gather_log_data = log_utils.gather_log_data
-
     def micro_batches_of_cell(args: Namespace, model: object, rollout_data: object) -> Any:
         """Miles would build the microbatches here, assuming that all ranks have equally many samples."""
         if rank.data is None:
@@ -51,11 +50,15 @@ def install(rank: FrameworkRank) -> None:
         stages = mpu.get_virtual_pipeline_model_parallel_world_size() or 1
         return [DataIterator(rollout_data, None, mine) for _ in range(stages)], list(rank.data.counts)
 
-    def gather_over_cells(name: str, args: Namespace, rollout_id: int, log: dict[str, float]) -> Any:
+    @wrapper_of(log_utils, "gather_log_data")
+    def gather_over_cells(
+        original: Original, name: str, args: Namespace, rollout_id: int, log: dict[str, float]
+    ) -> Any:
+        """Average the rollout metrics across cells."""
         values = torch.tensor([float(value) for value in log.values()], dtype=torch.float64)
         rank.add_metrics([values])
         means = (values / rank.num_cells).tolist()
-        return gather_log_data(name, args, rollout_id, dict(zip(log, means, strict=True)))
+        return original(name, args, rollout_id, dict(zip(log, means, strict=True)))
 
     hooks.install(rank, model)
     allow_masked_samples("miles.backends.training_utils.loss")
@@ -63,7 +66,6 @@ def install(rank: FrameworkRank) -> None:
     hooks.log_once(rank, tracking_utils)
     patch(actor, "get_data_iterator", micro_batches_of_cell, reason="Use the microbatches that the driver scheduled.")
     patch(actor, "sync_actor_critic_data", lambda *_: None, reason="The roles train one after the other.")
-    patch(log_utils, "gather_log_data", gather_over_cells, reason="Average the rollout metrics across cells.")
     patch(log_utils, "dist", hooks.OverCells(rank, metrics=True), reason="Sum the training metrics across cells.")
     patch(distributed_utils, "dist", hooks.OverCells(rank, metrics=False), reason="Whiten the advantages across cells.")
 
@@ -121,21 +123,12 @@ class PypiCells(ManagedCells):
     ) -> CellData:
         lengths = batch[STORED].lengths
         ranks = self._config["dp_size"]
-        rows: list[list[int]] = [[] for _ in range(ranks)]
-        micro_batches: list[list[list[int]]] = [[] for _ in range(ranks)]
-        counts = []
-        fillers = []
+        found = Schedule(ranks)
         for step in steps:
             by_rank = schedule_micro_batches(self._packed(step, lengths), lengths, ranks=ranks)
-            counts.append(len(by_rank[0]))
-            fillers.append([sum(filler in (one or [filler]) for one in own) for own in by_rank])
-            for mine, own, batches in zip(rows, by_rank, micro_batches, strict=True):
-                for one in sorted(own, key=lambda one: filler in (one or [filler])):
-                    start = len(mine)
-                    mine.extend(one or [filler])
-                    batches.append(list(range(start, len(mine))))
-        boxes = [batch[STORED].shard(mine) for mine in rows]
-        return CellData(boxes, counts, fillers, micro_batches=micro_batches)
+            found.add_step([[one or [filler] for one in own] for own in by_rank], filler)
+        boxes = [batch[STORED].shard(rows) for rows in found.partitions]
+        return CellData(boxes, found.counts, found.fillers, micro_batches=found.micro_batches)
 
     def _packed(self, rows: Sequence[int], lengths: Sequence[int]) -> list[list[int]]:
         """Split `rows` into micro-batches by --max-tokens-per-gpu or --micro-batch-size."""

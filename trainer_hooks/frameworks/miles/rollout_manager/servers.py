@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 from miles.backends.sglang_utils import sglang_engine
 
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
 from trainer_hooks.frameworks.launcher.launch import derive_actor
@@ -52,15 +52,15 @@ def prepare_manager(args: Namespace) -> None:
     use_engine_spares("miles.ray.rollout" if is_package() else "miles.ray.rollout.server_group", args)
     authorize_rollout_functions(args)
 
-    async def send(client: httpx.AsyncClient, request: httpx.Request, **options: object) -> httpx.Response:
+    @wrapper_of(httpx.AsyncClient, "send")
+    async def send(original: Original, client: httpx.AsyncClient, request: httpx.Request, **options: object) -> Any:
+        """Let an abort on a dead server succeed, because Miles would end the run."""
         try:
             return await original(client, request, **options)
         except httpx.ConnectError:
             if request.url.path != "/abort_request":
                 raise
             return httpx.Response(200, json={}, request=request)
-
-    original = patch(httpx.AsyncClient, "send", send, reason="Miles ends the run if it cannot abort on a dead server.")
 
 
 def _replace_proxies(args: Namespace) -> None:
@@ -106,7 +106,6 @@ def _with_megatron_servers(base: type) -> type:
 
 def use_servers() -> None:
     """Make the rollout manager that this driver creates start Megatron servers."""
-    require(sglang_engine, "launch_server_process", reason="Start the Megatron server instead of SGLang.")
     require(
         "miles.utils.health_monitor.RolloutHealthMonitor",
         "_check_engine_health",

@@ -8,11 +8,10 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-import httpx
 from pydantic import BaseModel
 
-from megatron_rollout.patches import patch
-from trainer_hooks.frameworks.auth import authorize_rollout_functions, token_of
+from megatron_rollout.patches import Original, patch, wrapper_of
+from trainer_hooks.frameworks.auth import authorize_rollout_functions, token_of, with_token
 
 
 def authorize_workers(args: Namespace) -> None:
@@ -25,12 +24,11 @@ def authorize_workers(args: Namespace) -> None:
             return spec
         return spec.model_copy(update={"ctor_kwargs": functools.partial(_start_worker, token, spec.ctor_kwargs)})
 
-    compute_specs: Any = patch(
-        "miles.ray.wiring",
-        "compute_specs",
-        lambda args: [authorized(spec) for spec in compute_specs(args)],
-        reason="Each of Miles' workers needs the rollout servers' token before it starts.",
-    )
+    @wrapper_of("miles.ray.wiring", "compute_specs")
+    def compute_specs(original: Original, args: Namespace) -> list[BaseModel]:
+        """Give each of Miles' workers the rollout servers' token before it starts."""
+        return [authorized(spec) for spec in original(args)]
+
     _authorize_process(token)
 
 
@@ -45,33 +43,11 @@ def _authorize_process(token: str) -> None:
     from miles.backends.sglang_utils import sglang_api_client, sglang_router_api_client
     from miles.utils.http_utils import GeneralHttpClientProvider as shared
 
-    def add_token(request: httpx.Request) -> httpx.Request:
-        request.headers["Authorization"] = f"Bearer {token}"
-        return request
+    def call(method: str, url: str, **options: Any) -> Any:
+        return shared.client().request(method, url, **with_token(token, method, url, options))
 
-    def call_server(method: str, url: str, **options: object) -> Any:
-        return shared.client().request(method, url, auth=add_token, **options)
-
-    def call_router(method: str, url: str, **options: Any) -> Any:
-        if method == "POST" and url.endswith("/workers"):
-            options["json"] = {**options["json"], "api_key": token}
-        return shared.client().request(method, url, **options)
-
-    patch(
-        sglang_api_client,
-        "GeneralHttpClientProvider",
-        _provider(call_server),
-        reason="Miles sends no token with its control requests.",
-    )
-    patch(
-        sglang_router_api_client,
-        "GeneralHttpClientProvider",
-        _provider(call_router),
-        reason="The router needs the token of each server that Miles registers.",
-    )
-    authorize_rollout_functions(Namespace(rollout_http_token=token))
-
-
-def _provider(call: Callable[..., object]) -> SimpleNamespace:
     client = SimpleNamespace(**{name: functools.partial(call, name.upper()) for name in ("get", "post", "delete")})
-    return SimpleNamespace(client=lambda: client)
+    provider = SimpleNamespace(client=lambda: client)
+    for module in (sglang_api_client, sglang_router_api_client):
+        patch(module, "GeneralHttpClientProvider", provider, reason="Miles sends no token to its servers and router.")
+    authorize_rollout_functions(Namespace(rollout_http_token=token))

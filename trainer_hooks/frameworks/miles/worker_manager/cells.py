@@ -21,7 +21,7 @@ from miles.utils.workers.ray_worker_manager import RayWorkerManager
 from miles.utils.workers.worker_spec import MASTER_PORT_NAME
 from ray.actor import ActorHandle
 
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.ranks.rank import CONCURRENCY
 from trainer_hooks.cells.supervision.hardware import Hardware, SlotTable
@@ -169,18 +169,20 @@ class WorkerCells(ObjectStoreCells):
 
 
 def _use_one_controller() -> None:
-    async def create_role(args: Namespace, *, handle: Any, trainer_id: str, **options: object) -> object:
+    handles: list[Any] = []
+
+    @wrapper_of("miles.ray.placement_group", "create_training_model")
+    async def create_role(
+        original: Original, args: Namespace, *, handle: Any, trainer_id: str, **options: object
+    ) -> object:
+        """Let the actor and the critic share an event log and their GPUs."""
         role = "critic" if args.use_critic and handles else "actor"
         load_own_checkpoint(args, role)  # Only the driver knows the checkpoint of each role.
         handles.append(handle)
         if role == "critic":
             names = ("init", "train", "save_model", "onload", "offload", "clear_memory", "dispose")
             handle = SimpleNamespace(**{name: partial(handles[0].call_critic, trainer_id, name) for name in names})
-        return await create(args, handle=handle, trainer_id=trainer_id, **options)
-
-    handles: list[Any] = []
-    reason = "The actor and the critic share an event log and their GPUs."
-    create = patch("miles.ray.placement_group", "create_training_model", create_role, reason=reason)
+        return await original(args, handle=handle, trainer_id=trainer_id, **options)
 
 
 def use_trainer_cells(args: Namespace) -> None:

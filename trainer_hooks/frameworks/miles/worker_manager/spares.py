@@ -9,11 +9,13 @@ from typing import Any
 from miles.utils.workers import process_utils, ray_worker_manager
 from miles.utils.workers.command_actor import CommandActor
 
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.frameworks.actor_start import RayWithSpares
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.process import StandbyServer
+
+_REASON = "Dead workers are replaced by warm spares."
 
 require(
     CommandActor,
@@ -43,16 +45,10 @@ class ServerCommandActor(ClaimingCommandActor):
     def stand_by(args: Namespace, ranks: int) -> None:
         standby = StandbyServer(args, ranks, start_new_session=True)  # Miles stops a server by its process group.
 
-        def launch_warm(argv: list[str], *, envs: dict[str, str]) -> Any:
-            return standby.process if not envs and standby.become(shlex.split(argv[-1])) else launch(argv, envs=envs)
-
-        launch = patch(
-            process_utils,
-            "launch_bound_subprocess",
-            launch_warm,
-            params=("argv", "envs"),
-            reason="Dead rollout servers are replaced by warm spares.",
-        )
+        @wrapper_of(process_utils, "launch_bound_subprocess", params=("argv", "envs"))
+        def launch_warm(original: Original, argv: list[str], *, envs: dict[str, str]) -> Any:
+            """Replace a dead rollout server by a warm spare."""
+            return standby.process if not envs and standby.become(shlex.split(argv[-1])) else original(argv, envs=envs)
 
 
 def install_spares(args: Namespace) -> None:
@@ -62,23 +58,18 @@ def install_spares(args: Namespace) -> None:
     server = type("CommandActor", (ServerCommandActor, ray_worker_manager.CommandActor), {})
     cell_sizes: dict[type, int] = {server: 1}
 
-    def create_with_spares(worker: Any, actor_class: type, **arguments: object) -> Any:
+    @wrapper_of(ray_worker_manager._BaseActorManager, "_create_actor", params=("actor_class",))
+    def create_with_spares(original: Original, worker: Any, actor_class: type, **arguments: object) -> Any:
+        """Replace dead workers by warm spares."""
         scheduling = worker.spec.scheduling
         if issubclass(actor_class, CommandActor) and scheduling.pg_name is not None and _replaces_servers(args):
-            return create(worker, server, args=args, ranks=scheduling.num_gpu_slots_per_worker)
+            return original(worker, server, args=args, ranks=scheduling.num_gpu_slots_per_worker)
         if hasattr(actor_class, "train_cell") and _replaces_cells(args):
             cell_sizes[actor_class] = scheduling.num_workers_per_cell
-        return create(worker, actor_class, **arguments)
+        return original(worker, actor_class, **arguments)
 
-    create = patch(
-        ray_worker_manager._BaseActorManager,
-        "_create_actor",
-        create_with_spares,
-        params=("actor_class",),
-        reason="Dead workers are replaced by warm spares.",
-    )
     with_spares = RayWithSpares(lambda cls: cell_sizes.get(cls, 0))
-    patch(ray_worker_manager, "ray", with_spares, reason="Dead workers are replaced by warm spares.")
+    patch(ray_worker_manager, "ray", with_spares, reason=_REASON)
 
 
 class SparesWorkerManager(ray_worker_manager.RayWorkerManager):
@@ -100,9 +91,4 @@ def _replaces_cells(args: Namespace) -> bool:
 def use_spares(args: Namespace) -> None:
     """Make a run without trainer cells call `install_spares`. Call this in the driver."""
     if not args.num_trainer_cells:
-        patch(
-            ray_worker_manager,
-            "RayWorkerManager",
-            SparesWorkerManager,
-            reason="Dead workers are replaced by warm spares.",
-        )
+        patch(ray_worker_manager, "RayWorkerManager", SparesWorkerManager, reason=_REASON)

@@ -7,7 +7,6 @@ another. `miles/worker_manager/controller.py` then finds the dead server and mak
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
@@ -22,7 +21,7 @@ from miles.utils import async_utils
 
 from megatron_rollout.device import on_gpu, release_cached_memory
 from megatron_rollout.distributed.cross_world import abort_group, outlives_peers, survive_peer_failures
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import patch, wrapper_of
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.rank.engine_guard import rotating_once
 from trainer_hooks.frameworks.servers.process import one_ends
@@ -68,12 +67,10 @@ class Servers:
         if ours:
             patch(async_utils, "wait_futures", self.wait, reason="Ignore the failed calls of a dead server.")
             patch(broadcast, "init_process_group", self.join, reason="Bound the rendezvous with the servers.")
-            send = functools.partial(self.send, broadcast.update_weights_from_distributed)
             for module in (broadcast, update_weight_from_tensor):
-                patch(module, "update_weights_from_distributed", send, reason="Stop sending once a server is dead.")
-            if adapter := getattr(updater, "_update_lora_weight_implementation", None):
-                send = functools.partial(self.send, adapter)
-                patch(updater, "_update_lora_weight_implementation", send, reason="Stop sending once a server is dead.")
+                wrapper_of(module, "update_weights_from_distributed")(self.send)
+            if getattr(updater, "_update_lora_weight_implementation", None):
+                wrapper_of(updater, "_update_lora_weight_implementation")(self.send)
 
     def begin(self, urls: Sequence[str]) -> None:
         self._urls = urls
