@@ -25,7 +25,8 @@ def test_kernels_depend_neither_on_the_batch_nor_on_the_shards():
     import exact_kernels
 
     new = exact_kernels.Numbers(0, "cuda", torch.bfloat16)
-    for tokens, width, length in sized([(4096, 2560, 9728), (600, 896, 896), (200, 1024, 4096)], [(200, 224, 896)]):
+    shapes = sized([(4096, 2560, 9728), (600, 896, 896), (200, 1024, 4096)], [(200, 224, 896)])
+    for tokens, width, length in (*shapes, (130, 256, 512), (130, 256, 256)):  # A slice of these fits into one tile.
         exact_kernels.check_products(new, tokens, width, length)
     exact_kernels.check_experts(new, *sized((2048, 16, 2048, 768), (100, 16, 256, 96)))
     for width in (64, 128):

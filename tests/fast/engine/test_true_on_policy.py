@@ -292,6 +292,12 @@ def test_kernels_for_hopper_do_not_spill_and_load_ahead():
     assert all(len(binary["loads_in_flight"]) == 1 for binary in binaries["_product"]), "one loop covers all slices"
 
 
+@pytest.mark.e2e
+def test_slices_of_one_tile_compile_for_hopper():
+    binaries = _compiled("short-slices")["_product"]
+    assert [binary["products"] for binary in binaries] == [["wgmma.mma_async"]] * 2
+
+
 @pytest.mark.parametrize("tp", [1, 2])
 def test_products_of_qwen3_4b_fill_a_hopper_gpu(monkeypatch, tp):
     from megatron_rollout.kernels.exact import products

@@ -1,6 +1,6 @@
 """Compile the layers of --true-on-policy at real sizes for a GPU, which needs none.
 
-    python exact_compiled.py CAPABILITY mixture|qwen3-4b
+    python exact_compiled.py CAPABILITY mixture|qwen3-4b|short-slices
 
 The last line is JSON: for each kernel, a description of each of its binaries.
 """
@@ -108,6 +108,9 @@ def main(capability, model):
     if model == "qwen3-4b":
         for tokens in (256, 8192):
             run_qwen3_4b(tokens)
+    elif model == "short-slices":
+        for length in (32, 64):
+            products.sliced_product(empty(4096, 8 * length), empty(512, 8 * length), 8)
     else:
         for tp, tokens in ((1, 2048), (1, 1), (8, 100)):
             run_layer(tp, tokens)

@@ -24,7 +24,7 @@ type Tile = tuple[int, int]
 def _columns(rows, start, LENGTH: tl.constexpr):
     """Load the `_INNER` columns from `start` of the `rows`, with zeros beyond LENGTH."""
     k = tl.arange(0, _INNER)[None]
-    if (_INNER - 1) & LENGTH:  # The last tile is not full.
+    if LENGTH <= _INNER or (_INNER - 1) & LENGTH:  # The last tile is not full, or is padding.
         out = tl.load(rows[:, None] + k + start, mask=k < LENGTH - start, other=0.0)
     else:
         out = tl.load(rows[:, None] + k + start)
@@ -58,7 +58,8 @@ def _tree(x, w, LENGTH: tl.constexpr, COUNT: tl.constexpr, DTYPE: tl.constexpr):
     One loop covers all slices, so that its loads run ahead across their boundaries. `latest`, `two` and `four` are the
     subtrees that wait for their right halves.
     """
-    STEPS: tl.constexpr = (LENGTH + _INNER - 1) // _INNER
+    # Triton 3.6 miscompiles a tensor core product that starts from zero in every step, so a short slice is padded.
+    STEPS: tl.constexpr = max(2, (LENGTH + _INNER - 1) // _INNER)
     out = tl.zeros([w.shape[0], x.shape[0]], tl.float32)
     latest = out.to(DTYPE)
     two = latest
@@ -68,7 +69,7 @@ def _tree(x, w, LENGTH: tl.constexpr, COUNT: tl.constexpr, DTYPE: tl.constexpr):
         start = (step - number * STEPS) * _INNER
         inputs = tl.trans(_columns(x + number * LENGTH, start, LENGTH))
         out = tl.dot(_columns(w + number * LENGTH, start, LENGTH), inputs, out, input_precision="ieee")
-        if start + _INNER >= LENGTH:
+        if start == (STEPS - 1) * _INNER:
             latest = _add(latest, out.to(DTYPE)) if number % 2 == 1 else out.to(DTYPE)
             if number % 4 == 1:
                 two = latest
