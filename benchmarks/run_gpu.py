@@ -5,7 +5,7 @@
 
 STEPS is the list of everything that needs a GPU. Its steps up to `training-speed` are planned to take 25 minutes on one
 H200 with 16 cores. The comparisons with SGLang run only with --sglang-python, and the tests of torch's new NCCL backend
-only with --newest-python.
+only with --newest-python. The engine's tests need the extras `gpu` and `fla`.
 
 Each step has its own time limit, log and output folder, and a failure does not stop the others. A second run skips
 successful steps and resumes the generation grid. A step starts over if the commit, machine or command has changed.
@@ -67,14 +67,12 @@ def _beside_sglang(model: str, *options: str, deep_gemm: bool = False) -> str:
     return " ".join([f"benchmarks/bench_rollouts.py --model {model} --output {{out}}/rollouts.json", server, *options])
 
 
+_ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs"
 _GENERATION = "benchmarks/bench_generation.py --output {out}/results.json --points"
 STEPS = (
     # These tests spend most of their time compiling kernels, so they share the GPU.
-    Step(
-        "engine",
-        _tests("kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs", "-n 10"),
-        420,
-    ),
+    Step("engine", _tests(_ENGINE, "-n 10 -m 'not alone'"), 420),
+    Step("engine-alone", _tests(_ENGINE, "-m alone"), 120),
     Step("devices", _tests("devices prompt_scores"), 180),
     # The target is the verdict PASSED within a few minutes.
     Step("doctor", "benchmarks/run_doctor.py qwen3-4b --colocate --enable-lora --mem-fraction-static 0.7", 420, ""),

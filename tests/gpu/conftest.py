@@ -36,6 +36,7 @@ OWN_GPU = sized(0, 5)
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "gpus(n): needs n GPUs")
+    config.addinivalue_line("markers", "alone: other processes on the GPU change the memory or speed that it measures")
     config.addinivalue_line("markers", f"real_gpu(reason, detail): needs one of: {', '.join(NOT_SIMULATED)}")
 
 

@@ -31,6 +31,8 @@ CASES = {
     "glm4_moe": MTP,
     "mimo": MTP | EXACT,
 }
+#: This repeats `rotary_dim`, which transformers 5.17 ignores.
+CONFIGS = {"minimax_m2": dict(rope_parameters=dict(rope_type="default", rope_theta=5e6, partial_rotary_factor=0.5))}
 SAMPLERS = (
     {},
     {"top_p": 0.8, "return_nucleus": True, "return_nucleus_distribution": True},
@@ -84,7 +86,7 @@ def test_logprobs_are_about_as_accurate_as_those_of_transformers(world, tmp_path
         with_head = ModelWithHead(family, tmp_path)
         path, reference = with_head.path, with_head.reference
     else:
-        path = make_model(family, tmp_path, initializer_range=0.05)
+        path = make_model(family, tmp_path, initializer_range=0.05, **CONFIGS.get(family, {}))
         reference = load_reference(path)
     memory = dict(buffer_size_gb=0.002, kv_cache_management_mode="offload", releasable_weights=True)
     outputs = _serve(build_rank(str(path), dtype="bfloat16", **SIZES, **memory, **options))

@@ -101,6 +101,7 @@ def test_graphs_are_captured_once_and_see_new_weights(make_rank: Make) -> None:
     assert captures(rank) == before
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("mode", ["persist", "offload", "recompute"])
 def test_suspend_frees_memory_according_to_the_kv_mode(make_rank: Make, mode: str) -> None:
     """Requests in flight continue afterwards. The graphs stay valid, because the cache keeps its address."""
@@ -122,6 +123,7 @@ def test_suspend_frees_memory_according_to_the_kv_mode(make_rank: Make, mode: st
     assert captures(rank) == graphs
 
 
+@pytest.mark.alone
 def test_ten_cycles_leak_no_memory(make_rank: Make) -> None:
     rank = make_rank("0.5b", kv_cache_management_mode="recompute")
     texts = prompts(8, rank.architecture.vocab_size)

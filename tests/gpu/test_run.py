@@ -45,6 +45,7 @@ def check_audit(output: Path) -> None:
     assert found.returncode == 0, found.stdout
 
 
+@pytest.mark.alone
 def test_a_killed_cell_frees_its_memory_and_is_replaced(tmp_path: Path) -> None:
     """Two cells share the GPU; one is killed while it generates, the other one while it trains."""
     before = torch.cuda.mem_get_info()[0]

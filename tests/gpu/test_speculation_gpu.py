@@ -43,6 +43,7 @@ def test_true_on_policy_gives_the_same_bits(make_rank):
     assert finish(engine) == expected and engine.draft_counts.tokens_per_step > 1.5
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize(
     "adaptive", [False, pytest.param(True, marks=pytest.mark.real_gpu("speed", "drafts must make steps faster"))]
 )
