@@ -99,10 +99,10 @@ def _descendants() -> list[int]:
 
 def _result(log: Path) -> Any:
     lines = [line for line in log.read_text(errors="replace").splitlines() if line.strip()]
-    for line in reversed(lines[-20:]):
-        if re.match(r"=* ?\d+ (passed|failed|skipped|error)", line):  # NCCL may print after pytest's summary.
+    for from_end, line in enumerate(reversed(lines)):
+        if re.match(r"=* ?\d+ (passed|failed|skipped|error)", line):  # NCCL and asyncio may print after the summary.
             return line.strip("= ")
-        if line.startswith("{"):
+        if line.startswith("{") and from_end < 20:
             try:
                 return json.loads(line)
             except json.JSONDecodeError:

@@ -74,6 +74,7 @@ def test_a_pass_after_a_failure_is_no_pass(release):
     ("behavior", "verdict"),
     [
         ("echo '2 passed, 1 skipped in 1s'", "partly skipped"),
+        ("echo '2 passed, 1 skipped in 1s'; seq 100", "partly skipped"),
         pytest.param("exec sleep 60", "out of time", marks=pytest.mark.e2e),
     ],
 )
