@@ -8,6 +8,7 @@ from typing import Any
 
 import httpx
 from miles.backends.sglang_utils import sglang_engine
+from miles.backends.sglang_utils.sglang_engine import SGLangEngine
 
 from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.frameworks.actor_start import use_engine_spares
@@ -26,10 +27,10 @@ from trainer_hooks.frameworks.servers.process import (
 from trainer_hooks.frameworks.servers.router_fields import check_router
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
-require_port_search(sglang_engine.SGLangEngine)
+require_port_search(SGLangEngine)
 
 
-class MilesServerActor(ServerActor, sglang_engine.SGLangEngine):
+class MilesServerActor(ServerActor, SGLangEngine):
     """Miles' engine actor, which starts a Megatron server instead of SGLang."""
 
     def init(self, *given: object, **named: object) -> Any:
