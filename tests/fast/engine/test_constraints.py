@@ -34,7 +34,7 @@ def _lives(rank, world, checkpoint, seeds, options):
         ("two_ranks", DRAFTS | dict(tp=2), [2, 5]),
         ("two_ranks", dict(pp=2), [3]),
         pytest.param("one_rank", DRAFTS, range(4, 24), marks=pytest.mark.slow),
-        pytest.param("four_ranks", DRAFTS | dict(tp=2, pp=2), [0], marks=pytest.mark.slow),
+        pytest.param("four_ranks", DRAFTS | dict(tp=2, pp=2), [0, 1], marks=pytest.mark.slow),
     ],
 )
 def test_responses_match_their_grammars_whatever_the_schedule(request, checkpoint, pool, options, seeds):
