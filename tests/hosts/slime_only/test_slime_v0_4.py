@@ -216,7 +216,7 @@ def test_the_testbed_waits_for_the_router_in_the_module_that_starts_it():
     deployment = ModuleType("deployment")
     deployment._start_router = lambda: ("127.0.0.1", 1)
     no_gpu.wait_for_the_router(deployment)
-    with mock.patch.object(no_gpu.socket, "create_connection") as connect:
+    with mock.patch("socket.create_connection") as connect:
         assert deployment._start_router() == ("127.0.0.1", 1)
     connect.assert_called_once()
 
