@@ -17,7 +17,7 @@ from simulation.patching import simulated
 from simulation.plan import draw
 from simulation.world import simulate
 
-from trainer_hooks import ledger
+from trainer_hooks import ledger, run_base
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.supervision import calls, health
 from trainer_hooks.cells.supervision.relocation import Relocation
@@ -123,7 +123,7 @@ REVERTED = {
         "a request failed|not back at full size",
     ),
     "remember exclusions": (
-        (run, "Relocation", lambda log, _: Relocation(log)),
+        (run_base, "Relocation", lambda log, _: Relocation(log)),
         {"cuda_error", "driver_killed"},
         "a restart uses excluded GPUs",
     ),
