@@ -53,7 +53,7 @@ class RunBase[Group: TrainGroup]:
         return dict(shared, num_cells=args.num_trainer_cells, wait=wait, rebalance=not args.deterministic)
 
     def add_group(self, group: Group) -> None:
-        """Make a role's cells known to the control API and to the injected faults."""
+        """Register the actor's or the critic's cells, so that the control API and injected faults can reach them."""
         self.groups[group.role] = group
         group.on_heal = partial(self.faults.healing, "trainer" if group.role == "actor" else group.role)
 

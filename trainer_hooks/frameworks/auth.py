@@ -65,7 +65,7 @@ def authorize_rollout_functions(args: Namespace | None) -> None:
 
     @wrapper_of(httpx.AsyncClient, "build_request")
     def build_request(original: Original, *given: object, **named: object) -> Any:
-        """Add the token, without which rollout functions would abort requests."""
+        """Add the token to the calls that rollout functions make directly on a server, such as /abort_request."""
         request = original(*given, **named)
         if request.url.path in _DIRECT_ROUTES:
             request.headers.setdefault("Authorization", f"Bearer {token}")

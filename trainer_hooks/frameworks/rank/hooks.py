@@ -72,7 +72,7 @@ def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
 
     @wrapper_of(finalizing, "get_updated_expert_bias")
     def bias_over_cells(original: Original, counts: Tensor, bias: Tensor, rate: float, **group: object) -> Tensor:
-        """Update MoE router biases from the token counts of all cells, but only when called again after the vote."""
+        """Compute MoE router biases from all cells' token counts, and hold them back until the step is committed."""
         if new_bias:
             return new_bias[0]
         rank.sum_over_cells([counts])
