@@ -187,11 +187,9 @@ def delta_rule(
         return F.pad(x, (0, 0) * (x.ndim - 1) + (0, 1))[rows].transpose(1, 2)
 
     query, key, value, decay, beta = map(chunked, (query, key, value, decay, beta))
-    since = decay.cumsum(-1)
-    between = since[..., None] - since[..., None, :]
-    later = torch.ones(_CHUNK, _CHUNK, dtype=torch.bool, device=rows.device).triu(1)
-    between = between.masked_fill(later, float("-inf")).exp()
-    beta, faded = beta[..., None], since.exp()[..., None]
+    # Each span is summed by itself, because the difference of two large cumulative sums would lose its digits.
+    between = decay[..., None].expand(*decay.shape, _CHUNK).tril(-1).cumsum(-2).exp().tril()
+    beta, faded = beta[..., None], decay.cumsum(-1).exp()[..., None]
     written = torch.linalg.solve_triangular(
         key * beta @ key.mT * between,
         torch.cat([value * beta, key * beta * faded], -1),
@@ -199,11 +197,10 @@ def delta_rule(
         unitriangular=True,
     )
     own, known = written.split([value.shape[-1], key.shape[-1]], -1)
-    left = since[..., -1:]
     read = query * faded
     within = query @ key.mT * between
-    keys = (key * (left - since).exp()[..., None]).mT
-    kept = left.exp()[..., None]
+    keys = key.mT * between[..., -1:, :]
+    kept = faded[..., -1:, :]
     steps = zip(*(x.split(widths) for x in (own, known, read, within, keys, kept)), strict=True)
     state = query.new_zeros(widths[0], *key.shape[1:2], key.shape[-1], value.shape[-1])
     if initial is not None:
