@@ -42,7 +42,7 @@ def converse(engine, conversations, seed, tolerance=1e-5):
         for output in outputs:
             script = running.pop(output.request_id)
             request, expected = script.popleft()
-            _check(request, output, expected, tolerance)
+            _check(engine, request, output, expected, tolerance)
             seen.update({output.finish_reason: 1, "prefix hit": output.cached_tokens > 0})
             if output.finish_reason == "abort":
                 kept = {name: getattr(output, name) for name in ("output_ids", "logprobs", "weight_versions")}

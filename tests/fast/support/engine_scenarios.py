@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from dataclasses import replace
 
+import numpy as np
 from megatron_ranks import build_rank, drain
 
 from megatron_rollout.config import EngineConfig
@@ -67,7 +68,12 @@ def _requests(rng, reference, count):
     return pairs
 
 
-def _check(request, output, expected, tolerance):
+def _expert_sets(engine, record):
+    """Sort the experts of each token and layer. Their order means nothing, and rounding decides it if two scores tie."""
+    return np.sort(np.frombuffer(record, np.int32).reshape(-1, engine.architecture.experts.top_k)).tobytes()
+
+
+def _check(engine, request, output, expected, tolerance):
     whole, count = expected.output_ids, len(output.output_ids)
     assert output.output_ids == whole[:count], f"tokens of request {request.request_id}"
     if output.finish_reason != "abort":
@@ -81,7 +87,10 @@ def _check(request, output, expected, tolerance):
         if (record := getattr(expected, name)) and count > len(request.output_ids):
             per_token = len(record) // (len(request.prompt_ids) + len(whole) - 1)
             assert getattr(output, name) is not None, f"no {name}"
-            assert getattr(output, name) == record[: per_token * (len(request.prompt_ids) + count - 1)], name
+            found, alone = getattr(output, name), record[: per_token * (len(request.prompt_ids) + count - 1)]
+            if name == "routed_experts":
+                found, alone = _expert_sets(engine, found), _expert_sets(engine, alone)
+            assert found == alone, name
 
 
 def live(engine, reference, seed, count=24, tolerance=1e-5, answers=None):
@@ -101,7 +110,7 @@ def live(engine, reference, seed, count=24, tolerance=1e-5, answers=None):
     def receive(outputs):
         for output in outputs:
             request, tokens = running.pop(output.request_id), streamed.pop(output.request_id)
-            _check(request, output, expected[output.request_id], tolerance)
+            _check(engine, request, output, expected[output.request_id], tolerance)
             assert tokens == output.output_ids[: len(tokens)] and len(tokens) >= len(output.output_ids) - 1
             seen.update({output.finish_reason: 1, "prefix hit": output.cached_tokens > 0})
             if output.finish_reason == "abort":
@@ -149,5 +158,5 @@ def fill_a_step(engine, reference, seed, excess):
         total -= len(prompt)
     outputs = drain(engine)
     for request in (requests[0], requests[-1]):
-        _check(request, outputs[request.request_id], run_alone(reference, request), 1e-5)
+        _check(engine, request, outputs[request.request_id], run_alone(reference, request), 1e-5)
     return len(outputs) == len(requests)
