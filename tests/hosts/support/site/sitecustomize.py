@@ -1,4 +1,4 @@
-"""Installs the testbed's stand-ins and the logs of `call_logs.py` in every Python process of a test."""
+"""Installs the testbed's stand-ins, `call_logs.py` and `miles_exit.py` in every Python process of a test."""
 
 import importlib.util
 import runpy
@@ -8,3 +8,4 @@ runpy.run_path(str(Path(__file__).parents[4] / "trainer_hooks/chaos/testbed/site
 
 if importlib.util.find_spec("miles"):  # Both frameworks' environments have it. The rollout servers' does not.
     import call_logs  # noqa: F401
+    import miles_exit  # noqa: F401
