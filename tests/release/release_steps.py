@@ -79,7 +79,7 @@ def _installed(requirement: str) -> str:
 
 
 _SLIME = '--host-root "$SLIME_ROOT" --host-python "$ENVS/slime/bin/python"'
-_CHAOS = f'{_RUN} python -m trainer_hooks.chaos --seed "$SEED"'
+_CHAOS = f'{_RUN} python -m trainer_hooks.chaos --seed "$SEED" --keep "$OUT"'
 _TO_FILE = '--output "$OUT/result.json"'
 _SMALL_LOG = "--rollouts 20 --samples 256 --cells 4"
 _SHORT_RECIPE = '--num-rollout 1 --output-dir "$OUT/run"'

@@ -84,6 +84,7 @@ class Slime:
             "GLOO_SOCKET_IFNAME": "lo",
             "SLIME_HOST_IP": "127.0.0.1",
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # Ray then listens only on the loopback interface.
+            "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",  # Under `uv run`, Ray would start its workers outside slime's environment.
             "HF_HUB_OFFLINE": "1",
             "OMP_NUM_THREADS": "1",
         }

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -256,3 +258,9 @@ def test_weight_comparison_rejects_nan(name):
     assert distance(finite, finite | {name: torch.tensor([0.0, 0.5])}) == 0.5
     with pytest.raises(ValueError, match=f"not finite: {name}"):
         distance(finite, finite | {name: torch.tensor([0.0, torch.nan])})
+
+
+def test_slimes_workers_stay_in_its_environment_under_uv(tmp_path):
+    variables = os.environ | {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "1"} | Slime(tmp_path, sys.executable)._variables()
+    code = "from ray._private import ray_constants; print(ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV)"
+    assert subprocess.check_output([sys.executable, "-c", code], env=variables, text=True, timeout=60) == "False\n"
