@@ -36,6 +36,7 @@ class Int32Bytes:
     def __init__(self, pages: list[_Page], count: int) -> None:
         self._pages = pages
         self._length = 4 * count
+        self._whole: list[np.ndarray] = []
 
     def __len__(self) -> int:
         return self._length
@@ -54,10 +55,13 @@ class Int32Bytes:
         return self._read(*part.indices(self._length)[:2]).tobytes()
 
     def __buffer__(self, flags: int) -> memoryview:
-        return self._read(0, self._length).data
+        # `frombuffer` in numpy and torch keeps this object alive, but not the view, so this object must own the memory.
+        if not self._whole:
+            self._whole.append(self._read(0, self._length))
+        return self._whole[0].data
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Buffer) and bytes(self) == bytes(other)
+        return isinstance(other, Buffer) and self[:] == bytes(other)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return np.ndarray.tobytes, (self._read(0, self._length),)

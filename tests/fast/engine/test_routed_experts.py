@@ -67,3 +67,16 @@ def test_outputs_include_the_moe_routing(
     pool = one_rank if tp * pp == 1 else two_ranks
     for result in pool.run(_routing_case, str(checkpoints[family]), tp, pp, sp):
         assert len(result) == 16 and all(result.values()), result
+
+
+def test_arrays_from_the_buffer_of_routed_experts_stay_valid():
+    import numpy as np
+    import torch
+
+    from megatron_rollout.engine.routed_experts import Int32Bytes, _Page
+
+    values = np.arange(100, dtype=np.uint8)
+    for view, dtype in ((np.frombuffer, np.int32), (torch.frombuffer, torch.int32)):
+        found = view(Int32Bytes([_Page(values)], len(values)), dtype=dtype)
+        _reusing_freed_memory = [np.full(len(values), -1, np.int32) for _ in range(20)]
+        assert found.tolist() == values.tolist()
