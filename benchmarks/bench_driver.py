@@ -1,6 +1,6 @@
 """Measure what trainer cells cost the driver, in slime's environment and on a local Ray node.
 
-    SLIME_ENVIRONMENT/bin/python benchmarks/bench_driver.py [--parts PART ...] [--output FILE]
+    SLIME_ENVIRONMENT/bin/python benchmarks/bench_driver.py [--parts PART ...] [--quick] [--output FILE]
 
 It needs about 7 GB of memory. Each part prints one line of JSON. Times are CPU seconds.
 
@@ -26,7 +26,9 @@ from __future__ import annotations
 
 import argparse
 import atexit
+import copy
 import ctypes
+import functools
 import gc
 import json
 import logging
@@ -37,7 +39,7 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -60,6 +62,7 @@ from megatron_rollout.placement import start_ray
 from megatron_rollout.types import GenerationRequest, SamplingParams
 from trainer_hooks.cells.quorum import Vote
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: F401  It lets slime be imported without a GPU.
+from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.slime.cells import SlimeCells
 
@@ -67,9 +70,17 @@ RANKS, TOKENS = 8, 8192
 Figures = dict[str, Any]
 
 
+@functools.cache
+def _parsed_options() -> argparse.Namespace:
+    from worlds import Harness
+
+    with tempfile.TemporaryDirectory() as directory, redirect_stdout(None):
+        return Harness(make_job(Path(directory) / "job"), add=add_launcher_arguments).args
+
+
 def options(cells: int, samples: int, directory: str = "") -> argparse.Namespace:
-    """Return the plugin's default options, and those of slime that the driver reads."""
-    args = add_launcher_arguments(argparse.ArgumentParser()).parse_args([])
+    """Return the options of the testbed's job, at this size."""
+    args = copy.copy(_parsed_options())
     vars(args).update(
         num_trainer_cells=cells, output_dir=directory, heartbeat_interval=3600.0, distributed_backend="gloo",
         data_parallel_size=cells * RANKS, global_batch_size=samples, micro_batch_size=1, use_dynamic_batch_size=False,
@@ -172,9 +183,9 @@ def pass_batch(manager: Any, samples: int, with_cells: bool) -> dict[str, float]
     return dict(cpu_s=cpu_s, driver_s=in_driver["cpu_s"], read_s=in_ranks["cpu_s"], held_mb=held_mb)
 
 
-def batch_part(manager: Any) -> Figures:
+def batch_part(manager: Any, quick: bool) -> Figures:
     figures = {}
-    for samples, experts in ((256, False), (2560, False), (128, True)):
+    for samples, experts in ((32, False), (32, True)) if quick else ((256, False), (2560, False), (128, True)):
         ray.get(manager.generate.remote(samples, TOKENS, experts))
         runs = [pass_batch(manager, samples, with_cells) for with_cells in (False, True) * 2]
         plain, cells = ({key: round(min(run[key] for run in runs[i::2]), 3) for key in runs[0]} for i in (0, 1))
@@ -192,7 +203,7 @@ class Echo:
 
     def call(self, name: str, *args: Any) -> Any:
         if name == "cell_votes":
-            attempt, commit, position, _ = args
+            attempt, commit, position, *_ = args
             return {rank: Vote(position, applied=(attempt - 1, 0) if commit else None) for rank in range(RANKS)}
         return parallel_config(RANKS) if name == "parallel_config" else None
 
@@ -216,8 +227,8 @@ class SimulatedRank:
         return SimpleNamespace(remote=remote)
 
 
-def step_part(manager: Any) -> Figures:
-    return {str(cells): measure_steps(manager, cells) for cells in (128, 1024)}
+def step_part(manager: Any, quick: bool) -> Figures:
+    return {str(cells): measure_steps(manager, cells) for cells in ((8,) if quick else (128, 1024))}
 
 
 def measure_steps(manager: Any, cells: int) -> Figures:
@@ -297,16 +308,18 @@ def builtin_part(count: int = 256) -> Figures:
     return {"bytes_per_token": {"arrays": bytes_per_token(True), "lists": bytes_per_token(False)}}
 
 
-def audit_part() -> Figures:
-    output = subprocess.check_output([sys.executable, Path(__file__).with_name("bench_audit.py")], text=True)
+def audit_part(quick: bool) -> Figures:
+    size = ["--rollouts", "20", "--samples", "256", "--cells", "4"] if quick else []
+    output = subprocess.check_output([sys.executable, Path(__file__).with_name("bench_audit.py"), *size], text=True)
     return json.loads(output.splitlines()[-1])
 
 
 def main() -> None:
     on_ray = {"batch": batch_part, "step": step_part}
-    local: dict[str, Any] = {"routing": routing_part, "builtin": builtin_part, "audit": audit_part}
+    local: dict[str, Any] = {"routing": routing_part, "builtin": builtin_part, "audit": lambda: audit_part(args.quick)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", nargs="+", choices=[*on_ray, *local], default=[*on_ray, *local])
+    parser.add_argument("--quick", action="store_true", help="Use small sizes.")
     parser.add_argument("--output", type=Path, help="Add the results to this JSON file.")
     args = parser.parse_args()
     logging.disable(logging.WARNING)
@@ -315,7 +328,7 @@ def main() -> None:
         start_ray(num_cpus=1, object_store_memory=2 << 30)
         manager = ray.remote(num_cpus=0)(Manager).remote()
     for part in args.parts:
-        results.add(part, on_ray[part](manager) if part in on_ray else local[part]())
+        results.add(part, on_ray[part](manager, args.quick) if part in on_ray else local[part]())
         print(json.dumps({part: results[part]}), flush=True)
 
 

@@ -167,7 +167,7 @@ STEPS = (
             f"bench_goodput.py {_SLIME} --runs separate separate_fault_free --minutes 2 {_TO_FILE}",
         )
         + '\n"$ENVS/slime/bin/python" benchmarks/bench_host_cells.py --quick'
-        + '\n"$ENVS/slime/bin/python" benchmarks/bench_driver.py',
+        + '\n"$ENVS/slime/bin/python" benchmarks/bench_driver.py --quick',
     ),
     Step(
         "recipe-sums",
