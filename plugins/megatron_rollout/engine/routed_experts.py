@@ -55,7 +55,7 @@ class Int32Bytes:
         return self._read(*part.indices(self._length)[:2]).tobytes()
 
     def __buffer__(self, flags: int) -> memoryview:
-        # `frombuffer` in numpy and torch keeps this object alive, but not the view, so this object must own the memory.
+        # `frombuffer` releases the view at once. numpy then keeps this object alive, and with torch the caller must.
         if not self._whole:
             self._whole.append(self._read(0, self._length))
         return self._whole[0].data

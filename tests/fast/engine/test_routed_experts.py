@@ -76,7 +76,8 @@ def test_arrays_from_the_buffer_of_routed_experts_stay_valid():
     from megatron_rollout.engine.routed_experts import Int32Bytes, _Page
 
     values = np.arange(100, dtype=np.uint8)
-    for view, dtype in ((np.frombuffer, np.int32), (torch.frombuffer, torch.int32)):
-        found = view(Int32Bytes([_Page(values)], len(values)), dtype=dtype)
-        _reusing_freed_memory = [np.full(len(values), -1, np.int32) for _ in range(20)]
-        assert found.tolist() == values.tolist()
+    kept = Int32Bytes([_Page(values)], len(values))
+    array = np.frombuffer(Int32Bytes([_Page(values)], len(values)), np.int32)
+    tensor = torch.frombuffer(kept, dtype=torch.int32)
+    _reusing_freed_memory = [np.full(len(values), -1, np.int32) for _ in range(20)]
+    assert array.tolist() == tensor.tolist() == values.tolist()
