@@ -20,10 +20,6 @@ from megatron_rollout.types import GenerationRequest, SamplingParams
 pytestmark = pytest.mark.e2e
 EVENTS = {"stop", "length", "abort", "prefix hit", "retract", "update", "sleep"}
 DRAFTS = dict(speculative_adaptive=False)
-ROUNDING = (
-    "One logprob differs by 2.6e-5, because two rounding errors have opposite signs. Against transformers in float64, "
-    "the groups are off by -1.0e-5, one rank by 1.7e-5, and transformers in float32 by 1.6e-5."
-)
 
 
 @pytest.fixture(scope="module")
@@ -67,11 +63,7 @@ def test_four_ranks_equal_one(one_rank, four_ranks, models, model, options):
 @pytest.mark.parametrize(
     ("model", "options"),
     [
-        pytest.param(
-            "delta",
-            dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6),
-            marks=pytest.mark.xfail(reason=ROUNDING),
-        ),
+        ("delta", dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6)),
         ("mla", dict(max_tokens=65, async_scheduling=False)),
         ("mla", dict(max_tokens=100, speculative_algorithm="mtp", **DRAFTS)),
     ],
