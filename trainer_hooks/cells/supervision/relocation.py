@@ -46,6 +46,7 @@ class Relocation:
         self._requests: dict[Owner, _Request] = {}
         self._stuck: set[Owner] = set()
         self._slots: dict[Gpu, Slot] = {}
+        self._movers: dict[tuple[SlotTable, range], set[Owner]] = {}  # Those who share slots share their tries.
 
     def _append(self, kind: str, named: Named, place: Place, **fields: Any) -> None:
         with self._lock:
@@ -114,7 +115,8 @@ class Relocation:
             if not (all(slots[index].node for index in span) and (is_there or must_leave)):
                 return
             ledger.now = time.time()
-            tried = [other for other in ledger.tried_in_vain(owner) if other != place_of(failed_on)]
+            (movers := self._movers.setdefault((table, span), set())).add(owner)
+            tried = [other for one in movers for other in ledger.tried_in_vain(one) if other != place_of(failed_on)]
             may_request = len(tried) < _OTHER_PLACES
             if not (may_request or must_leave or owner in self._stuck):
                 logger.warning(
