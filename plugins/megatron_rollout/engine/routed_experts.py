@@ -36,7 +36,6 @@ class Int32Bytes:
     def __init__(self, pages: list[_Page], count: int) -> None:
         self._pages = pages
         self._length = 4 * count
-        self._whole: list[np.ndarray] = []
 
     def __len__(self) -> int:
         return self._length
@@ -56,9 +55,7 @@ class Int32Bytes:
 
     def __buffer__(self, flags: int) -> memoryview:
         # `frombuffer` releases the view at once. numpy then keeps this object alive, and with torch the caller must.
-        if not self._whole:
-            self._whole.append(self._read(0, self._length))
-        return self._whole[0].data
+        return memoryview(vars(self).setdefault("_viewed", self._read(0, self._length)))
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Buffer) and self[:] == bytes(other)
