@@ -210,9 +210,13 @@ class Ledger:
         """Return whether an owner that gets no new place should try an earlier one, where all may be well by now."""
         records = self.records[owner]
         cannot_work = here in records and records[here].is_doubtful
-        return cannot_work and any(
-            other & place and one.left_at < self.now - _RETURN_S for place, one in records.items()
-        )
+        left = [place for place, record in records.items() if record.left_at < self.now - _RETURN_S]
+        return cannot_work and any(other & place for place in left)
+
+    def may_work_now(self, owner: Owner, place: Place) -> bool:
+        """Return whether another cell or server has started on a place since this owner's last try there has failed."""
+        tried_at = own.failures[-1].time if (own := self.records[owner].get(place)) and own.is_doubtful else math.inf
+        return any(other & place and (record.since or 0.0) > tried_at for other, record in self._all())
 
     def rank(self, place: Place) -> tuple[bool, float]:
         """Return whether an unknown place would be better, and the failures per second. The lowest rank is the best."""
@@ -251,7 +255,5 @@ def _chance(count: int, extent: float, other_count: int, other_extent: float) ->
     total = count + other_count
     here, there = (math.log(part / (extent + other_extent)) for part in (extent, other_extent))
     # Exact binomial coefficients would take seconds after weeks of failed tries.
-    ways = {
-        k: math.lgamma(total + 1) - math.lgamma(k + 1) - math.lgamma(total - k + 1) for k in range(count, total + 1)
-    }
-    return sum(math.exp(ways[k] + k * here + (total - k) * there) for k in ways)
+    orders = {k: math.lgamma(k + 1) + math.lgamma(total - k + 1) for k in range(count, total + 1)}
+    return sum(math.exp(math.lgamma(total + 1) - orders[k] + k * here + (total - k) * there) for k in orders)

@@ -44,8 +44,7 @@ class Int32Bytes:
         if start >= stop:
             return np.empty(0, np.uint8)
         size = len(self._pages[0].values)
-        first = start // 4
-        end = (stop + 3) // 4
+        first, end = start // 4, (stop + 3) // 4
         offsets = range(first // size * size, end, size)
         wide = np.concatenate([self._pages[at // size].widened(slice(max(0, first - at), end - at)) for at in offsets])
         return wide.view(np.uint8)[start % 4 : start % 4 + stop - start]

@@ -123,3 +123,13 @@ def test_the_time_between_two_drivers_is_no_service_and_earlier_exclusions_are_p
 def test_the_ledger_needs_neither_ray_nor_torch():
     check = "import sys, trainer_hooks.ledger; assert not {'ray', 'torch', 'slime', 'miles'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", check], check=True)
+
+
+def test_a_place_may_work_again_once_another_cell_has_started_there():
+    ledger = Ledger([entry(0, "a", "serving", cell=1), entry(10, "a", "failed"), entry(20, "b", "serving", cell=2)])
+    assert not ledger.may_work_now(OWNER, place("a"))
+    for event in crashes("a", [30], cell=1):
+        ledger.see(event)
+    assert ledger.may_work_now(OWNER, place("a"))
+    ledger.see(entry(40, "a", "failed"))
+    assert not ledger.may_work_now(OWNER, place("a"))

@@ -112,7 +112,8 @@ class Relocation:
             place = place_of(slots[span.start : span.stop])
             is_there = place_of(failed_on) <= place
             must_leave = not ledger.proved.isdisjoint(place)
-            if not (all(slots[index].node for index in span) and (is_there or must_leave)):
+            may_leave = is_there and not ledger.may_work_now(owner, place_of(failed_on))
+            if not (all(slots[index].node for index in span) and (may_leave or must_leave)):
                 return
             ledger.now = time.time()
             (movers := self._movers.setdefault((table, span), set())).add(owner)
