@@ -49,7 +49,7 @@ def test_no_rule_is_broken(seeds):
 def test_no_rule_is_broken_with_the_default_timeouts():
     outcomes = (
         simulate(seed, plan=draw(seed, default_timeouts=True))
-        for seed in (*range(15), 1907, 6133, 10042, 22591, 25790, 947204, 2096407)
+        for seed in (*range(15), 1907, 6133, 10042, 22591, 25790, 866054, 947204, 2096407)
     )
     assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}
 

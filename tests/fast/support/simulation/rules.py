@@ -43,6 +43,8 @@ class Rules:
     def note_driver(self):
         self._versions = {}
         self._deaths = {}
+        #: The slowest of this driver's first starts, which vary around `plan.start_s`.
+        self._first_start_s = 0.0
         self._diverged_in = None
         self._state_checks = set()
         self._rollouts = 0
@@ -139,7 +141,8 @@ class Rules:
         if supervised.started_on != supervised.place:
             return
         has_fault = server.is_stale or not server.accepts_weights
-        is_late = world.start_s > self.plan.start_s and kernel.now() - supervised.start_at > 3 * self.plan.start_s + 120
+        limit_s = 3 * self._first_start_s + 120
+        is_late = world.start_s > self.plan.start_s and kernel.now() - supervised.start_at > limit_s
         is_hindered = is_late or server.node.has("server_starts_fail") or world.storage.until["outage"]
         could_not_start = is_hindered and not server.joined
         senders = [state for state in world.cell_states.values() if state.holds_state]
@@ -175,6 +178,8 @@ class Rules:
             self._violate_if(
                 not is_crash, "a cell's death is taken for a crash, although none of its ranks has crashed"
             )
+        elif event.kind == "heal" and event["side"] == "trainer" and event["source"] is None:
+            self._first_start_s = max(self._first_start_s, event["start_seconds"])
         elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
             self._excluded -= places
         elif event.kind == "gpus_excluded":
