@@ -56,9 +56,8 @@ def judge(engine: Sequence[float], reference: Sequence[float], round_again: Call
     if not tolerances.any():
         return False, "a weight update has changed no logprob"
     if passed and tolerances.mean() > _MOST_TOLERANCE:
-        raise NotChecked(
-            f"rounding alone changes this model's logprobs by {tolerances.mean() / _FACTOR:.2f} on average"
-        )
+        effect = tolerances.mean() / _FACTOR
+        raise NotChecked(f"rounding alone changes this model's logprobs by {effect:.2f} on average")
     mean = f"{differences.mean():.4f} on average (limit {tolerances.mean():.4f})"
     return passed, f"logprobs differ by {mean} and {differences.max():.3f} at most (limit {tolerances.max():.3f})"
 
@@ -156,13 +155,15 @@ class Comparison:
         return self._compare(responses)
 
     def _drafts(self) -> Outcome:
-        """Repeat the same samples, which n-grams then predict, until the engine tries drafts again."""
-        prompts = self._prompts(4)
+        """Repeat the same samples, which n-grams then predict, until errors after drafts cannot pass as outliers."""
+        prompts, drafted = self._prompts(4), list[Response]()
         for _ in range(_DRAFTING_STEPS // self._tokens):
-            responses = self._server.generate(prompts, self._tokens)
-            if sum(one.accepted for one in responses) >= len(responses):
-                return self._compare(responses)
-        raise NotChecked("too few drafts were accepted")
+            drafted += [one for one in self._server.generate(prompts, self._tokens) if one.accepted]
+            if (accepted := sum(one.accepted for one in drafted)) >= 8 * _OUTLIERS:
+                break
+        if accepted <= _OUTLIERS:
+            raise NotChecked("too few drafts were accepted")
+        return self._compare(drafted)
 
     def _draws(self) -> Outcome:
         settings, gumbel = 2 * draws.SETTINGS, self._spec.engine.sampling_noise == "gumbel"
@@ -176,7 +177,7 @@ class Comparison:
     def _long_context(self, batch: int) -> Outcome:
         """Attention splits a long request among its workers, in one way if it is alone and in another beside others."""
         long = self._prompts(1, self._longest - self._tokens)
-        batches = long, long + self._prompts(batch - 1, self._tokens)
+        batches = long, long + self._prompts(batch - 1, 4)  # Short ones leave more workers to the long one.
         return self._compare([self._server.generate(prompts, self._tokens)[0] for prompts in batches])
 
     def _chunked_prefill(self) -> Outcome:
@@ -188,9 +189,8 @@ class Comparison:
 
     def _prefix_hit(self) -> Outcome:
         (first,) = self._server.generate(self._prompts(1), self._tokens)
-        responses = self._server.generate(
-            [first.prompt + rest for rest in self._prompts(8, self._tokens)], self._tokens
-        )
+        prompts = [first.prompt + rest for rest in self._prompts(8, self._tokens)]
+        responses = self._server.generate(prompts, self._tokens)
         if not any(one.cached for one in responses):
             raise NotChecked("no request hit the prefix cache")
         return self._compare(responses)

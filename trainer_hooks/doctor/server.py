@@ -106,10 +106,8 @@ class Server:
         responses = []
         for prompt, reply in zip(prompts, replies, strict=True):
             meta = reply["meta_info"]
-            if len(reply["output_ids"]) != tokens:
-                raise ServerFailed(
-                    f"a response has {len(reply['output_ids'])} of {tokens} tokens: {meta['finish_reason']}"
-                )
+            if (count := len(reply["output_ids"])) != tokens:
+                raise ServerFailed(f"a response has {count} of {tokens} tokens: {meta['finish_reason']}")
             logprobs = [entry[0] for entry in meta["output_token_logprobs"]]
             accepted, tops = meta.get("spec_accepted_drafts", 0), meta.get("output_top_logprobs", ())
             responses.append(Response(prompt, reply["output_ids"], logprobs, meta["cached_tokens"], accepted, tops))

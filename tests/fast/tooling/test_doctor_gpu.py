@@ -92,9 +92,10 @@ STRAY = "engine/runner.py", "torch.cuda.mem_get_info()[0]", "torch.cuda.mem_get_
     [
         pytest.param(CI_FAULTS["one random number"].change, "", "draws", id="counter"),
         pytest.param(CI_FAULTS["top-p without the temperature"].change, "", "draws", id="nucleus"),
+        # This batch merges two parts at a time. In a larger one, the long request would hardly get a third part.
         pytest.param(
             CI_FAULTS["a merge without rescaling"].change,
-            "--context-length 2048 --max-running-requests 37",
+            "--context-length 2048 --max-running-requests 20",
             "long context",
             id="merge",
         ),
