@@ -36,6 +36,7 @@ class Int32Bytes:
     def __init__(self, pages: list[_Page], count: int) -> None:
         self._pages = pages
         self._length = 4 * count
+        self._viewed: np.ndarray | None = None
 
     def __len__(self) -> int:
         return self._length
@@ -54,7 +55,8 @@ class Int32Bytes:
 
     def __buffer__(self, flags: int) -> memoryview:
         # `frombuffer` releases the view at once. numpy then keeps this object alive, and with torch the caller must.
-        return memoryview(vars(self).setdefault("_viewed", self._read(0, self._length)))
+        self._viewed = self._read(0, self._length) if self._viewed is None else self._viewed
+        return memoryview(self._viewed)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Buffer) and self[:] == bytes(other)
