@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+import importlib.util
 import random
 from dataclasses import dataclass
+from pathlib import Path
 
 #: The optimizer steps of each rollout. A cell dies in the first one.
 STEPS = (2, 1, 1)
@@ -121,6 +124,13 @@ class Trial:
         return 2 if self["layout"] in ("tp", "pp", "ep") else 1
 
 
+@functools.cache
+def _has_slimes_patch() -> bool:
+    """Return whether Megatron has slime's patch, without which it loads a padding flag as a tensor of the optimizer."""
+    optimizer = Path(importlib.util.find_spec("megatron.core").origin).with_name("optimizer")
+    return "pop('padding'" in (optimizer / "distrib_optimizer.py").read_text()
+
+
 def _is_comparable(trial: Trial, framework: str) -> bool:
     """Return whether the framework alone runs these options, with a result that does not depend on its DP size."""
     moe = trial["model"] == "moe"
@@ -130,7 +140,7 @@ def _is_comparable(trial: Trial, framework: str) -> bool:
     by_micro_batch |= (moe or mtp) and trial["layout"] == "tp"
     needs_tokens = mtp or trial["estimator"] == "reinforce++"
     # Megatron cannot load these checkpoints of its precision-aware optimizer.
-    unreadable = {"reshardable"} if framework == "slime" else OPTIONS["save"].keys() - {"no optimizer"}
+    unreadable = {"reshardable"} if _has_slimes_patch() else OPTIONS["save"].keys() - {"no optimizer"}
     return not any(
         (
             by_micro_batch and trial["batching"] != "single",

@@ -48,6 +48,11 @@ def test_drawn_options_in_bfloat16(make, seed):
     assert differences(make(trial, seed=seed)) == []
 
 
+def test_three_cells_agree_in_float32(make):
+    """Three cells scale a sample's loss by no power of two, which shows any step that rounds gradients to bfloat16."""
+    assert differences(make(Trial({"dtype": "float32", "cells": "3", "after a death": "wait"}))) == []
+
+
 def test_stale_samples_end_no_run(make):
     """All samples of the first rollout are masked, and one of the second."""
     job = make(Trial({"model": "mtp", "estimator": "reinforce++"}))
