@@ -176,7 +176,7 @@ def write_checkpoint(name: str, directory: Path) -> Path:
     from megatron_rollout.model.weights import hf_shapes
 
     path = write_config(name, directory, tokenizer=True)
-    device = "cuda" if torch.cuda.is_available() else "cpu"
+    device = f"cuda:{torch.cuda.current_device()}" if torch.cuda.is_available() else "cpu"  # Threads begin on GPU 0.
     shapes = list(hf_shapes(read_architecture(path)).items())
     files = 1 + sum(torch.Size(shape).numel() for _, shape in shapes) // 2**29  # Each file has about 1 GB.
 
