@@ -40,6 +40,7 @@ def start_ray(**options: Any) -> None:
     if os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0") == "0":  # Otherwise every worker runs uv again.
         ray._private.ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = False  # Ray reads the variable at its import.
     os.environ.setdefault("RAY_worker_niceness", "0")  # At the default of 15, other processes would starve the cells.
+    os.environ.setdefault("RAY_prestart_worker_first_driver", "0")  # `ray.init` would wait forever for one that dies.
     from megatron_rollout.device import gpu_count  # Imported late, because it loads torch.
 
     if local := "address" not in options:

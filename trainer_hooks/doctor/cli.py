@@ -79,9 +79,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--hf-checkpoint", default="", help="checkpoint to check; a Hub name is downloaded")
     parser.add_argument("--rollout-num-gpus-per-engine", type=int, default=1, help="GPUs per server (default: 1)")
     parser.add_argument("--gpu", action="store_true", help="check the server's results on this node's GPUs")
-    parser.add_argument(
-        "--colocate", action="store_true", help="with --gpu, free the weights too when the server sleeps"
-    )
+    parser.add_argument("--colocate", action="store_true", help="with --gpu, also free a sleeping server's weights")
     args, rest = parser.parse_known_args(argv)
     if rest and not args.gpu:
         parser.error(f"unrecognized arguments: {' '.join(rest)}; server flags need --gpu")

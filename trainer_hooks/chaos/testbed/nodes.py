@@ -93,8 +93,9 @@ def local_nodes(gpus: int) -> Iterator[Nodes]:
     # The path must be short, because Ray creates Unix sockets in it.
     with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp", ignore_cleanup_errors=True) as directory:
         os.environ["RAY_TMPDIR"] = directory  # Otherwise, `ray.init()` in other programs would find this cluster.
-        os.environ.update(RAY_worker_niceness="0", RAY_USAGE_STATS_ENABLED="0", RAY_enable_worker_prestart="0")
-        os.environ["TESTBED_GC_THRESHOLD"] = "100000"
+        os.environ.update(RAY_worker_niceness="0", RAY_USAGE_STATS_ENABLED="0", TESTBED_GC_THRESHOLD="100000")
+        # A driver would wait forever for a prestarted worker that dies.
+        os.environ.update(RAY_enable_worker_prestart="0", RAY_prestart_worker_first_driver="0")
         nodes = Nodes(gpus, f"{directory}/ray")
         try:
             nodes.add()
