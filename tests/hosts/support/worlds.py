@@ -12,6 +12,7 @@ import contextlib
 import copy
 import ctypes
 import functools
+import gc
 import multiprocessing
 import os
 import signal
@@ -129,6 +130,7 @@ class World:
 
 
 def _serve(actor: type[TrainActor], size: int, rank: int, port: int, pipe: Connection, log: Path) -> None:
+    gc.freeze()  # Destructors of the test process's garbage may wait for threads that a fork lacks.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # Ranks die with the test process.
     with log.open("a", buffering=1) as output:
         os.dup2(output.fileno(), 1)
