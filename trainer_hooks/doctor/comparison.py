@@ -31,6 +31,8 @@ from trainer_hooks.doctor.server import NotChecked, Response, Server
 _FACTOR = 3
 #: So many of the largest differences are left out, because a single flip of an expert can be far larger than all others.
 _OUTLIERS = 3
+#: With this many accepted drafts, errors after them outnumber the largest differences, which `judge` drops.
+_ENOUGH_DRAFTS = 8 * _OUTLIERS
 #: Rounding is measured up to so many times before a check fails. If flips are rare, one measurement may have none.
 _ROUNDINGS = 8
 #: Above this mean tolerance, wrong tokens could pass.
@@ -155,11 +157,11 @@ class Comparison:
         return self._compare(responses)
 
     def _drafts(self) -> Outcome:
-        """Repeat the same samples, which n-grams then predict, until errors after drafts cannot pass as outliers."""
+        """Repeat the same samples, which n-grams then predict, until enough drafts have been accepted."""
         prompts, drafted = self._prompts(4), list[Response]()
         for _ in range(_DRAFTING_STEPS // self._tokens):
             drafted += [one for one in self._server.generate(prompts, self._tokens) if one.accepted]
-            if (accepted := sum(one.accepted for one in drafted)) >= 8 * _OUTLIERS:
+            if (accepted := sum(one.accepted for one in drafted)) >= _ENOUGH_DRAFTS:
                 break
         if accepted <= _OUTLIERS:
             raise NotChecked("too few drafts were accepted")

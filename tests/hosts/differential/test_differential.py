@@ -49,7 +49,7 @@ def test_drawn_options_in_bfloat16(make, seed):
 
 
 def test_three_cells_agree_in_float32(make):
-    """Three cells scale a sample's loss by no power of two, which shows any step that rounds gradients to bfloat16."""
+    """Rounding to bfloat16 commutes with scaling by a power of two, so only a run with three cells can reveal it."""
     assert differences(make(Trial({"dtype": "float32", "cells": "3", "after a death": "wait"}))) == []
 
 
