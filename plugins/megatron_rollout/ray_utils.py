@@ -158,15 +158,19 @@ def _is_worker(pid: int) -> bool:
         return False
 
 
+def proc_file(pid: int, name: str) -> str:
+    """Return a process's file in /proc, or "" if the process is gone."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/{name}", errors="replace") as file:
+        return file.read()
+    return ""
+
+
 def process_stat(pid: int) -> tuple[str, int, int] | None:
     """Return (state, process group, session), or None if the process has exited.
 
     A zombie with remaining threads counts as alive, because those threads still hold memory and ports.
     """
-    try:
-        with open(f"/proc/{pid}/stat") as file:
-            fields = file.read().rsplit(")", 1)[1].split()
-    except OSError:
+    if not (fields := proc_file(pid, "stat").rpartition(")")[2].split()):
         return None
     state, group, session, threads = fields[0], int(fields[2]), int(fields[3]), int(fields[17])
     return None if state in ("Z", "X") and threads <= 1 else (state, group, session)

@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from megatron_rollout.ray_utils import proc_file
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.trials import Chaos, SessionFailed, Setup, SoakResult, TrainerRun, Trial, Verdict, survived
 from trainer_hooks.faults import Fault
@@ -218,8 +219,5 @@ def _rollouts(events: Iterable[Event]) -> int:
 
 
 def _resident_mb(pid: int) -> int:
-    try:
-        pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    except (OSError, IndexError):
-        return 0
-    return pages * os.sysconf("SC_PAGE_SIZE") >> 20
+    pages = proc_file(pid, "statm").split()
+    return int(pages[1]) * os.sysconf("SC_PAGE_SIZE") >> 20 if pages else 0

@@ -26,7 +26,7 @@ from typing import Any
 
 from megatron_rollout.fault_injection import HOWS
 from megatron_rollout.process import end_with_parent
-from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.ray_utils import proc_file, process_stat
 from megatron_rollout.threads import wait_until
 from trainer_hooks.audit import audit
 from trainer_hooks.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault, relative_distance
@@ -319,7 +319,7 @@ class TrainerRun:
 
     def left_behind(self) -> list[str]:
         """List the run's leaked processes and shared memory files. Ports are freed with their processes."""
-        processes = [f"process {pid} ({_proc_file(pid, 'comm').strip() or 'gone by now'})" for pid in self.pids]
+        processes = [f"process {pid} ({proc_file(pid, 'comm').strip() or 'gone by now'})" for pid in self.pids]
         self._note_shared_memory()
         files = self.shared_memory.intersection(os.listdir(_SHARED))
         return processes + [f"shared memory {name}" for name in sorted(files)]
@@ -416,14 +416,7 @@ def _events(output: Path) -> list[Event]:
     return read_events(log) if log.exists() else []
 
 
-def _proc_file(pid: int, name: str) -> str:
-    """Return a process's file in /proc, or "" if the process is gone."""
-    with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/{name}").read_text()
-    return ""
-
-
 def _owned_by(pid: int, names: set[str]) -> set[str]:
     """Return the shared memory files in `names` that `pid` has mapped or that torch named after it."""
-    mapped = _proc_file(pid, "maps")
+    mapped = proc_file(pid, "maps")
     return {name for name in names if f" {_SHARED}/{name}\n" in mapped or name.startswith(f"torch_{pid}_")}

@@ -1,7 +1,7 @@
 """In slime's own train.py, the requests of a killed server continue from their partial responses."""
 
 import asyncio
-import os
+import signal
 import threading
 import time
 from array import array
@@ -9,13 +9,13 @@ from base64 import b64decode
 from pathlib import Path
 
 import httpx
-import psutil
 import pytest
 import torch
 from framework_runs import LIMIT_S, PYTHON, running
 from moe_job import make_moe_job
 
 from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.nodes import send, session_commands
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.log import read_events
 
@@ -52,11 +52,10 @@ def kill_a_server_in_the_middle(args):
         post(victim, "pause_generation", mode="in_place")
         saved, port = partial(victim), str(httpx.URL(victim).port)
         time.sleep(6)
-        for process in psutil.process_iter(["cmdline"]):
-            words = process.info["cmdline"] or []
-            if "megatron_rollout.serve" in words and port in words and os.getsid(process.pid) == os.getsid(0):
+        for process, words in session_commands().items():
+            if "megatron_rollout.serve" in words and port in words:
                 for one in (*process.children(), process):
-                    one.kill()
+                    send(one.pid, signal.SIGKILL)
                 break
         time.sleep(6)
         torch.save((saved, len(partial(survivor))), Path(args.output_dir) / "saved.pt")

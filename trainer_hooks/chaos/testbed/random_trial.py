@@ -6,8 +6,6 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
-import os
 import signal
 import subprocess
 import sys
@@ -22,7 +20,7 @@ import psutil
 from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.chaos.schedules import CELL_SIZE, CELLS, FAULTY_ROLLOUT, SETTLED_ROLLOUT, Mishap, Schedule, draw
 from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes, session_commands
+from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes, send, session_commands
 from trainer_hooks.chaos.testbed.scenarios import GATED, GatedRun, ScenarioFailed, expect, is_healthy_server, port_of
 from trainer_hooks.chaos.testbed.train_host import live_options
 
@@ -92,7 +90,7 @@ class Trial(GatedRun):
 
     def _begin_faults(self) -> None:
         self._ranks = self._rank_pids()
-        self._servers = sorted(_servers(), key=lambda server: port_of(server.cmdline()))
+        self._servers = [server for server, _ in sorted(_servers().items(), key=lambda one: port_of(one[1]))]
         sizes = CELLS * CELL_SIZE, self._schedule.servers
         expect("ranks and servers before the faults", (len(self._ranks), len(self._servers)), sizes)
         if self._schedule.point != "generate":
@@ -113,7 +111,7 @@ class Trial(GatedRun):
         if not schedule.delay_s:
             self._cause(second)
         if held not in self._stopped:
-            _send(held, signal.SIGCONT)
+            send(held, signal.SIGCONT)
         if schedule.delay_s:
             time.sleep(schedule.delay_s)
             self._cause(second)
@@ -123,15 +121,15 @@ class Trial(GatedRun):
         getattr(self, f"_{fault.kind.replace('-', '_')}")(fault.target)
 
     def _rank_killed(self, rank: int) -> None:
-        _send(self._ranks[rank], signal.SIGKILL)
+        send(self._ranks[rank], signal.SIGKILL)
 
     def _rank_frozen(self, rank: int) -> None:
         self._stopped.add(self._ranks[rank])
-        _send(self._ranks[rank], signal.SIGSTOP)
+        send(self._ranks[rank], signal.SIGSTOP)
 
     def _rank_paused(self, rank: int) -> None:
         self._rank_frozen(rank)
-        self._later(lambda: _send(self._ranks[rank], signal.SIGCONT))
+        self._later(lambda: send(self._ranks[rank], signal.SIGCONT))
 
     def _replacement_killed(self, _: int) -> None:
         """Kill the next incarnation as soon as it has processes, which is while it starts or heals."""
@@ -139,7 +137,7 @@ class Trial(GatedRun):
 
         def kill() -> None:
             self._until(lambda: set(self._cells()[cell]["pids"]) - set(self._ranks), "a replacement")
-            _send(self._cells()[cell]["pids"][-1], signal.SIGKILL)
+            send(self._cells()[cell]["pids"][-1], signal.SIGKILL)
 
         self._tasks.append(self._threads.submit(kill))
 
@@ -148,7 +146,7 @@ class Trial(GatedRun):
         self._later(self._nodes.add)
 
     def _server_killed(self, number: int) -> None:
-        _send(self._servers[number].pid, signal.SIGKILL)
+        send(self._servers[number].pid, signal.SIGKILL)
 
     def _all_servers_killed(self, _: int) -> None:
         for number in range(len(self._servers)):
@@ -160,10 +158,10 @@ class Trial(GatedRun):
     def _router_paused(self, _: int) -> None:
         router = self._router()
         router.suspend()
-        self._later(lambda: _send(router.pid, signal.SIGCONT))
+        self._later(lambda: send(router.pid, signal.SIGCONT))
 
     def _manager_killed(self, _: int) -> None:
-        _send(self._manager, signal.SIGKILL)
+        send(self._manager, signal.SIGKILL)
 
     def _driver_killed(self, _: int) -> None:
         self._killed_driver = self.driver
@@ -197,13 +195,8 @@ class Trial(GatedRun):
             time.sleep(0.2)
 
 
-def _send(pid: int, number: signal.Signals) -> None:
-    with contextlib.suppress(ProcessLookupError):  # The other fault has taken it.
-        os.kill(pid, number)
-
-
-def _servers() -> list[psutil.Process]:
-    return [process for process, words in session_commands().items() if "megatron_rollout.serve" in words]
+def _servers() -> dict[psutil.Process, list[str]]:
+    return {process: words for process, words in session_commands().items() if "megatron_rollout.serve" in words}
 
 
 def _job_processes() -> list[str]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -21,12 +20,12 @@ from typing import Any
 import httpx
 import psutil
 
-from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.ray_utils import proc_file, process_stat
 from megatron_rollout.threads import wait_until
 from trainer_hooks.chaos.testbed import gates
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes
+from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes, send
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.log import Event, read_events
 
@@ -126,13 +125,13 @@ class Scenarios(GatedRun):
         self._gate.unlink()
         self._until(lambda: not (self._output / "pause").exists())
         time.sleep(30.0)
-        os.kill(pid, signal.SIGCONT)
+        send(pid, signal.SIGCONT)
         self._arrive()
         expect("deaths", self._deaths(), [])
         expect("decisions", {event["decision"] for event in self._events("decision")}, {"commit"})
 
     def server_killed(self) -> None:
-        next(one for one in self._nodes.job_processes() if "megatron_rollout.serve" in one.cmdline()).kill()
+        self._servers()[0].kill()
         killed = time.time()
         self._advance()
         expect("deaths", self._deaths(), ["rollout"])
@@ -156,9 +155,13 @@ class Scenarios(GatedRun):
             expect("cells", self._in_service()[0], 2)
         self._expect_engine_back()
 
+    def _servers(self) -> list[psutil.Process]:
+        processes = self._nodes.job_processes()
+        return [one for one in processes if "megatron_rollout.serve" in proc_file(one.pid, "cmdline").split("\0")]
+
     def _expect_engine_back(self) -> None:
         """Wait for an engine that starts in the background, and expect it to receive the next weights."""
-        self._until(lambda: sum(map(is_healthy_server, self._nodes.job_processes())) == 2)
+        self._until(lambda: sum(map(is_healthy_server, self._servers())) == 2)
         time.sleep(_POLL_S)
         self._advance()
         expect("cells and engines", self._in_service(), (2, 2))
@@ -170,9 +173,8 @@ class Scenarios(GatedRun):
         """The servers die while the router is frozen, so that it misses their removal. No checkpoint is needed."""
         router = self._router()
         router.suspend()
-        for process in self._nodes.job_processes():
-            if "megatron_rollout.serve" in process.cmdline():
-                process.kill()
+        for process in self._servers():
+            send(process.pid, signal.SIGKILL)
         time.sleep(_ROUTER_PAUSE_S)
         router.resume()
         self._advance()
@@ -203,7 +205,7 @@ class Scenarios(GatedRun):
         def lose_node() -> list[int]:
             pids = self._rank_pids()
             self._nodes.kill(self._worker)
-            return [pid for pid in pids if process_stat(pid)]
+            return pids
 
         self._lose_everything(lose_node)
         expect("cells", len(self._cells()), 1)
@@ -221,7 +223,7 @@ class Scenarios(GatedRun):
         self._advance(3)
         lost, processes, pids = self.rollout - 1, self._nodes.job_processes(), victims()
         for pid in pids:
-            os.kill(pid, signal.SIGKILL)
+            send(pid, signal.SIGKILL)
         self._gate.unlink()
         self._expect_gone(processes)
         if self.driver.pid in pids:
