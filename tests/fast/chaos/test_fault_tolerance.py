@@ -94,6 +94,7 @@ def test_the_same_command_resumes_after_the_driver_dies(tmp_path: Path) -> None:
         return any(e.kind == kind and all(e[name] == value for name, value in fields.items()) for e in events)
 
     with TrainerRun(output, options) as first:
+        wait_for(lambda: first.process.poll() is not None or happened("checkpoint"), SESSION_S)
         wait_for(lambda: first.process.poll() is not None or happened("accepted", rollout_id=5), SESSION_S)
         first.process.kill()
         first.process.wait()

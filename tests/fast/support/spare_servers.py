@@ -9,9 +9,8 @@ from pathlib import Path
 
 import httpx
 import pytest
-from dist_utils import wait_for
+from dist_utils import find_free_port, wait_for
 
-from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.process import Server, StandbyServer, server_command
@@ -30,8 +29,7 @@ def check_takeover_and_copy(directory, sender_tp=1, **shape):
     with contextlib.ExitStack() as stack:
 
         def start(standby=None, **options):
-            with bind_socket("127.0.0.1") as free:
-                port = free.getsockname()[1]
+            port = find_free_port()
             server = Server(server_command(args), {"model_path": args.hf_checkpoint, "port": port, **options}, standby)
             stack.callback(os.kill, server.pid, signal.SIGKILL)
             server.wait_until_healthy(url := f"http://127.0.0.1:{port}", None)

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import json
 import re
-import socket
 import subprocess
 import sys
 import threading
@@ -23,6 +22,7 @@ import httpx
 import transformers
 import uvicorn
 from aiohttp import web
+from dist_utils import find_free_port
 from framework_modules import framework_module
 from framework_runs import PYTHON
 
@@ -32,11 +32,6 @@ from trainer_hooks.frameworks.servers.router import HttpRouter, extend_retries
 
 #: Seconds after which a dead worker leaves sglang-router. The supervisor takes up to 2 s.
 NOTICED_S = 1.0
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as one:
-        return one.getsockname()[1]
 
 
 def wait_for(condition, limit_s=60):
@@ -88,7 +83,7 @@ class Tap:
     """One worker. It runs in the stack's background loop."""
 
     def __init__(self, stack):
-        self.stack, self.port, self.alive = stack, free_port(), False
+        self.stack, self.port, self.alive = stack, find_free_port(), False
         self.url = f"http://127.0.0.1:{self.port}"
 
     async def start(self):
@@ -121,14 +116,15 @@ class Tap:
                 await asyncio.sleep(0.1)
                 self.die()
                 return response
+            if generates:  # The client may send its next request as soon as it has this answer.
+                script.note_delivery()
+            dies = generates and script.kills("between")
             await response.prepare(request)
             async for chunk in reply.content.iter_any():
                 await response.write(chunk)
             await response.write_eof(b"" if is_stream else first)
-        if generates:
-            script.note_delivery()
-            if script.kills("between"):
-                self.die()
+        if dies:
+            self.die()
         return response
 
 
@@ -148,7 +144,7 @@ class Stack:
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
         exits.callback(self.loop.call_soon_threadsafe, self.loop.stop)
-        self.taps, self.ports, self.removal = [Tap(self), Tap(self)], {"sglang": free_port()}, None
+        self.taps, self.ports, self.removal = [Tap(self), Tap(self)], {"sglang": find_free_port()}, None
         self.port = self.ports["sglang"]
         self._start_sglang_router()
 
@@ -161,7 +157,7 @@ class Stack:
     def _start_sglang_router(self):
         """Start it with the launcher's retries, and as slime does without any means to notice a death."""
         extend_retries(args := SimpleNamespace(router_retry_max_retries=5, router_retry_max_backoff_ms=30_000))
-        flags = f"""--host 127.0.0.1 --port {self.port} --prometheus-host 127.0.0.1 --prometheus-port {free_port()}
+        flags = f"""--host 127.0.0.1 --port {self.port} --prometheus-host 127.0.0.1 --prometheus-port {find_free_port()}
             --retry-max-retries {args.router_retry_max_retries} --retry-max-backoff-ms {args.router_retry_max_backoff_ms}
             --disable-circuit-breaker --health-check-interval-secs 3600
             --worker-startup-check-interval 1 --log-level error"""
@@ -173,7 +169,9 @@ class Stack:
 
     def serve(self, app):
         """Run one of Miles' apps in a thread, and return its port."""
-        server = uvicorn.Server(uvicorn.Config(app, host="127.0.0.1", port=(port := free_port()), log_level="critical"))
+        server = uvicorn.Server(
+            uvicorn.Config(app, host="127.0.0.1", port=(port := find_free_port()), log_level="critical")
+        )
         threading.Thread(target=server.run, daemon=True).start()
         self.exits.callback(setattr, server, "should_exit", True)
         wait_for(lambda: server.started)

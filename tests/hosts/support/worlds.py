@@ -98,7 +98,9 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
 
 
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
+    """Return a port in TIME_WAIT. torch's store can bind it, but the kernel gives it to no one else for a minute."""
+    with socket.create_server(("127.0.0.1", 0)) as free, socket.create_connection(free.getsockname()):
+        free.accept()[0].close()
         return free.getsockname()[1]
 
 
