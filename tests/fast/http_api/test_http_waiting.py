@@ -14,7 +14,7 @@ from tiny_vlms import END, PAD, START
 
 pytestmark = pytest.mark.e2e
 PROMPT = [5, 6, 7, 8]
-CHAT = {"messages": [{"role": "user", "content": "Hello"}], "max_tokens": 8, "ignore_eos": True}
+CHAT = {"messages": [{"role": "user", "content": "Hello"}], "max_tokens": 8, "ignore_eos": True, "seed": 1}
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +31,8 @@ def trainer(one_rank, policies):
 def queue(trainer, path="/generate", *, tokens=8, n=1, **body):
     """Send a call, and return it once the engine has it."""
     if path == "/generate":
-        body = {"input_ids": PROMPT, "sampling_params": {"max_new_tokens": tokens, "n": n, "ignore_eos": True}} | body
+        sampling = {"max_new_tokens": tokens, "n": n, "ignore_eos": True, "sampling_seed": 1}
+        body = {"input_ids": PROMPT, "sampling_params": sampling} | body
     before = _submitted(trainer)
     call = Call(trainer.http.base_url, path, body).send()
     wait_for(lambda: _submitted(trainer) > before)
@@ -44,11 +45,8 @@ def _submitted(trainer):
 
 
 def generate(trainer, **body):
-    return (
-        Call(trainer.http.base_url, "/generate", {"input_ids": PROMPT, "sampling_params": {"max_new_tokens": 2}} | body)
-        .send()
-        .finish()
-    )
+    body = {"input_ids": PROMPT, "sampling_params": {"max_new_tokens": 2, "sampling_seed": 1}} | body
+    return Call(trainer.http.base_url, "/generate", body).send().finish()
 
 
 def check(trainer, call, adapter=""):

@@ -23,7 +23,7 @@ def test_images_survive_a_dead_cell_and_are_captured(tmp_path):
     data = batch([[1, START, *[PAD] * 12, END]] * 8, images=[load_image(uri) for uri in uris])
     options = dict(cluster=actor, hf_checkpoint=str(tmp_path), processor=reference.processor, keep_partial=True)
     with local_ray(num_cpus=3), ThreadPoolExecutor(1) as thread:
-        sampling = SamplingParams(max_new_tokens=200, ignore_eos=True)
+        sampling = SamplingParams(max_new_tokens=200, ignore_eos=True, seed=1)
         generation = MegatronGeneration(config(num_rollout_cells=2), sampling=sampling, **options)
         try:
             survivor, victim = (url.removesuffix("/v1") for url in generation.dp_openai_server_base_urls)
