@@ -25,8 +25,6 @@ PICTURES = [picture(32, 32, seed=seed) for seed in range(3)]
 #: The prompts begin alike, so that they meet in the prefix cache.
 SYSTEM = "You are a careful assistant. Answer briefly, and say when you do not know."
 ABORT_WAIT_S = 30
-#: The timing decides what is sampled, and the reference would take a sampled START and PAD for an image.
-STOP = {"stop_token_ids": [START]}
 
 
 @dataclass
@@ -86,11 +84,11 @@ class Episode:
         body = {"rid": next(self.rids), "lora_path": self.adapter or None, "stream": choose([False, False, True])}
         if self.path == "/generate":
             scores = self.random.random() < 0.2
-            sampling = {"max_new_tokens": 0 if scores else tokens, "n": count, "sampling_seed": seed} | STOP
+            sampling = {"max_new_tokens": 0 if scores else tokens, "n": count, "sampling_seed": seed}
             body |= {"input_ids": self.ids, "image_data": self.images, "sampling_params": sampling}
             body |= {"logprob_start_len": 0} if scores else {}
         else:
-            body |= {"max_tokens": tokens, "n": count, "seed": seed} | STOP
+            body |= {"max_tokens": tokens, "n": count, "seed": seed}
             body |= {"prompt": self.ids} if self.path == "/v1/completions" else {"messages": self.messages}
         return Turn(body["rid"], self.adapter, self.images, count, Period(None), Call(self.url, self.path, body))
 

@@ -52,6 +52,10 @@ def _generate_calls(http, reference):
     turn = post(dict(input_ids=[*history, START, PAD, END, 9], image_data=[WIDE, TALL])).json()
     assert turn["meta_info"]["cached_tokens"] == 48
     yield _difference(reference, turn, [WIDE, TALL])
+    only_pads = dict(max_new_tokens=2, logit_bias={PAD: 100})
+    begun = post(dict(input_ids=[START, PAD, END, START], image_data=WIDE, sampling_params=only_pads)).json()
+    assert begun["output_ids"] == [PAD, PAD]  # They look like the beginning of a second image.
+    yield _difference(reference, begun, [WIDE])
     batch = post(dict(text=["text", TAG], image_data=[None, {"url": TWIN}])).json()
     yield from (_difference(reference, reply, uris) for reply, uris in zip(batch, ([], [TWIN]), strict=True))
 

@@ -78,9 +78,11 @@ class Reference:
     def logprobs(self, ids, uris):
         """Return the logprob of each token but the first."""
         tokens, images, inner = torch.tensor([ids]), self.inputs(uris), self.model.model
-        types = [0]
+        types, left = [0], len(uris or ())  # After the last image, even START and PAD are sampled tokens.
         for before, token in zip(ids, ids[1:], strict=False):
-            types.append(int(token == PAD and (before == START or types[-1])))
+            begins = (before, token) == (START, PAD) and left > 0
+            left -= begins
+            types.append(int(begins or (token == PAD and types[-1])))
         types = torch.tensor([types])
         # transformers cannot take a sampled placeholder, so it gets another token with the same embedding.
         hidden, inner.rope_deltas = inner.get_input_embeddings()(tokens), None
