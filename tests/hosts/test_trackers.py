@@ -35,4 +35,6 @@ def test_trackers_show_a_death_in_a_run_with_a_token(tmp_path, monkeypatch):
     assert rows[0]["perf/goodput"] == 1 > rows[1]["perf/goodput"]
     assert rows[2]["train/loss"] == pytest.approx(sum(curve("train/loss")[4:]) / 2, abs=1e-6)
     assert all(0 < row["rollout/reward"] < 1 for row in rows)
+    suffixes = {path.name.split("-", 4)[4] for path in tmp_path.glob("wandb/offline-run-*-*-????????")}
+    assert len(suffixes) == 2, "the folders of the cells must differ even if they start in the same second"
     assert any(b"perf/goodput" in path.read_bytes() for path in tmp_path.glob("wandb/offline-*/*.wandb"))

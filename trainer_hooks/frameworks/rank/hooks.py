@@ -8,6 +8,8 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import os
+import secrets
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
@@ -159,6 +161,8 @@ def _checkpoints(rank: FrameworkRank, model: ModuleType) -> None:
 
 def log_once(rank: FrameworkRank, trackers: ModuleType) -> None:
     """Let only the first cell call `trackers.log`, and not for skipped steps."""
+    # Cells join the W&B run at once. If two chose the same folder, one would save nothing of an offline run.
+    os.environ["WANDB_X_SYNC_DIR_SUFFIX"] = secrets.token_hex(4)
     rank.tracker = RankTracker(trackers.log)
 
     @wrapper_of(trackers, "log")
