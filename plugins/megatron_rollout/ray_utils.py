@@ -94,6 +94,12 @@ def local_pids(identities: Sequence[tuple[str, int]]) -> list[int]:
     ]
 
 
+def send_signal(pid: int, number: signal.Signals) -> None:
+    """Send a signal, unless the process has ended since it was listed."""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, number)
+
+
 #: Seconds to let Ray stop a worker before sending SIGKILL, which Ray would log as an unexpected death.
 _RAY_KILL_GRACE_S = 1.0
 
@@ -113,8 +119,7 @@ def kill_actors(actors: Sequence[Any], pids: Sequence[int], timeout_s: float = 1
         for one in left:
             if waited < _RAY_KILL_GRACE_S and one in pids and not _is_stopped(one):
                 continue
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(one, signal.SIGKILL)
+            send_signal(one, signal.SIGKILL)
         if waited > timeout_s:
             raise TimeoutError(f"processes {left} are still there {timeout_s} s after SIGKILL")
         time.sleep(0.02)

@@ -26,7 +26,7 @@ from typing import Any
 
 from megatron_rollout.fault_injection import HOWS
 from megatron_rollout.process import end_with_parent
-from megatron_rollout.ray_utils import proc_file, process_stat
+from megatron_rollout.ray_utils import proc_file, process_stat, send_signal
 from megatron_rollout.threads import wait_until
 from trainer_hooks.audit import audit
 from trainer_hooks.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault, relative_distance
@@ -333,8 +333,7 @@ class TrainerRun:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self.process.wait(20.0)
         for pid in self.pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
         self.process.wait(20.0)
 
 

@@ -49,7 +49,7 @@ def test_drawn_options_in_bfloat16(make, seed):
 
 
 def test_three_cells_agree_in_float32(make):
-    """Rounding to bfloat16 commutes with scaling by a power of two, so only a run with three cells can reveal it."""
+    """Scaling by a power of two hides gradients that are rounded to bfloat16, so the test needs three cells."""
     assert differences(make(Trial({"dtype": "float32", "cells": "3", "after a death": "wait"}))) == []
 
 

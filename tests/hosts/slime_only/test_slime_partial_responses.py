@@ -14,8 +14,9 @@ import torch
 from framework_runs import LIMIT_S, PYTHON, running
 from moe_job import make_moe_job
 
+from megatron_rollout.ray_utils import send_signal
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.nodes import send, session_commands
+from trainer_hooks.chaos.testbed.nodes import session_commands
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.log import read_events
 
@@ -55,7 +56,7 @@ def kill_a_server_in_the_middle(args):
         for process, words in session_commands().items():
             if "megatron_rollout.serve" in words and port in words:
                 for one in (*process.children(), process):
-                    send(one.pid, signal.SIGKILL)
+                    send_signal(one.pid, signal.SIGKILL)
                 break
         time.sleep(6)
         torch.save((saved, len(partial(survivor))), Path(args.output_dir) / "saved.pt")

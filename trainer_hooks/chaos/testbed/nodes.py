@@ -15,7 +15,7 @@ from ray.cluster_utils import Cluster
 
 from megatron_rollout.patches import patched
 from megatron_rollout.placement import without_api_server
-from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.ray_utils import process_stat, send_signal
 
 
 class Nodes:
@@ -52,7 +52,7 @@ class Nodes:
         """Kill a node and every process on it without notice."""
         raylet = psutil.Process(node.all_processes["raylet"][0].process.pid)
         for process in [raylet, *raylet.children(recursive=True)]:
-            send(process.pid, signal.SIGKILL)
+            send_signal(process.pid, signal.SIGKILL)
         self.cluster.remove_node(node, allow_graceful=False)
 
     def job_processes(self) -> list[psutil.Process]:
@@ -74,12 +74,6 @@ def session_commands() -> dict[psutil.Process, list[str]]:
             if (stat := process_stat(pid)) and stat[2] == os.getsid(0):
                 found[psutil.Process(pid)] = psutil.Process(pid).cmdline()
     return found
-
-
-def send(pid: int, number: signal.Signals) -> None:
-    """Send a signal, unless the process has ended since it was listed."""
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, number)
 
 
 def listener(port: int | None) -> psutil.Process:

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import psutil
 
-from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.ray_utils import process_stat, send_signal
 from trainer_hooks.chaos.schedules import CELL_SIZE, CELLS, FAULTY_ROLLOUT, SETTLED_ROLLOUT, Mishap, Schedule, draw
 from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes, send, session_commands
+from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes, session_commands
 from trainer_hooks.chaos.testbed.scenarios import GATED, GatedRun, ScenarioFailed, expect, is_healthy_server, port_of
 from trainer_hooks.chaos.testbed.train_host import live_options
 
@@ -111,7 +111,7 @@ class Trial(GatedRun):
         if not schedule.delay_s:
             self._cause(second)
         if held not in self._stopped:
-            send(held, signal.SIGCONT)
+            send_signal(held, signal.SIGCONT)
         if schedule.delay_s:
             time.sleep(schedule.delay_s)
             self._cause(second)
@@ -121,15 +121,15 @@ class Trial(GatedRun):
         getattr(self, f"_{fault.kind.replace('-', '_')}")(fault.target)
 
     def _rank_killed(self, rank: int) -> None:
-        send(self._ranks[rank], signal.SIGKILL)
+        send_signal(self._ranks[rank], signal.SIGKILL)
 
     def _rank_frozen(self, rank: int) -> None:
         self._stopped.add(self._ranks[rank])
-        send(self._ranks[rank], signal.SIGSTOP)
+        send_signal(self._ranks[rank], signal.SIGSTOP)
 
     def _rank_paused(self, rank: int) -> None:
         self._rank_frozen(rank)
-        self._later(lambda: send(self._ranks[rank], signal.SIGCONT))
+        self._later(lambda: send_signal(self._ranks[rank], signal.SIGCONT))
 
     def _replacement_killed(self, _: int) -> None:
         """Kill the next incarnation as soon as it has processes, which is while it starts or heals."""
@@ -137,7 +137,7 @@ class Trial(GatedRun):
 
         def kill() -> None:
             self._until(lambda: set(self._cells()[cell]["pids"]) - set(self._ranks), "a replacement")
-            send(self._cells()[cell]["pids"][-1], signal.SIGKILL)
+            send_signal(self._cells()[cell]["pids"][-1], signal.SIGKILL)
 
         self._tasks.append(self._threads.submit(kill))
 
@@ -146,7 +146,7 @@ class Trial(GatedRun):
         self._later(self._nodes.add)
 
     def _server_killed(self, number: int) -> None:
-        send(self._servers[number].pid, signal.SIGKILL)
+        send_signal(self._servers[number].pid, signal.SIGKILL)
 
     def _all_servers_killed(self, _: int) -> None:
         for number in range(len(self._servers)):
@@ -158,10 +158,10 @@ class Trial(GatedRun):
     def _router_paused(self, _: int) -> None:
         router = self._router()
         router.suspend()
-        self._later(lambda: send(router.pid, signal.SIGCONT))
+        self._later(lambda: send_signal(router.pid, signal.SIGCONT))
 
     def _manager_killed(self, _: int) -> None:
-        send(self._manager, signal.SIGKILL)
+        send_signal(self._manager, signal.SIGKILL)
 
     def _driver_killed(self, _: int) -> None:
         self._killed_driver = self.driver

@@ -20,12 +20,12 @@ from typing import Any
 import httpx
 import psutil
 
-from megatron_rollout.ray_utils import proc_file, process_stat
+from megatron_rollout.ray_utils import proc_file, process_stat, send_signal
 from megatron_rollout.threads import wait_until
 from trainer_hooks.chaos.testbed import gates
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes, send
+from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.log import Event, read_events
 
@@ -125,7 +125,7 @@ class Scenarios(GatedRun):
         self._gate.unlink()
         self._until(lambda: not (self._output / "pause").exists())
         time.sleep(30.0)
-        send(pid, signal.SIGCONT)
+        send_signal(pid, signal.SIGCONT)
         self._arrive()
         expect("deaths", self._deaths(), [])
         expect("decisions", {event["decision"] for event in self._events("decision")}, {"commit"})
@@ -174,7 +174,7 @@ class Scenarios(GatedRun):
         router = self._router()
         router.suspend()
         for process in self._servers():
-            send(process.pid, signal.SIGKILL)
+            send_signal(process.pid, signal.SIGKILL)
         time.sleep(_ROUTER_PAUSE_S)
         router.resume()
         self._advance()
@@ -223,7 +223,7 @@ class Scenarios(GatedRun):
         self._advance(3)
         lost, processes, pids = self.rollout - 1, self._nodes.job_processes(), victims()
         for pid in pids:
-            send(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
         self._gate.unlink()
         self._expect_gone(processes)
         if self.driver.pid in pids:
