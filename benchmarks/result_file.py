@@ -24,7 +24,9 @@ def machine() -> dict[str, Any]:
 
 
 def commit() -> str:
-    """Return the current commit, or "" outside a repository."""
+    """Return the current commit. A copy without git's files takes it from SOURCE_COMMIT, and otherwise has ""."""
+    if given := os.environ.get("SOURCE_COMMIT"):
+        return given
     return subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, cwd=Path(__file__).parent
     ).stdout.strip()

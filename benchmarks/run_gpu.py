@@ -3,8 +3,8 @@
     python benchmarks/run_gpu.py [--sglang-python COMMAND] [--newest-python COMMAND] [--output runs/gpu]
                                  [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
-STEPS is the list of everything that needs a GPU. Its steps up to `training-speed` are planned to take 25 minutes on one
-H200 with 16 cores. The comparisons with SGLang run only with --sglang-python, and the tests of torch's new NCCL backend
+STEPS is the list of everything that needs a GPU. It begins with the comparisons with SGLang, which give the
+README's figures and run only with --sglang-python. The tests of torch's new NCCL backend run
 only with --newest-python. The engine's tests need the extras `gpu` and `fla`.
 
 Each step has its own time limit, log and output folder, and a failure does not stop the others. A second run skips
@@ -70,12 +70,8 @@ def _beside_sglang(model: str, *options: str, deep_gemm: bool = False) -> str:
 _ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs"
 _GENERATION = "benchmarks/bench_generation.py --output {out}/results.json --points"
 STEPS = (
-    # These tests spend most of their time compiling kernels, so they share the GPU.
-    Step("engine", _tests(_ENGINE, "-n 10 -m 'not alone'"), 420),
-    Step("engine-alone", _tests(_ENGINE, "-m alone"), 120),
-    Step("devices", _tests("devices prompt_scores"), 180),
-    # The target is the verdict PASSED within a few minutes.
-    Step("doctor", "benchmarks/run_doctor.py qwen3-4b --colocate --enable-lora --mem-fraction-static 0.7", 420, ""),
+    # The comparisons need a GPU that nothing else uses. The target for these ratios is 1.1.
+    Step("sglang-4b", _beside_sglang("qwen3-4b", "--workloads short document agent math"), 480, ""),
     # The targets are a `math` of 1.3, and a `worst` of 0.98, with which servers may draft by default.
     Step(
         "drafts",
@@ -83,6 +79,20 @@ STEPS = (
         360,
         "benchmarks/bench_speculation.py speed --figures math worst --quick",
     ),
+    # The targets for the ratios are 1.05 for Qwen3.5, 1.0 for FP8, and 1.1 for the shapes of one rank.
+    Step(
+        "sglang-qwen3.5", _beside_sglang("qwen3.5-4b", "--skip-logprobs"), 420, "benchmarks/bench_rollouts.py --quick"
+    ),
+    Step("deep-gemm", "env {sglang} benchmarks/compile_deep_gemm.py", 180, ""),
+    Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", "--skip-logprobs", deep_gemm=True), 300, ""),
+    Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 300, ""),
+    Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", "--skip-logprobs"), 420, ""),
+    # These tests spend most of their time compiling kernels, so they share the GPU.
+    Step("engine", _tests(_ENGINE, "-n 10 -m 'not alone'"), 420),
+    Step("engine-alone", _tests(_ENGINE, "-m alone"), 120),
+    Step("devices", _tests("devices prompt_scores"), 180),
+    # The target is the verdict PASSED within a few minutes.
+    Step("doctor", "benchmarks/run_doctor.py qwen3-4b --colocate --enable-lora --mem-fraction-static 0.7", 420, ""),
     # The target is a `speedup` of 1.5.
     Step(
         "speculation",
@@ -90,14 +100,6 @@ STEPS = (
         240,
         "benchmarks/bench_speculation.py speed --figures speedup --quick",
     ),
-    # The targets for the ratios are 1.05 for Qwen3.5, 1.0 for FP8, and 1.1 for the shapes of one rank.
-    Step(
-        "sglang-qwen3.5", _beside_sglang("qwen3.5-4b", "--skip-logprobs"), 420, "benchmarks/bench_rollouts.py --quick"
-    ),
-    Step("deep-gemm", "env {sglang} benchmarks/compile_deep_gemm.py", 180, ""),
-    Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", "--skip-logprobs", deep_gemm=True), 300, ""),
-    Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", "--skip-logprobs"), 420, ""),
-    Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 300, ""),
     Step("job-long", "benchmarks/bench_job.py --model qwen3-4b --long --num-rollout 3 --output {out}", 300, ""),
     Step("sampling", "benchmarks/bench_sampling.py", 90, "benchmarks/bench_sampling.py --quick"),
     # The target for `peak_gib` is 1.5.
@@ -134,7 +136,7 @@ STEPS = (
     ),
     # These agents exceed the cache. The target for the ratio is 2.
     Step("sglang-agents", _beside_sglang("qwen3-4b", "--workloads agent_overflow --skip-logprobs"), 600, ""),
-    Step("sglang-4b", _beside_sglang("qwen3-4b"), 540, ""),
+    Step("sglang-4b-others", _beside_sglang("qwen3-4b", "--workloads short top_p stop tail3 overflow"), 540, ""),
     Step(
         "generation",
         f"{_GENERATION} 1.5b:256:128:256 1.5b:1024:128:256 1.5b:64:128:256",
