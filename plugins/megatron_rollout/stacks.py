@@ -1,0 +1,76 @@
+"""What a process that makes no progress is doing: whether it compiles, and the stacks of its threads."""
+
+from __future__ import annotations
+
+import faulthandler
+import functools
+import os
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from megatron_rollout.ray_utils import send_signal
+
+#: Seconds that one compilation may take. Five minutes are safe, and a hang in a compiler is noticed within six.
+COMPILE_S = 330.0
+#: Parts of the paths of the code that compiles or tunes kernels.
+_COMPILERS = (
+    "/triton/compiler/",
+    "/triton/runtime/autotuner.py",
+    "/triton/runtime/build.py",
+    "/cutlass/base_dsl/",
+    "/tilelang/jit/",
+    "/torch/_dynamo/convert_frame.py",
+    "/torch/_inductor/compile_fx.py",
+    "/torch/utils/cpp_extension.py",
+)
+_DUMP_SIGNAL = signal.SIGUSR2
+_DUMP_S = 1.0
+_MOST_CHARACTERS = 16384
+
+
+def is_compiling(thread_id: int | None) -> bool:
+    """Return whether a thread of this process is inside a kernel compiler."""
+    frame = sys._current_frames().get(thread_id or 0)
+    while frame is not None:
+        if any(part in frame.f_code.co_filename for part in _COMPILERS):
+            return True
+        frame = frame.f_back
+    return False
+
+
+class StackFile(NamedTuple):
+    """A process, and its descriptor of the file into which it writes its stacks on a signal."""
+
+    pid: int
+    descriptor: int
+
+
+@functools.cache
+def offer_stacks() -> StackFile:
+    """Let other processes on this node call `take_stacks`. That needs no GIL, so it works in a hung process."""
+    descriptor = os.memfd_create("stacks")
+    faulthandler.register(_DUMP_SIGNAL, descriptor, all_threads=True)
+    return StackFile(os.getpid(), descriptor)
+
+
+def take_stacks(files: Sequence[StackFile]) -> list[str]:
+    """Return the stacks of processes that are about to be killed. Stopped ones are continued for that."""
+    for file in files:
+        send_signal(file.pid, _DUMP_SIGNAL)
+        send_signal(file.pid, signal.SIGCONT)
+    time.sleep(_DUMP_S)
+    return [
+        _read(file) or "The process wrote no stacks. It has exited, or is blocked in the kernel.\n" for file in files
+    ]
+
+
+def _read(file: StackFile) -> str:
+    """Return the end of the file, which has the oldest threads."""
+    try:
+        return Path(f"/proc/{file.pid}/fd/{file.descriptor}").read_text(errors="replace")[-_MOST_CHARACTERS:]
+    except OSError:
+        return ""
