@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from argparse import Namespace
+from collections.abc import Iterator
 
 from trainer_hooks.arguments import ahead_problems
 from trainer_hooks.frameworks.launcher.args import raise_if, script_is_asynchronous
@@ -14,17 +15,25 @@ from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings
 
 
+def _problems(args: Namespace) -> Iterator[str]:
+    yield from ahead_problems(args)
+    yield from rule_problems(args, AHEAD)
+    if args.max_rollouts_ahead < 0:
+        yield "it must be 0 or more"
+    if args.update_weights_interval < 1:
+        yield "it needs --update-weights-interval 1"
+    if args.rollout_function_path not in OWN_ROLLOUTS:
+        yield f"it replaces {args.rollout_function_path}; choose one"
+    if script_is_asynchronous():
+        yield "it needs a weight update after each rollout; use train.py"
+
+
 def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None:
     """Select the functions of `ahead`. Raise ConfigError for what cannot run ahead."""
-    problems = ahead_problems(args) + rule_problems(args, AHEAD)
-    for is_wrong, problem in (
-        (args.max_rollouts_ahead < 0, "it must be 0 or more"),
-        (args.update_weights_interval < 1, "it needs --update-weights-interval 1"),
-        (not is_tested, f"this version of {framework} is not supported; see docs/compatibility.md"),
-        (args.rollout_function_path not in OWN_ROLLOUTS, f"it replaces {args.rollout_function_path}; choose one"),
-        (script_is_asynchronous(), "it needs a weight update after each rollout; use train.py"),
-    ):
-        problems += [problem] if is_wrong else []
+    if is_tested:
+        problems = list(_problems(args))
+    else:  # Such a version may lack the options that the other checks read.
+        problems = [f"this version of {framework} is not supported; see docs/compatibility.md"]
     raise_if(problems, f"--max-rollouts-ahead {args.max_rollouts_ahead}")
     if args.custom_generate_function_path or args.multimodal_keys:
         warnings.warn(ahead.CANNOT_CONTINUE, stacklevel=1)

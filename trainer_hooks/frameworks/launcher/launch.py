@@ -216,7 +216,8 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
         problems = [f"{framework.name} has no trainer cells yet"]
     raise_if(problems, "--num-trainer-cells")
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
-    Settings(args).dashboard_samples_dir = os.path.abspath(f"{args.output_dir}/samples")  # Actors start elsewhere.
+    # Ray's actors may start elsewhere, so they need an absolute path.
+    Settings(args).dashboard_samples_dir = os.path.abspath(f"{args.output_dir}/samples")
     _cell_runs.append(copy.copy(args))
     try:
         with needed_directory("--output-dir", args.output_dir):

@@ -51,7 +51,7 @@ def use_exact_training(framework: str, args: Namespace) -> None:
     settings.given_megatron_init_path = args.custom_megatron_init_path
     args.custom_megatron_init_path = "trainer_hooks.frameworks.rank.on_policy.install"
     settings.framework = framework
-    lags = args.max_rollouts_ahead or args.keep_old_actor or script_is_asynchronous()
+    lags = args.max_rollouts_ahead or option(args, "keep_old_actor") or script_is_asynchronous()
     settings.samples_are_current = not lags and VersionCheck(args, serves_frozen_models=False).within_rollout
 
 

@@ -18,6 +18,7 @@ from trainer_hooks.frameworks.launcher.launch import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.rank.train_actor import cell_actor
 from trainer_hooks.frameworks.slime import manager as slime_manager
 from trainer_hooks.frameworks.slime.actor import SlimeRank
+from trainer_hooks.frameworks.slime.batches import Splitter
 from trainer_hooks.frameworks.slime.sender import DiskUpdate, SlimeSender
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
@@ -26,7 +27,6 @@ class SlimeCells(UpdatingCells):
     """Replaces slime's `RayTrainGroup`."""
 
     _rank_class = SlimeRank
-    _splitter = slime_manager.splitter()
 
     def __init__(self, args: Namespace, *arguments: Any, actor_cls: type | None = None, **options: Any) -> None:
         from slime.backends.megatron_utils.actor import MegatronTrainRayActor
@@ -36,6 +36,10 @@ class SlimeCells(UpdatingCells):
         self.groups: dict[int, actor_group.RayTrainGroup] = {}
         if args.update_weight_transport == "disk":
             self._update_class = DiskUpdate
+
+    @property
+    def _splitter(self) -> Splitter:
+        return slime_manager.splitter()
 
     def _sender(self) -> Sender:
         return SlimeSender(self, self.groups)
