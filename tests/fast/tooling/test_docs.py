@@ -6,6 +6,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "benchmarks/README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+WORDS_PER_PAGE = 3000
 
 
 def prose(page):
@@ -22,10 +23,15 @@ def test_generated_pages_are_up_to_date():
     assert [path.name for path, text in pages.items() if path.read_text() != text] == [], "run python docs/generate.py"
 
 
-def test_the_pages_that_are_not_generated_stay_within_the_word_limit():
-    generated = ("rejected_options", "options.md", "patches.md", "scripts_")
-    words = sum(len(page.read_text().split()) for page in PAGES if not page.name.startswith(generated))
-    assert words <= 25_000, "shorten a page, or move its details into the code's docstrings"
+def words_outside_tables(page):
+    return sum(len(line.split()) for line in page.read_text().splitlines() if not line.startswith("|"))
+
+
+def test_each_page_stays_within_the_word_limit():
+    """Tables are for look-up, and Upgrading grows with each release, so neither counts."""
+    lengths = {page.name: words_outside_tables(page) for page in PAGES if page.name != "upgrading.md"}
+    too_long = {name: words for name, words in lengths.items() if words > WORDS_PER_PAGE}
+    assert too_long == {}, "shorten or split the page, or move its details into the code's docstrings"
 
 
 def test_every_page_can_be_reached_from_the_readme():
