@@ -3,9 +3,12 @@
     .ci/release --slime CHECKOUT --miles CHECKOUT --miles-dev CHECKOUT --nemo-rl CHECKOUT [--only PATTERN ...]
     .ci/release --status
 
-Each step records its verdict, counts and time with a hash of its command and of the files that it depends on. It runs again
-only if that hash changes, or with --again. Only "passed" is a pass. A step with a skipped test is "partly skipped", and one
-that passes with a hash with which it has failed is "passed on retry". Random trials take their seed from that hash.
+Each step records its verdict, counts and time with a hash of its command, of the code that it depends on, and of the commits
+of its frameworks. Comments, docstrings and the release's name are left out. A framework whose checkout is not given counts
+as its tested commit. A step runs again only if that hash changes, or with --again.
+
+Only "passed" is a pass. A step with a skipped test is "partly skipped", and one that passes with a hash with which it has
+failed is "passed on retry". Random trials take their seed from the hash, after repeating the last seed if that has failed.
 
 Several processes may run at once, each with its own --only and --work. The exit status is 0 if every chosen step has passed.
 """
@@ -18,11 +21,9 @@ import fnmatch
 import functools
 import hashlib
 import json
-import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -31,6 +32,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
+from release_inputs import commit_of, source_files  # noqa: E402
 from release_steps import CHECKOUTS, ENVIRONMENTS, STEPS, Step  # noqa: E402
 from step_runner import ROOT, run_step, write_record  # noqa: E402
 
@@ -39,31 +41,29 @@ _FAILURES = ("failed", "out of time", "passed on retry")
 _ENVIRONMENT_LIMIT_S = 1800.0
 
 
-def source_files() -> dict[str, bytes]:
-    """Return the digest of each file that git tracks or would track, by its path. Results change no verdict."""
-    listed = subprocess.run(
-        ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT,
-        stdout=subprocess.PIPE,
-        text=True,
-        check=True,
-        timeout=60,
-    )
-    paths = sorted(path for path in set(listed.stdout.split("\0")) if (ROOT / path).is_file())
-    return {
-        path: hashlib.sha256((ROOT / path).read_bytes()).digest()
-        for path in paths
-        if (ROOT / path).parent != RECORD.parent
-    }
+def step_hash(step: Step, files: Mapping[str, str], commits: Mapping[str, str]) -> str:
+    """Hash the step's commands, the files that it depends on, and the commits of the frameworks that it uses."""
+    used = [f"{path} {digest}" for path, digest in files.items() if path.startswith(step.depends_on)]
+    lines = [commands_of(step), *used, *commits_of(step, commits).values()]
+    return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
 
 
-def step_hash(step: Step, files: Mapping[str, bytes]) -> str:
-    """Hash the step's command, the commands that build its environments, and the files that it depends on."""
-    digest = hashlib.sha256("\n".join([step.command, *(ENVIRONMENTS[name] for name in needs(step))]).encode())
-    for path, content in files.items():
-        if path.startswith(step.depends_on):
-            digest.update(path.encode() + content)
-    return digest.hexdigest()[:16]
+def commands_of(step: Step) -> str:
+    """Return the step's command, and those that build its environments."""
+    return "\n".join([step.command, *(ENVIRONMENTS[name] for name in needs(step))])
+
+
+def commits_of(step: Step, commits: Mapping[str, str]) -> dict[str, str]:
+    """Return those of the `commits`, by variable, whose checkouts the step uses."""
+    return {variable: commit for variable, commit in commits.items() if f'"${variable}"' in commands_of(step)}
+
+
+def seeds_of(step: Step, entry: Mapping[str, Any] | None, current_hash: str) -> list[int]:
+    """Return the seeds to run, in order. A seed that has failed comes first, so that no edit makes us forget it."""
+    seed = int(current_hash, 16) % 1_000_000
+    if "$SEED" in step.command and entry and entry["status"] in _FAILURES and entry.get("seed", seed) != seed:
+        return [entry["seed"], seed]
+    return [seed]
 
 
 def needs(step: Step) -> list[str]:
@@ -86,8 +86,9 @@ def _line(name: str, status: str, entry: Mapping[str, Any] | None) -> str:
 class Release:
     """Builds the environments and runs the steps, with logs and output under `work`."""
 
-    def __init__(self, work: Path, checkouts: Mapping[str, Path | None]) -> None:
+    def __init__(self, work: Path, checkouts: Mapping[str, Path | None], commits: Mapping[str, str]) -> None:
         self.work = work
+        self.commits = commits
         self.absent = [variable for variable, path in checkouts.items() if path is None]
         self.variables = {variable: str(path.resolve()) for variable, path in checkouts.items() if path}
         self.variables |= {
@@ -100,17 +101,23 @@ class Release:
 
     def missing_checkouts(self, step: Step) -> list[str]:
         """Return the options that would give the step the checkouts that it lacks."""
-        commands = " ".join([step.command, *(ENVIRONMENTS[name] for name in needs(step))])
-        return [CHECKOUTS[variable][0] for variable in self.absent if f'"${variable}"' in commands]
+        return [CHECKOUTS[variable].option for variable in commits_of(step, self.commits) if variable in self.absent]
 
-    def run(self, step: Step, seed: int) -> dict[str, Any] | None:
-        """Run a step in an empty output folder. Return None if one of its environments cannot be built."""
+    def run(self, step: Step, seeds: Sequence[int]) -> dict[str, Any] | None:
+        """Run a step with each seed until one does not pass, and return the last outcome with its seed.
+
+        Return None if one of its environments cannot be built.
+        """
         if not all(map(self._build, needs(step))):
             return None
         output = self.work / step.name
-        shutil.rmtree(output, ignore_errors=True)
-        output.mkdir(parents=True)
-        return self._shell(step.name, step.command, step.minutes * 60, OUT=str(output), SEED=str(seed))
+        for seed in seeds:
+            shutil.rmtree(output, ignore_errors=True)
+            output.mkdir(parents=True)
+            found = self._shell(step.name, step.command, step.minutes * 60, OUT=str(output), SEED=str(seed))
+            if found["status"] != "passed":
+                break
+        return found | {"seed": seed}
 
     def _build_environment(self, name: str) -> bool:
         found = self._shell(f"environment-{name}", ENVIRONMENTS[name], _ENVIRONMENT_LIMIT_S)
@@ -139,8 +146,9 @@ def add_to_record(name: str, entry: Mapping[str, Any]) -> None:
 def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) -> None:
     """Run the steps that have no verdict for the present source, and write the record after each."""
     for number, step in enumerate(steps, 1):
-        current = step_hash(step, source_files())
-        before = standing(read_record().get(step.name), current)
+        current = step_hash(step, source_files(), release.commits)
+        recorded = read_record().get(step.name)
+        before = standing(recorded, current)
         progress = f"[{number}/{len(steps)}]"
         if before not in ("not run", "outdated") and not again:
             continue
@@ -150,21 +158,26 @@ def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) 
         if time.monotonic() > end:
             return
         print(f"{progress} {step.name}: at most {step.minutes} min, log in {release.work}/{step.name}.log", flush=True)
-        if (found := release.run(step, seed=int(current, 16) % 1_000_000)) is None:
+        if (found := release.run(step, seeds_of(step, recorded, current))) is None:
             continue
         status = "passed on retry" if found["status"] == "passed" and before in _FAILURES else found["status"]
         # Other lines than a count of tests may hold paths of this machine, so only the log has them.
         is_count = re.match(r"\d+ (passed|failed|skipped|errors?)\b", str(found["result"]))
         counts = found["result"].partition(" in ")[0] if is_count else ""
         entry = {"status": status, "counts": counts, "seconds": found["seconds"], "hash": current}
+        if "$SEED" in step.command:
+            entry["seed"] = found["seed"]
+        if commits := commits_of(step, release.commits):
+            entry["commits"] = commits
         add_to_record(step.name, entry)
         print(progress, _line(step.name, status, entry), flush=True)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(".ci/release", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    for variable, (option, meaning) in CHECKOUTS.items():
-        parser.add_argument(option, dest=variable, type=Path, metavar="CHECKOUT", help=meaning)
+    for variable, framework in CHECKOUTS.items():
+        meaning = f"a git checkout of {framework.package}, normally at {framework.tested}"
+        parser.add_argument(framework.option, dest=variable, type=Path, metavar="CHECKOUT", help=meaning)
     parser.add_argument("--status", action="store_true", help="only read the record")
     parser.add_argument("--only", nargs="+", default=["*"], metavar="PATTERN", help="steps by name, such as 'slime-*'")
     parser.add_argument("--again", action="store_true", help="run the chosen steps although they have a verdict")
@@ -175,17 +188,20 @@ def main(argv: Sequence[str] | None = None) -> int:
         if not fnmatch.filter([step.name for step in STEPS], pattern):
             parser.error(f"--only {pattern} matches no step; --status lists them")
     checkouts = {variable: vars(args)[variable] for variable in CHECKOUTS}
-    for variable, path in checkouts.items():
-        if path and not os.path.isdir(path):
-            parser.error(f"{CHECKOUTS[variable][0]} {path} is not a directory; give {CHECKOUTS[variable][1]}")
+    commits = {variable: framework.tested for variable, framework in CHECKOUTS.items()}
+    for variable, (option, package, tested) in CHECKOUTS.items():
+        if path := checkouts[variable]:
+            commits[variable] = commit_of(path, package)
+            if not commits[variable]:
+                parser.error(f"{option} {path} is no git checkout of {package}; clone it, and check out {tested}")
 
     steps = [step for step in STEPS if any(fnmatch.fnmatch(step.name, pattern) for pattern in args.only)]
     if not args.status:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM also stops the running step.
         end = time.monotonic() + args.minutes * 60
-        run_steps(Release(args.work.resolve(), checkouts), steps, args.again, end)
+        run_steps(Release(args.work.resolve(), checkouts, commits), steps, args.again, end)
     files, record = source_files(), read_record()
-    verdicts = {step.name: standing(record.get(step.name), step_hash(step, files)) for step in steps}
+    verdicts = {step.name: standing(record.get(step.name), step_hash(step, files, commits)) for step in steps}
     for name, status in verdicts.items():
         print(_line(name, status, record.get(name)))
     passed = sum(status == "passed" for status in verdicts.values())

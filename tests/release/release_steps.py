@@ -1,19 +1,29 @@
 """The steps of `.ci/release`, the quickest signals first.
 
-A command is bash, and runs in the repository's root. `$OUT` is its empty output folder, `$SEED` follows from its files, and
+A command is bash, and runs in the repository's root. `$OUT` is its empty output folder, `$SEED` follows from its hash, and
 `$ENVS/NAME/` is an entry of `ENVIRONMENTS`, which is built before the first step that names it.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
-#: For each variable that holds a checkout, its option and what it is.
+
+class Framework(NamedTuple):
+    """A framework that some steps need as a checkout: its option, its top folder and its tested commit."""
+
+    option: str
+    package: str
+    tested: str
+
+
+#: By the variable that holds the checkout.
 CHECKOUTS = {
-    "SLIME_ROOT": ("--slime", "a checkout of slime at the tested commit"),
-    "MILES_ROOT": ("--miles", "a checkout of Miles v0.1.0"),
-    "MILES_DEV_ROOT": ("--miles-dev", "a checkout of Miles at the tested development commit"),
-    "NEMO_RL": ("--nemo-rl", "a checkout of NeMo RL at the tested commit"),
+    "SLIME_ROOT": Framework("--slime", "slime", "624b824a8"),
+    "MILES_ROOT": Framework("--miles", "miles", "78527b910"),
+    "MILES_DEV_ROOT": Framework("--miles-dev", "miles", "688cf82b9"),
+    "NEMO_RL": Framework("--nemo-rl", "nemo_rl", "7ea279abf"),
 }
 
 _UV = "python3 -m uv"
