@@ -70,7 +70,7 @@ def experts_keyword(current: Callable[..., Path], *args: object, experts: int = 
     """Accept `experts=`, with which the testbed's `make_job` wrote an MoE model."""
     job = current(*args, **kwargs)
     if experts:
-        from trainer_hooks.compat.frozen.testbed_experts import replace_by_experts
+        from trainer_hooks.chaos.testbed.experts import replace_by_experts
 
         warn("make_job(experts=...)")
         replace_by_experts(job / "hf", experts)

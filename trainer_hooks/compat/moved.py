@@ -114,7 +114,7 @@ NAMES = moved_names(
     chaos.slime -> chaos.slime: host_trials=framework_trials
     chaos.testbed.no_gpu -> chaos.testbed.no_gpu: HOST=FRAMEWORK
     chaos.testbed.no_gpu -> compat.frozen.testbed_hooks: framework_module host_module=framework_module
-    chaos.testbed.no_gpu -> compat.frozen.testbed_hooks: say_what_is_asked say_what_is_given_back
+    chaos.testbed.no_gpu -> chaos.testbed.call_logs: say_what_is_asked say_what_is_given_back
     compat.frozen.arguments -> megatron_rollout.compat.frozen.adapters: adapt
     compat.frozen.sample -> megatron_rollout.compat.frozen.adapters: adapt
     compat.frozen.slime_engine_watch -> frameworks.servers.actors: failures probe_generation

@@ -1,4 +1,4 @@
-"""Installs the testbed's stand-ins, `call_logs.py` and `miles_exit.py` in every Python process of a test."""
+"""Installs the testbed's stand-ins and call logs, and `miles_exit.py`, in every Python process of a test."""
 
 import importlib.util
 import runpy
@@ -7,5 +7,6 @@ from pathlib import Path
 runpy.run_path(str(Path(__file__).parents[4] / "trainer_hooks/chaos/testbed/site/sitecustomize.py"))
 
 if importlib.util.find_spec("miles"):  # Both frameworks' environments have it. The rollout servers' does not.
-    import call_logs  # noqa: F401
     import miles_exit  # noqa: F401
+
+    from trainer_hooks.chaos.testbed import call_logs  # noqa: F401

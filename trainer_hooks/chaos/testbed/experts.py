@@ -1,4 +1,4 @@
-"""The MoE checkpoint that the chaos testbed's `make_job` wrote up to 5eb94af."""
+"""Turn the testbed's tiny dense checkpoint into an MoE model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Log some of the frameworks' calls to the files that environment variables name. `site/` imports this module."""
+"""Log some of the frameworks' calls to the files that environment variables name. An import installs the hooks."""
 
 import functools
 import os
