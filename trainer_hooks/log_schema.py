@@ -41,6 +41,16 @@ KINDS: dict[str, Kind] = {
         durable=True,
     ),
     "generated": Kind("A rollout cell finished samples.", {"rollout_id": int, "cell": int, "samples": SAMPLES}),
+    "generation_began": Kind(
+        "slime or Miles has called its rollout function. servers: how many the policy has, whether live or not.",
+        {"rollout_id": int, "evaluation": bool, "servers": int},
+    ),
+    "generation_ended": Kind(
+        "The rollout function has returned after `seconds`. at: when, by its node's clock, because the event may be "
+        "logged later. tokens: those that were generated for the samples that it returned.",
+        {"rollout_id": int, "evaluation": bool, "seconds": float, "at": float},
+        {"tokens": int},
+    ),
     "accepted": Kind(
         "Samples entered the batch of a rollout. Each of `roles` must train each of them once. reward, response_length: "
         "their means.",
@@ -94,7 +104,18 @@ KINDS: dict[str, Kind] = {
         {"rollout_id": int, "oldest": int, "newest": (int, None), "trained": dict, "masked": dict},
         {"ahead": dict},
     ),
-    "cell_dead": Kind("A cell was declared dead.", {**_CELL, "cause": str}, {**_ROLE, "detail": str}, durable=True),
+    "cell_dead": Kind(
+        "A cell was declared dead. stacks: those of its threads before it was killed.",
+        {**_CELL, "cause": str},
+        {**_ROLE, "detail": str, "stacks": str},
+        durable=True,
+    ),
+    "manager_dead": Kind(
+        "The driver has killed a rollout manager that did not answer. stacks: as in `cell_dead`.",
+        {"cause": str},
+        {"stacks": str},
+        durable=True,
+    ),
     "cell_restarted": Kind("A replacement process was started.", _CELL, _ROLE),
     "cell_given_up": Kind("The cell has used up its restarts.", _CELL, {**_ROLE, "cause": str}, durable=True),
     "cell_suspended": Kind("An operator suspended the cell.", _CELL, _ROLE),
@@ -133,10 +154,17 @@ KINDS: dict[str, Kind] = {
         {"cell": int, "incarnation": int, "source": int, "cause": str},
         {**_ROLE, "side": SIDES},
     ),
+    "loaded": Kind(
+        "The cells of a role have started in slime or Miles, from the training checkpoint of `rollout_id` (null: from "
+        'none). identity: the one that it carries ("": none; null: unreadable). saves_as: the identity that this driver '
+        "gives its own checkpoints.",
+        {"role": str, "rollout_id": (int, None), "identity": (str, None), "saves_as": str},
+        durable=True,
+    ),
     "checkpoint": Kind(
-        "A checkpoint is complete and verified.",
+        "A checkpoint is complete and verified. identity: the one that it carries, as in `loaded`.",
         {"checkpoint": str, "steps": dict, "version": int},
-        {"seconds": float},
+        {"seconds": float, "identity": (str, None)},
         durable=True,
     ),
     "checkpoint_failed": Kind("Writing a checkpoint failed.", {"checkpoint": str, "cause": str}),
