@@ -122,7 +122,7 @@ class ServerPool:
                     self.given_up.add(fields["cell"])
                 elif kind == "cell_restarted":
                     self.given_up.discard(fields["cell"])
-                if self._places and kind != "weight_versions":
+                if self._places and "cell" in fields:
                     self._note_place(kind, {name: fields[name] for name in ("side", "cell", "incarnation")})
 
     def _note_place(self, kind: str, named: dict[str, Any]) -> None:
