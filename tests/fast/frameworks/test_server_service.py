@@ -108,8 +108,11 @@ def test_a_request_waits_until_the_trainers_have_given_weights_to_a_new_server(s
         assert not reply.done(), "the script would use the trainers while they still send"
         control.end_rescue("")
         assert reply.result(60) == [1]
-    assert [entry.kind for entry in control.report(0).entries[:3]] == ["cell_dead", "cell_dead", "cell_restarted"]
-    assert control.report(2).entries[0].kind == "cell_restarted"
+    kinds = [entry.kind for entry in control.report(0).entries]
+    if method == "eval":
+        assert (kinds.pop(0), kinds.pop()) == ("generation_began", "generation_ended")
+    assert kinds[:3] == ["cell_dead", "cell_dead", "cell_restarted"]
+    assert control.report(3 if method == "eval" else 2).entries[0].kind == "cell_restarted"
 
 
 @pytest.mark.parametrize("method", ["generate", "eval"])

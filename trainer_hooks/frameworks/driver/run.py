@@ -9,9 +9,11 @@ from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from ray.actor import ActorHandle
 
+from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
@@ -101,6 +103,14 @@ class Run(RunBase[TrainGroup]):
         if side == "rollout":
             return [engine for engine in self.engines()[cell : cell + 1] if engine is not None]
         return super()._actors_of(side, cell)
+
+    def _owner(self, side: str) -> Fleet:
+        if side == "rollout":
+            raise ValueError("the servers of slime and Miles cannot be suspended or resumed; only trainer cells can")
+        return super()._owner(side)
+
+    def _rollout_status(self) -> dict[str, Any]:
+        return self.tracker.rollout_status()
 
 
 run_of = functools.cache(Run)

@@ -12,8 +12,10 @@ import threading
 import time
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
+from typing import Any
 
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.frameworks.server_status import ServerStatus
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
@@ -29,6 +31,7 @@ class RunTracker:
     def __init__(self, log: EventLog) -> None:
         self._path = log.path.with_name("metrics.jsonl")
         self._health = RunHealth()
+        self._status = ServerStatus()
         self._lock = threading.Lock()
         self._row: dict[str, float] = {}
         self._roles: set[str] = set()
@@ -68,6 +71,11 @@ class RunTracker:
             except OSError as error:
                 logger.warning("Could not write the metrics of rollout %d to %s: %s", rollout_id, self._path, error)
 
+    def rollout_status(self) -> dict[str, Any]:
+        """Return the servers' part of the control API's status. It is safe to call from any thread."""
+        with self._lock:
+            return self._status.fields()
+
     def report_exclusions(self) -> None:
         """Say at the end of the run which hardware needs attention."""
         self._health.report_exclusions()
@@ -75,6 +83,7 @@ class RunTracker:
     def _see(self, event: Event) -> None:
         with self._lock:
             self._health.see(event)
+            self._status.see(event)
         if event.kind == "accepted":
             self._roles = set(event["roles"])
             self._row = {f"rollout/{key}": event[key] for key in ("reward", "response_length") if key in event.fields}

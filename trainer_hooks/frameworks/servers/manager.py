@@ -10,6 +10,7 @@ from typing import Any
 
 from megatron_rollout.process import CellProcess
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.generation_time import GenerationTimer
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link
@@ -69,6 +70,11 @@ class SupervisingManager(WatchingManager):
     def recover_updatable_engines(self) -> None:
         """Do nothing, because the supervisor restarts servers."""
 
+    def _start_timer(self, rollout_id: int, evaluation: bool = False) -> GenerationTimer:
+        timer = GenerationTimer(rollout_id, evaluation)
+        self._service.log("generation_began", timer.began(self._service.count_servers()))
+        return timer
+
     def _checked(self, rollout_id: int, first_version: int, found: Sequence[Any]) -> Sequence[Any]:
         if not option(self.args, "load_debug_rollout_data"):
             self._service.check_samples(rollout_id, found[0], first_version)
@@ -83,7 +89,10 @@ class BlockingManager(SupervisingManager):
         return self._generating(super().generate, rollout_id)  # type: ignore[misc]
 
     def eval(self, rollout_id: int) -> object:
-        return self._generating(super().eval, rollout_id)  # type: ignore[misc]
+        timer = self._start_timer(rollout_id, evaluation=True)
+        result = self._generating(super().eval, rollout_id)  # type: ignore[misc]
+        self._service.log("generation_ended", timer.ended())
+        return result
 
     def _generating(self, generate: Callable[[int], object], rollout_id: int) -> object:
         self._service.begin_generation()
@@ -96,7 +105,11 @@ class BlockingManager(SupervisingManager):
             self._service.end_generation()
 
     def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
-        return self._checked(rollout_id, self._service.version, super()._get_rollout_data(rollout_id))  # type: ignore[misc]
+        first_version = self._service.version
+        timer = self._start_timer(rollout_id)
+        found = super()._get_rollout_data(rollout_id)  # type: ignore[misc]
+        self._service.log("generation_ended", timer.ended(found[0]))
+        return self._checked(rollout_id, first_version, found)
 
 
 class AsyncManager(SupervisingManager):
@@ -109,7 +122,10 @@ class AsyncManager(SupervisingManager):
         evaluation = super().eval(rollout_id, *more, **named)  # type: ignore[misc]
         if option(self.args, "eval_uses_snapshots"):  # It runs beside training, on other servers.
             return await evaluation
-        return await self._generating(evaluation)
+        timer = self._start_timer(rollout_id, evaluation=True)
+        result = await self._generating(evaluation)
+        self._service.log("generation_ended", timer.ended())
+        return result
 
     async def _generating(self, generation: Awaitable[object]) -> object:
         """Give up once no server can come back. Miles would draw new prompts for its failed requests forever."""
@@ -128,4 +144,8 @@ class AsyncManager(SupervisingManager):
             await asyncio.to_thread(self._service.end_generation)
 
     async def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
-        return self._checked(rollout_id, self._service.version, await super()._get_rollout_data(rollout_id))  # type: ignore[misc]
+        first_version = self._service.version
+        timer = self._start_timer(rollout_id)
+        found = await super()._get_rollout_data(rollout_id)  # type: ignore[misc]
+        self._service.log("generation_ended", timer.ended(found[0]))
+        return self._checked(rollout_id, first_version, found)

@@ -240,8 +240,19 @@ class ServerService:
             return
         self._versions = self._versions or VersionCheck(self._args, len(self._supervisors) > 1)
         fields = self._versions.check(samples, first_version, self.version, self.policy.has_restarted)
-        with self._changed:
-            self._log.append(LogEntry("weight_versions", {"rollout_id": rollout_id, **fields}))
+        self.log("weight_versions", {"rollout_id": rollout_id, **fields})
+
+    def log(self, kind: str, fields: dict[str, object]) -> None:
+        """Pass an event to the driver, which asks for events only if the policy has servers."""
+        if self.policy is not None:
+            with self._changed:
+                self._log.append(LogEntry(kind, fields))
+
+    def count_servers(self) -> int:
+        """Return how many servers the policy has, including external ones and those that are out of service."""
+        if self._model is None or self.policy is None:
+            return 0
+        return len(self.policy.servers or self._model.engines)
 
     def _hold_requests(self) -> None:
         async def served(url: Any) -> None:

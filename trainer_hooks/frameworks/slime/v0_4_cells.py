@@ -18,6 +18,7 @@ from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.pool import ServerPool
+from trainer_hooks.frameworks.generation_time import GenerationTimer
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.servers.actors import failures
@@ -83,7 +84,9 @@ class _Cells(SlimeCells):
         return starts
 
     def async_train(self, rollout_id: int, rollout_data_ref: Any, *more: Any, **options: Any) -> list[Any]:
-        if checked := vars(rollout_data_ref[0]).pop("weight_versions", None):  # Only the first role finds them.
+        if timed := vars(rollout_data_ref[0]).pop("generation_ended", None):  # Only the first role finds these.
+            self.run.log.append("generation_ended", **timed)
+        if checked := vars(rollout_data_ref[0]).pop("weight_versions", None):
             self.run.log.append("weight_versions", rollout_id=rollout_id, **checked)
         return super().async_train(rollout_id, rollout_data_ref, *more, **options)
 
@@ -167,6 +170,7 @@ def _with_borrowed_engines(manager: type) -> type:
         #: The servers' weight version and whether one has restarted, from the first weight update on.
         _served: tuple[int, bool] | None = None
         _checked: dict[str, object] | None = None
+        _timed: dict[str, object] | None = None
 
         def __init__(self, *args: object, **kwargs: object) -> None:
             reason = "The event log decides where a run with cells resumes, and slime's journal could disagree."
@@ -179,11 +183,14 @@ def _with_borrowed_engines(manager: type) -> type:
         def generate(self, rollout_id: int) -> object:
             boxes = base.generate(self, rollout_id)
             boxes[0].weight_versions = self._checked  # Only the driver writes the event log.
+            boxes[0].generation_ended = self._timed
             return boxes
 
         def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
+            timer = GenerationTimer(rollout_id)
             found: Sequence[Any] = base._get_rollout_data(self, rollout_id)
             if self._served and not self.args.load_debug_rollout_data:
+                self._timed = timer.ended(found[0])
                 version, has_restarted = self._served
                 self._checked = self._versions.check(found[0], version, version, has_restarted)
             return found

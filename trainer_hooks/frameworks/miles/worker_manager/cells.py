@@ -102,6 +102,8 @@ class WorkerCells(ObjectStoreCells):
         return starts
 
     def train(self, rollout_id: int, rollout_data_pack: RolloutDataPack, external_data: object = None) -> list[Any]:
+        if self._critic is None and (timed := getattr(rollout_data_pack, "generation_ended", None)):
+            self.run.log.append("generation_ended", **timed)
         if self._critic is None and (checked := getattr(rollout_data_pack, "weight_versions", None)):
             self.run.log.append("weight_versions", rollout_id=rollout_id, **checked)
         self._values = self.async_train(rollout_id, rollout_data_pack, self._critic._values if self._critic else None)
