@@ -257,12 +257,13 @@ def test_the_generation_of_a_framework_is_drawn_on_the_servers_that_were_ready(t
         events.append("run_started", run="demo", trainer_cells=1, rollout_cells=0, generates=False)
         events.append("generation_began", rollout_id=0, evaluation=False, servers=2)
         now.seconds += 20
-        events.append("cell_dead", side="rollout", cell=1, incarnation=0, cause="exit")
+        events.append("cell_dead", side="rollout", cell=1, incarnation=0, cause="hung", stacks="<module> a.py:7")
         now.seconds += 20
         events.append("generation_ended", rollout_id=0, evaluation=False, seconds=40.0, at=0.0, tokens=6000)
         now.seconds += 60  # Some versions log a rollout only once it is trained.
         late = dict(seconds=10.0, at=now.seconds - 20.0, tokens=7000)
         events.append("generation_ended", rollout_id=1, evaluation=False, **late)
+        events.append("manager_dead", cause="no answer", stacks="generate b.py:9")
     server = serve(Starlette(routes=view.routes(tmp_path)), bind_socket("127.0.0.1", 0))
     try:
         page, text = rendered(server.url, tmp_path / "profile")
@@ -271,6 +272,8 @@ def test_the_generation_of_a_framework_is_drawn_on_the_servers_that_were_ready(t
     assert "tokens/s 700" in text and "server 0 ● ready" in text and "server 1 ● dead" in text
     bars = re.findall(r'<i class="generate"[^>]* style="left: ([\d.]+)%; width: ([\d.]+)%', page)
     assert bars == [("0", "40"), ("70", "10"), ("0", "20")]
+    assert "server 1 hung stacks before the kill &lt;module&gt; a.py:7" in text
+    assert "rollout manager no answer stacks before the kill generate b.py:9 not back" in text
 
 
 def test_damaged_log_is_reported_in_one_line(run, tmp_path, capsys):
