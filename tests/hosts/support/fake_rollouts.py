@@ -52,6 +52,12 @@ def response_of(prompt, seed):
     return start + rng.choice(["", "</é>", "</é<</é>", "é答", "</b"]).encode() + b"z" * rng.randrange(3) + END
 
 
+def long_tailed(prompt, seed):
+    """Replaces `response_of`. One response in fifteen is far longer than the others."""
+    rng = random.Random(f"{prompt}/{seed}")
+    return b"a" * (40 if rng.random() < 1 / 15 else rng.randrange(2, 6)) + END
+
+
 async def reward(args, sample):
     if isinstance(sample, list):
         return [await reward(args, one) for one in sample]

@@ -18,10 +18,22 @@ import pytest  # noqa: E402
 
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401
 
+import fake_rollouts  # noqa: E402  # isort: skip
 from fake_rollouts import AHEAD, FILTERED, PARTIAL, Run  # noqa: E402  # isort: skip
 from trainer_hooks.chaos.testbed.job import make_job  # noqa: E402  # isort: skip
 
 MODES = {"ahead": AHEAD, "filtered": FILTERED, "partial": PARTIAL}
+
+
+def run_until_groups_are_set_aside(run):
+    """Return the first rollout after which some slow groups wait and others are on their second try."""
+    for number in range(40):
+        run.rollout(number)
+        rollouts = run.source.rollouts
+        late = [group for group in rollouts.groups[0] if group[0].index in rollouts.late]
+        if {any(sample.response_length for sample in group) for group in late} == {False, True}:
+            return number
+    raise SystemExit("no groups were set aside")
 
 
 def main(archive):
@@ -32,6 +44,12 @@ def main(archive):
             (root / name).mkdir()
             Run(job, root / name, monkeypatch, more).rollouts(2)
             for file in (root / name).glob("rollout/*_1.*"):
+                tar.add(file, file.relative_to(root))
+        (root / "set_aside").mkdir()
+        monkeypatch.setattr(fake_rollouts, "response_of", fake_rollouts.long_tailed)
+        run = Run(job, root / "set_aside", monkeypatch, f"{FILTERED} --num-rollout 50")
+        if hasattr(run.source.rollouts, "late"):  # Only 24cfd57 set slow groups aside.
+            for file in (root / "set_aside").glob(f"rollout/*_{run_until_groups_are_set_aside(run)}.*"):
                 tar.add(file, file.relative_to(root))
 
 
