@@ -44,6 +44,7 @@ class TrainSpec:
         temperature: The rollout's sampling temperature, which also scales the training logits.
         true_on_policy: Use batch-invariant kernels, so that logprobs are bitwise equal to the rollout's.
         check_weights: Include a sketch of the gradient in each vote.
+        reference_checkpoint: The initial policy, if a warm-up has made it differ from `hf_checkpoint`.
     """
 
     hf_checkpoint: str
@@ -67,6 +68,7 @@ class TrainSpec:
     seed: int = 1
     loss: PolicyLossConfig = field(default_factory=PolicyLossConfig)
     optimizer: OptimizerSpec = field(default_factory=OptimizerSpec)
+    reference_checkpoint: str | None = None
 
 
 class ModelGroup(TrainGroup):
