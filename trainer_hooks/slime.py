@@ -17,6 +17,7 @@ from trainer_hooks.frameworks.checkpoints.data_position import with_early_positi
 from trainer_hooks.frameworks.launcher.args import common_problems, group_problems
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, launch, submit_by_shell
 from trainer_hooks.frameworks.launcher.rules import ROLLOUTS, rule_problems
+from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
 from trainer_hooks.frameworks.slime.version import is_v0_4
@@ -40,6 +41,7 @@ def use_servers(args: argparse.Namespace) -> None:
 
 def use_trainer_cells(args: argparse.Namespace) -> None:
     """Make slime train in cells, and keep the dataset position in step with its checkpoints."""
+    extend_retries(args)
     derive_actor("slime.ray.rollout", "RolloutManager", with_early_position)
     importlib.import_module("trainer_hooks.frameworks.slime.cells").use_trainer_cells(args)
 

@@ -4,7 +4,7 @@ import pytest
 from simulated_servers import START_TIMEOUT_S, ServerWorld, SimulatedServer
 
 from trainer_hooks.cells.supervision.hardware import Slot
-from trainer_hooks.frameworks.servers.states import ALL_MEMORY
+from trainer_hooks.frameworks.servers.states import ALL_MEMORY, SILENCE_S
 
 
 def started(**options):
@@ -59,6 +59,28 @@ def test_a_pause_of_the_supervisor_itself_costs_no_router():
     world.now += 600.0
     world.run(10.0)
     assert world.router.starts == 1
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+def test_a_server_that_answers_nothing_leaves_the_router(restarts):
+    world = ServerWorld(restarts=restarts)
+    stopped = world.processes[1]
+    stopped.silent_until = float("inf")
+    world.until(lambda: stopped.url not in world.router.workers, SILENCE_S + 5.0)
+    assert world.now > SILENCE_S
+    assert "--rollout-silence-timeout" in world.supervisor.events[0].cause
+
+
+def test_silences_below_the_limit_and_a_pause_of_the_supervisor_cost_no_server():
+    world = started()
+    for _ in range(3):
+        world.processes[1].silent_until = world.now + SILENCE_S - 5.0
+        world.run(SILENCE_S)
+    world.processes[1].silent_until = world.now + 605.0
+    world.run(2.0)
+    world.now += 600.0
+    world.run(10.0)
+    assert world.events() == []
 
 
 def test_after_losing_all_servers_requests_wait_for_the_trainers_weights():

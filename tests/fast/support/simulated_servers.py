@@ -20,12 +20,14 @@ class SimulatedServer:
         self.joined = joined
         self.url = f"http://server-{next(world.serial)}"
         self.alive = True
+        self.silent_until = 0.0
         self.version = 0
         self.memory = ALL_MEMORY
         world.by_url[self.url] = self
 
     def probe(self, with_version):
-        seen = Probe("" if self.alive else "it has exited", str(self.version) if with_version else None)
+        silent = self.world.now < self.silent_until
+        seen = Probe("" if self.alive else "it has exited", str(self.version) if with_version else None, silent)
         return self.world.later(0.3, lambda: seen)
 
     def can_copy_from(self, source):

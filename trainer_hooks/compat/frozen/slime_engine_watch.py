@@ -16,7 +16,7 @@ from megatron_rollout.process import CellProcess
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.compat.frozen.host_engine.clients import deregister
 from trainer_hooks.frameworks.actor_start import use_engine_spares
-from trainer_hooks.frameworks.servers.actors import _refuses
+from trainer_hooks.frameworks.servers.process import refuses
 from trainer_hooks.frameworks.slime.watching import _stop_aborting_dead_servers
 
 logger = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ class EngineWatch:
                 return ""  # It has not been initialized yet, or the network is interrupted.
             except ray.exceptions.RayError as error:
                 return first_line(error)
-        return "its server has exited" if actor.url and _refuses(actor.url) else ""
+        return "its server has exited" if actor.url and refuses(actor.url) else ""
 
     def _remove(self, handle: Any, actor: _Actor, cause: str) -> None:
         group, size = actor.group, actor.group.nodes_per_engine

@@ -47,6 +47,10 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     add = option_group(parser, "Advanced: Megatron rollouts")
     stall = "Seconds without a generated token after which a server aborts its calls (default: 3600)"
     add("--rollout-request-timeout", positive, stall)
+    unanswered = (
+        "Seconds for which a server, also SGLang's with trainer cells, may answer no request before it is stopped"
+    )
+    add("--rollout-silence-timeout", positive, unanswered, 120.0)
     add("--rollout-http-token", str, "Bearer token that the servers require; auto makes a new one per run", NO_TOKEN)
     add = option_group(parser, "Independent trainer cells")
     log = "Directory of the event log. An existing run there is resumed (default: runs/FRAMEWORK-DATE)"

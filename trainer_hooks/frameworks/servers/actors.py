@@ -6,7 +6,6 @@ import contextlib
 import copy
 import dataclasses
 import os
-import socket
 import threading
 import time
 import uuid
@@ -26,7 +25,8 @@ from trainer_hooks.cells.supervision.health import Identity, first_line
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
-from trainer_hooks.frameworks.servers.process import server_client
+from trainer_hooks.frameworks.servers.pinger import Pinger
+from trainer_hooks.frameworks.servers.process import refuses, server_client
 from trainer_hooks.frameworks.servers.states import Memory, Probe, ServerProcess
 from trainer_hooks.frameworks.settings import Settings, option
 
@@ -122,6 +122,7 @@ class ActorServer:
         self._identities: Sequence[Identity] = ()
         self._nodes: Sequence[str] = ()
         self._pings: list[ray.ObjectRef] = []
+        self._pinger: Pinger | None = None
         #: The copy of the group in which the framework creates the actors of a replacement.
         self._starting_in: ServerGroup | None = None
 
@@ -172,11 +173,16 @@ class ActorServer:
         return dataclasses.replace(group, args=args, all_engines=entries, pg=placement, router_ip="")
 
     def probe(self, with_version: bool) -> Future[Probe]:
-        def run() -> Probe:
-            failure = self.look(wait_s=0.2)
-            return Probe(failure, self._read_version() if with_version and not failure else None)
+        return self._launcher.background(lambda: self._probe(with_version))
 
-        return self._launcher.background(run)
+    def _probe(self, with_version: bool) -> Probe:
+        if failure := self.look(wait_s=0.2):
+            return Probe(failure)
+        if not self._address:
+            return Probe()
+        self._pinger = self._pinger or Pinger(self._address, self._group.args)
+        silent = self._pinger.owes_reply()
+        return Probe(version=self._read_version() if with_version else None, silent=silent)
 
     def look(self, wait_s: float) -> str:
         """Learn the server's address, and return why it is dead, or "". A slow or paused server is not dead."""
@@ -198,7 +204,7 @@ class ActorServer:
             addresses, self._identities, self._nodes = zip(*found, strict=True)
             self._launcher.worker_types[addresses[0]] = self._group.worker_type
             self._address = addresses[0]
-        return "its server has exited" if self._address and _refuses(self._address) else ""
+        return "its server has exited" if self._address and refuses(self._address) else ""
 
     def _read_version(self) -> str | None:
         """Ask a Megatron server. SGLang's route for this differs between its versions."""
@@ -296,15 +302,6 @@ def _whereabouts(actor: Any) -> tuple[str, Identity, str]:
 def _set_router(actor: Any, router_ip: str) -> None:
     """The framework's `shutdown` needs the router's address."""
     actor.router_ip = router_ip
-
-
-def _refuses(url: str) -> bool:
-    address = httpx.URL(url)
-    try:
-        socket.create_connection((address.host, address.port or 80), timeout=1.0).close()
-    except OSError as error:
-        return isinstance(error, ConnectionRefusedError)
-    return False
 
 
 def _consecutive(slots: Sequence[Slot], per_node: int) -> bool:

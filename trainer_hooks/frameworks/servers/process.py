@@ -126,6 +126,16 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
         logger.warning("%s. %s", problem, remedy)
 
 
+def refuses(url: str) -> bool:
+    """Return whether the server's port is closed. A server that cannot be reached does not refuse."""
+    address = httpx.URL(url)
+    try:
+        socket.create_connection((address.host, address.port or 80), timeout=1.0).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
+
+
 async def listens(url: str) -> bool:
     """Return whether the server accepts connections. Unlike a health check, this is quick on a busy server."""
     address = httpx.URL(url)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -24,8 +25,9 @@ from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer, 
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
 from trainer_hooks.frameworks.servers.router import HttpRouter, RouterProcess, hold_requests
-from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Memory, Place, SupervisedServer
+from trainer_hooks.frameworks.servers.states import ALL_MEMORY, SILENCE_S, Memory, Place, SupervisedServer
 from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor
+from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
 
@@ -69,8 +71,9 @@ class ServerService:
         self._due = threading.Event()
         self._background = Background(self._due.set)
         self._model = manager._get_updatable_server()
-        #: Bounds every wait for a recovery, which may take a server's start and a weight update.
-        self._limit_s = 2.0 * self._args.cell_start_timeout
+        self._start_timeout_s = self._args.cell_start_timeout if restarts else math.inf
+        #: Bounds every wait for a restart, which may take a server's start and a weight update.
+        self._limit_s = 2.0 * self._start_timeout_s
         self._supervisors = {
             (model.router_ip.strip("[]"), int(model.router_port)): self._supervise(model, layout, routers, restarts)
             for model in manager.servers.values()
@@ -106,7 +109,12 @@ class ServerService:
         policy = None
         if restarts and model is self._model and not args.rollout_external:
             policy = RestartPolicy(max_restarts=args.max_cell_restarts)
-        return ServerSupervisor(launcher, router, colocated, policy, args.cell_start_timeout, time.monotonic)
+        silence_s = option(args, "rollout_silence_timeout") or SILENCE_S
+        if args.rollout_external:  # Nothing could replace such a server, so it may as well come back.
+            silence_s = math.inf
+        return ServerSupervisor(
+            launcher, router, colocated, policy, self._start_timeout_s, time.monotonic, silence_s=silence_s
+        )
 
     def link(self) -> Link:
         """Return the driver's `ServerControl`."""

@@ -19,16 +19,52 @@ type Place = Sequence[Slot] | None
 
 #: Seconds within which a server exits after one of its ranks has died.
 EXIT_S = 10.0
+#: The default of --rollout-silence-timeout.
+SILENCE_S = 120.0
+#: A longer gap between two observations is a pause of the observer, and counts only this much.
+_LONGEST_GAP_S = 10.0
 #: The event of a replacement that was stopped before it had joined. Only the ledger records it.
 START_FAILED = "start_failed"
 ALL_MEMORY: Memory = frozenset({"weights", "kv_cache", "cuda_graph"})
 
 
 class Probe(NamedTuple):
-    """One observation. `failure` is "" for a server that is alive, however slow, and `version` is None if unknown."""
+    """One observation.
+
+    Attributes:
+        failure: Why the server is dead, or "" if it is alive, however slow.
+        version: Its weight version, or None if that is unknown.
+        silent: Whether it has yet to answer a request that needs no engine step.
+        non_finite: Whether it has exited because it computed NaN or infinity.
+        stacks: Those of its ranks, if it has exited because they hung.
+    """
 
     failure: str = ""
     version: str | None = None
+    silent: bool = False
+    non_finite: bool = False
+    stacks: str = ""
+
+
+@dataclass
+class Silence:
+    """How long a server has owed a reply without a break."""
+
+    seconds: float = 0.0
+    _seen_at: float | None = None
+
+    def check(self, owes_reply: bool, now: float, limit_s: float) -> str:
+        """Take an observation, and return why the server must be stopped, or ""."""
+        if not owes_reply:
+            self.seconds = 0.0
+            self._seen_at = None
+            return ""
+        if self._seen_at is not None:
+            self.seconds += min(now - self._seen_at, _LONGEST_GAP_S)
+        self._seen_at = now
+        if self.seconds < limit_s:
+            return ""
+        return f"it has answered no request for {limit_s:g} s (--rollout-silence-timeout)"
 
 
 class ServerProcess(Protocol):
@@ -86,6 +122,7 @@ class ServerEvent(NamedTuple):
     number: int
     incarnation: int
     cause: str = ""
+    stacks: str = ""
 
 
 @dataclass
@@ -132,6 +169,7 @@ class SupervisedServer:
     start_at: float = -math.inf
     restarts: RestartBudget = field(default_factory=RestartBudget)
     given_up: bool = False
+    silence: Silence = field(default_factory=Silence)
 
     @property
     def joined(self) -> bool:

@@ -20,6 +20,7 @@ from trainer_hooks.cells.supervision.restarts import RestartBudget, RestartPolic
 from trainer_hooks.frameworks.servers.routing import RouterControl, Routing
 from trainer_hooks.frameworks.servers.states import (
     ALL_MEMORY,
+    SILENCE_S,
     START_FAILED,
     Memory,
     PendingStep,
@@ -29,6 +30,7 @@ from trainer_hooks.frameworks.servers.states import (
     ServerLauncher,
     ServerProcess,
     ServerState,
+    Silence,
     SupervisedServer,
 )
 
@@ -58,6 +60,7 @@ class ServerSupervisor:
         restarts: None leaves restarts and weights to the framework. Dead servers then only leave the router.
         start_timeout_s: How long a server may take to start, and how long all servers may be without GPUs.
         clock: Returns the time in seconds.
+        silence_s: How long a server may answer no request.
 
     Attributes:
         version: The weight version of the last complete update, or None before the first.
@@ -76,6 +79,8 @@ class ServerSupervisor:
         restarts: RestartPolicy | None,
         start_timeout_s: float,
         clock: Callable[[], float],
+        *,
+        silence_s: float = SILENCE_S,
     ) -> None:
         self.servers = [SupervisedServer(number, shares) for number, shares in enumerate(colocated)]
         self.routing = Routing(router, clock)
@@ -90,6 +95,7 @@ class ServerSupervisor:
         self._launcher = launcher
         self._restarts = restarts
         self._start_timeout_s = start_timeout_s
+        self._silence_s = silence_s
         self._clock = clock
         self._updating = False
         #: Since when the trainer has been waiting, for the GPUs or for the end of an update.
@@ -257,8 +263,7 @@ class ServerSupervisor:
             probe = Probe() if server.probe.exception() else server.probe.result()
             server.probe = None
             server.probed_epoch = server.probe_epoch
-            if cause := probe.failure or self._wrong_version(server, probe.version):
-                self._stop(server, cause)
+            self._judge(server, probe)
         now = self._clock()
         if server.process is None or server.state is ServerState.STARTING or server.probe or now < server.probe_at:
             return
@@ -268,6 +273,12 @@ class ServerSupervisor:
         server.probe_at = now + min(_PROBE_MAX_S, max(_PROBE_MIN_S, _PROBE_PER_SERVER_S * len(self.servers)))
         if with_version:
             server.version_at = now + _VERSION_S
+
+    def _judge(self, server: SupervisedServer, probe: Probe) -> None:
+        if cause := probe.failure or self._wrong_version(server, probe.version):
+            self._stop(server, cause, stacks=probe.stacks)
+        elif cause := server.silence.check(probe.silent, self._clock(), self._silence_s):
+            self._stop(server, cause, timed_out=True)
 
     def _must_be_current(self, server: SupervisedServer) -> bool:
         at_rest = self.version is not None and not self._updating
@@ -362,12 +373,12 @@ class ServerSupervisor:
         logger.warning("Rollout server %d has restarted.", server.number)
         self._report("cell_restarted", server)
 
-    def _stop(self, server: SupervisedServer, cause: str, *, timed_out: bool = False) -> None:
+    def _stop(self, server: SupervisedServer, cause: str, *, timed_out: bool = False, stacks: str = "") -> None:
         if server.process is None:
             return
         if has_joined := server.joined:
             logger.warning("Rollout server %d at %s is out of service: %s", server.number, server.process.url, cause)
-            self._report("cell_dead", server, cause)
+            self._report("cell_dead", server, cause, stacks)
             server.incarnation += 1
         else:
             logger.warning("Rollout server %d did not restart: %s", server.number, cause)
@@ -377,6 +388,7 @@ class ServerSupervisor:
         server.step = PendingStep(stopped, now + _STOP_S, "", lambda _: None)
         server.process = None
         server.probe = None
+        server.silence = Silence()
         server.state = ServerState.DOWN
         if self._restarts is None or server.started_on != server.place:  # Its next GPUs are not to blame.
             return
@@ -390,8 +402,8 @@ class ServerSupervisor:
             logger.warning("Rollout server %d is given up: %s.", server.number, cause)
             self._report("cell_given_up", server, cause)
 
-    def _report(self, kind: str, server: SupervisedServer, cause: str = "") -> None:
-        self.events.append(ServerEvent(kind, server.number, server.incarnation, cause))
+    def _report(self, kind: str, server: SupervisedServer, cause: str = "", stacks: str = "") -> None:
+        self.events.append(ServerEvent(kind, server.number, server.incarnation, cause, stacks))
 
     def _in(self, state: ServerState) -> list[SupervisedServer]:
         return [server for server in self.servers if server.state is state]

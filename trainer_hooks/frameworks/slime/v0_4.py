@@ -13,6 +13,7 @@ from dataclasses import replace
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
+from trainer_hooks.frameworks.slime.watching import with_cluster_watch
 
 
 def adapt(tested: Framework) -> Framework:
@@ -38,7 +39,13 @@ def _use_servers(args: Namespace) -> None:
     if args.rollout_external:
         derive_actor("slime.ray.rollout", "RolloutManager", with_megatron_servers)
     else:
+        watch_servers()
         derive_actor("slime.ray.serving", "ServingCluster", with_megatron_servers)
+
+
+def watch_servers() -> None:
+    """Make the servers' owner take those that are dead or stopped out of the router."""
+    derive_actor("slime.ray.serving", "ServingCluster", with_cluster_watch)
 
 
 def _problems(args: Namespace) -> list[str]:
