@@ -175,7 +175,8 @@ def train_on_a_stale_sample(save):
 
 
 def test_samples_of_stale_weights_are_masked_and_logged_once(tmp_path):
-    masks, [(kind, fields)] = alone(train_on_a_stale_sample, tmp_path)
+    masks, [(first_kind, _), (kind, fields)] = alone(train_on_a_stale_sample, tmp_path)
+    assert first_kind == "generation_ended"
     assert masks == [None, [0]]
     assert (kind, fields["trained"], fields["masked"]) == ("weight_versions", {"5": 1}, {"4": 1})
 
