@@ -38,6 +38,7 @@ class FrontendSettings:
         served_model_name: The model's name in responses. The default is that of its directory.
         await_weights: Whether generation calls get a 503 until the first weight update.
         inline_reasoning: With `separate_reasoning`, return reasoning in the content instead, with the prompt's `<think>`.
+        health_timeout_s: How long `/health_generate` waits for a step to end, before it gets a 504. None means 20 s.
     """
 
     host: str = "127.0.0.1"
@@ -53,6 +54,7 @@ class FrontendSettings:
     served_model_name: str | None = None
     await_weights: bool = False
     inline_reasoning: bool = False
+    health_timeout_s: float | None = None
 
     def __post_init__(self) -> None:
         if self.request_timeout_s is not None and not 0 < self.request_timeout_s < float("inf"):

@@ -43,8 +43,10 @@ async def health(frontend: Frontend, request: Request) -> Response:
 
 async def health_generate(frontend: Frontend, request: Request) -> Response:
     """Answer 200 if the step loop responds, even without weights: slime restarts servers that fail this check."""
-    await frontend.control("ping", timeout_s=frontend.ping_timeout_s)
+    await frontend.control("ping", timeout_s=frontend.settings.health_timeout_s or frontend.ping_timeout_s)
     status = frontend.client.status()
+    if status.state == "stopping":
+        frontend.check_serving()
     return JSONReply({"status": status.state, "weight_version": status.weight_version})
 
 

@@ -75,6 +75,7 @@ class LeaderClient:
         self.fingerprint = rollout.fingerprint if rollout.spec.engine.true_on_policy else None
         self.cell = cell
         self.expected_version = 0  # A cell with older weights is stale.
+        self.stopping = False  # The cell takes no new requests.
         self._loop, self._rollout = loop, rollout
         self._lock = threading.Lock()
         self._outstanding_tokens = 0
@@ -176,6 +177,8 @@ class LeaderClient:
             return "failed", str(error)
         if not self._loop.is_alive():
             return "stopped", "the step loop has ended"
+        if self.stopping:
+            return "stopping", "the server finishes its requests and then exits"
         lacking, expected = self._rollout.updates.outlook(self._rollout.paused)
         if lacking and not expected:
             return "waiting for weights", lacking

@@ -29,6 +29,7 @@ from megatron_rollout.model.mtp import MTPHead
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.model.weights import WeightMap, load_hf
 from megatron_rollout.rank.agreement import require_same, with_smallest_sizes
+from megatron_rollout.rank.probe import Probes
 from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.order import WeightUpdates
 from megatron_rollout.refit.peer_copy import PeerCopy
@@ -167,6 +168,14 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         """Whether the weights are a complete version. False before the first refit, and during or after a partial one."""
         return not self.updates.lacking
 
+    def add_probes(self, probes: Probes) -> None:
+        """Queue requests in the attention DP groups that they name."""
+        for group, request in probes:
+            if isinstance(self.engine, GroupedEngine):
+                self.engine.add_to_group(group, request)
+            else:
+                self.engine.add(request)
+
     # -- generation and memory; these commands are idempotent ----------------------------------------------------------
 
     def do_ping(self) -> None:
@@ -188,7 +197,8 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         sampling = SamplingParams(max_new_tokens=0, prompt_logprobs=True, prompt_scoring=PromptScoring(start))
         self.engine.check(request := GenerationRequest("reference", tuple(input_ids), sampling))
         try:
-            return {"logprobs": self.engine.reference_scores(request)["prompt_logprobs"][start:]}
+            logprobs = self.engine.reference_scores(request)["prompt_logprobs"][start:]
+            return {"logprobs": logprobs, "weight_version": str(self.engine.version)}
         except torch.OutOfMemoryError as error:
             raise RuntimeError(f"the device has too little free memory to score {len(input_ids)} tokens") from error
 

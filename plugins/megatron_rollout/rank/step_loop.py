@@ -31,6 +31,9 @@ import torch.distributed as dist
 from megatron_rollout.device import device, enter_thread
 from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.rank.prefill_log import PrefillLog
+from megatron_rollout.rank.probe import Probe, Probes
+from megatron_rollout.rank.progress import HEARTBEAT_S, Activity, Progress
+from megatron_rollout.stacks import is_compiling
 from megatron_rollout.threads import take_all
 from megatron_rollout.tracing import add_span, span
 from megatron_rollout.types import (
@@ -47,8 +50,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: Seconds between the broadcasts of an idle leader. It must be well below the collective timeout.
-HEARTBEAT_S = 20.0
+#: These commands are instant, change no weights, and come so often that a watchdog has to count their time.
+_QUICK = ("ping", "partial_responses")
 
 
 @dataclass
@@ -71,9 +74,10 @@ class StepLoop(threading.Thread):
         rank: Its `do_*` methods are the commands. A command that returns a future completes in the background.
         store: The cell's store, through which followers report errors.
         name: Identifies the thread in logs.
+        probes: Whether the cell ends if it computes nothing but NaN. See `rank.probe`.
     """
 
-    def __init__(self, rank: RolloutRank, store: dist.Store, *, name: str = "cell") -> None:
+    def __init__(self, rank: RolloutRank, store: dist.Store, *, name: str = "cell", probes: bool = False) -> None:
         super().__init__(name=f"step-loop-{name}", daemon=True)
         self.rank = rank
         self.group = rank.cell_group
@@ -94,6 +98,10 @@ class StepLoop(threading.Thread):
         self._samples: dict[str, tuple[Future[GenerationOutput], Callable[[TokenDelta], None] | None]] = {}
         self._lock = threading.Lock()
         self._prefill_log = PrefillLog(time.monotonic())
+        self._activity = Activity.IDLE
+        self._probe: Probe | None = None
+        if probes and self.is_leader:
+            self._probe = Probe(rank.architecture.vocab_size, rank.spec.attention_dp, self._submit_probes)
 
     # -- called from any thread of the leader's process ---------------------------------------------------------
 
@@ -149,6 +157,13 @@ class StepLoop(threading.Thread):
         """Return the number of requests that have been submitted and have not finished."""
         return len(self._samples)
 
+    def progress(self) -> Progress:
+        """Return what the loop is doing. Followers may call this too."""
+        progress = Progress(self.turns, self._activity)
+        if progress.activity is Activity.STEP and is_compiling(self.ident):
+            return Progress(progress.turns, Activity.COMPILING)
+        return progress
+
     # -- the loop -----------------------------------------------------------------------------------------------
 
     def run(self) -> None:
@@ -156,6 +171,7 @@ class StepLoop(threading.Thread):
         try:
             while True:
                 if not self._has_step():
+                    self._activity = Activity.IDLE
                     self._note_idle()
                 if self.is_leader:  # An idle leader blocks until a command arrives.
                     self._taken.extend(take_all(self._commands, 0.0 if self._has_step() else HEARTBEAT_S))
@@ -218,6 +234,7 @@ class StepLoop(threading.Thread):
 
     def _step(self) -> None:
         begin, _, steps = self._busy or (time.time(), 0.0, 0)
+        self._activity = Activity.STEP
         result = self.rank.engine.step()
         self.steps += 1
         self.stepped_at = time.monotonic()
@@ -229,7 +246,7 @@ class StepLoop(threading.Thread):
             if on_delta is not None:
                 on_delta(delta)
         for output in result.finished:
-            self._resolve(output)
+            self._finish(output)
 
     def _end_requests_for_other_adapters(self) -> None:
         """Check adapters only before a step: within a pause, a trainer may unload one and load it again."""
@@ -252,10 +269,28 @@ class StepLoop(threading.Thread):
         if command.name == "add":
             self._add(**command.arguments)
         elif command.name == "abort":
-            for output in self.rank.engine.abort(command.arguments["request_ids"]):
-                self._resolve(output)
-        else:
+            self._abort(**command.arguments)
+        elif command.name == "probe":
+            self.rank.add_probes(**command.arguments)
+        elif command.name in _QUICK:
             self._call(command)
+        else:
+            self._activity = Activity.COMMAND
+            if self._probe is not None:
+                for output in self._probe.forget():
+                    self._resolve(output)
+            self._call(command)
+            self._activity = Activity.STEP
+
+    def _abort(self, request_ids: list[str] | None) -> None:
+        for output in self.rank.engine.abort(request_ids):
+            self._finish(output)
+        if self._probe is not None:
+            for output in self._probe.release(request_ids):
+                self._resolve(output)
+
+    def _submit_probes(self, probes: Probes) -> None:
+        self._commands.put(_Command("probe", {"probes": probes}))
 
     def _call(self, command: _Command) -> None:
         result, error = None, None
@@ -289,6 +324,12 @@ class StepLoop(threading.Thread):
         return CommandError(f"{name}: {said}")
 
     # -- completion and failure ----------------------------------------------------------------------------------------
+
+    def _finish(self, output: GenerationOutput) -> None:
+        """Resolve an output of the engine, unless the probe holds it back."""
+        outputs = [output] if self._probe is None else self._probe.sift(output, self.outstanding())
+        for one in outputs:
+            self._resolve(one)
 
     def _resolve(self, output: GenerationOutput, error: Exception | None = None) -> None:
         self._adapters.pop(output.request_id, None)

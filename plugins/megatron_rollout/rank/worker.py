@@ -5,9 +5,11 @@ Actor methods run in Ray's threads. They never touch the engine directly, but pa
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import logging
 import os
+import time
 from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
@@ -31,6 +33,10 @@ if TYPE_CHECKING:
     from megatron_rollout.http.calls import Frontend
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.rank.step_loop import StepLoop
+
+#: Seconds between two checks of a drain, and for sending its last responses.
+_DRAIN_POLL_S = 0.05
+_SEND_S = 60.0
 
 
 class RolloutWorker(CellProcess):
@@ -94,7 +100,7 @@ class RolloutWorker(CellProcess):
 
         assert self._store is not None  # Set by `join_world`.
         self._cell = cell
-        self.loop = StepLoop(rollout, self._store, name=f"cell-{cell}")
+        self.loop = StepLoop(rollout, self._store, name=f"cell-{cell}", probes=True)
         self.loop.start()
 
     def serve_http(self, settings: FrontendSettings, *, port: int = 0) -> str:
@@ -192,3 +198,18 @@ class LocalWorker(RolloutWorker):
     def wait(self) -> None:
         """Block until the step loop exits, which means that the engine has failed."""
         self._loop().join()
+
+    def drain(self) -> None:
+        """On the leader, reject new requests, and return when the others have their responses.
+
+        A server that is paused or asleep may never finish its requests, so it aborts them.
+        """
+        assert self._frontend is not None and self._server is not None  # Set by `serve_http`.
+        loop = self._loop()
+        self._frontend.client.stopping = True
+        while loop.outstanding():
+            if loop.rank.paused or loop.rank.engine.suspended:
+                self.abort()
+            time.sleep(_DRAIN_POLL_S)
+        with contextlib.suppress(TimeoutError):  # A client does not read its response.
+            self._server.stop(_SEND_S)

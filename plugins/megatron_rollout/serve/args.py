@@ -24,7 +24,7 @@ from megatron_rollout import __version__
 from megatron_rollout.config import ENGINE_FLAGS, ConfigError, EngineConfig, raise_if
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache.cache_size import cache_size, default_max_requests
-from megatron_rollout.flags import count, field_values, option_group
+from megatron_rollout.flags import count, field_values, option_group, positive
 from megatron_rollout.http.chat.tools import INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import SLICES, exact_problems
@@ -33,14 +33,18 @@ from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.serve import attention_dp
 from megatron_rollout.serve.ignored_flags import DIFFERENCES, HARMLESS, OTHER_NAMES
 from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
+from megatron_rollout.serve.rank_process import START_S
 from megatron_rollout.serve.slowdowns import Server, slowdowns
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
+from megatron_rollout.stacks import COMPILE_S
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
 
 #: This is about SGLang's default for --mem-fraction-static.
 _SGLANG_FRACTION = 0.85
+#: The default of --watchdog-timeout also covers compilers that the server does not recognize, or on other nodes.
+WATCHDOG_S = COMPILE_S
 
 
 class _Parser(argparse.ArgumentParser):
@@ -108,6 +112,8 @@ def parser() -> argparse.ArgumentParser:
     add("--dist-init-addr --nccl-init-addr", str, "HOST:PORT for the rendezvous of the nodes.")
     add("--random-seed --seed", int, "Process RNG seed (default: 1). For repeatable samples, give requests a seed.", 1)
     add("--gated-launch-port", int, "Use no GPU memory until this port receives POST /gate/activate.")
+    add("--watchdog-timeout", float, "Seconds in one step after which the server prints stacks and exits.", WATCHDOG_S)
+    add("--dist-timeout", float, "Seconds that ranks wait for each other in a collective, at least 60.", START_S)
     add("--end-with-parent", None, "Exit when the parent process exits.")
     add("--faults-from-stdin", None, argparse.SUPPRESS)
     return made
@@ -125,6 +131,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     for name in ("gpu_id_step", "max_total_tokens", "max_running_requests_cap"):
         if (value := getattr(args, name)) is not None:
             problems += count.problems(f"--{name.replace('_', '-')}", value)
+    _settle_timeouts(args)
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
@@ -145,6 +152,14 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     raise_if(problems)
     _settle_layout(args, read_architecture(args.model_path))
     return args
+
+
+def _settle_timeouts(args: argparse.Namespace) -> None:
+    """Replace timeouts that no server could keep with their defaults."""
+    for name, default in (("watchdog_timeout", WATCHDOG_S), ("dist_timeout", START_S)):
+        for problem in positive.problems(f"--{name.replace('_', '-')}", getattr(args, name)):
+            logger.warning("%s; the server uses %g", problem, default)
+            setattr(args, name, default)
 
 
 def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None:
@@ -364,6 +379,7 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         admin_token=args.admin_api_key,
         tool_call_parser=args.tool_call_parser or "auto",
         request_timeout_s=args.request_timeout,
+        health_timeout_s=getattr(args, "watchdog_timeout", WATCHDOG_S),
         return_top_p_token_ids=args.enable_return_top_p_token_ids,
         scale_prompt_logprobs=args.scale_prompt_logprobs,
         score_centering=args.enable_score_centering,

@@ -11,7 +11,8 @@ import time
 from collections.abc import Sequence
 
 from megatron_rollout.serve.args import parse, parser
-from megatron_rollout.serve.rank_process import CellEnded, RankProcess, kill_ranks
+from megatron_rollout.serve.exits import FAILED, CellEnded
+from megatron_rollout.serve.rank_process import RankProcess, kill_ranks
 from megatron_rollout.serve.standby import inherited_ranks
 from megatron_rollout.serve.supervisor import WATCH_S, run_cell
 
@@ -24,7 +25,7 @@ def _end_with(parent: int) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Serve until SIGINT or SIGTERM, then exit with 0. On failure, print one line and return 1."""
+    """Serve until SIGINT or SIGTERM, then exit with 0. On failure, print the cause and return a status of `exits`."""
     parent = os.getppid()
     logging.basicConfig(level="WARNING", format="%(levelname)s %(message)s")
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -39,8 +40,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         if not (started := inherited_ranks()) and not given.gated_launch_port and "torch" not in sys.modules:
             started = [RankProcess.start(reads_stdin=given.faults_from_stdin)]
         run_cell(started[0].call(parse, argv) if started else parse(argv), started)
-    except (CellEnded, ValueError, OSError) as error:
+    except CellEnded as ending:
+        print(f"{ending.stacks}error: {ending}", file=sys.stderr)
+        return ending.status
+    except (ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
+        return FAILED
     finally:
         kill_ranks(started)
-    return 1
+    return 0

@@ -3,10 +3,10 @@
 #: Prefixes of flag names, without the leading dashes. A flag that the server's parser defines takes precedence.
 HARMLESS = (
     # Startup and process management
-    "device", "dist-timeout", "download-dir", "enable-draft-weights-cpu-backup", "enable-p2p-check",
+    "device", "download-dir", "enable-draft-weights-cpu-backup", "enable-p2p-check",
     "enable-weights-cpu-backup", "engine-info-bootstrap-port", "gc-", "model-loader-extra-config",
     "nccl-port", "numa-node", "skip-server-warmup", "sleep-on-idle", "soft-watchdog-timeout",
-    "warmups", "watchdog-timeout", "weight-loader-",
+    "warmups", "weight-loader-",
     # CUDA graphs and compilation
     "context-bucket", "cuda-graph-", "debug-cuda-graph", "disable-cuda-graph", "disable-decode-cuda-graph",
     "disable-piecewise-cuda-graph", "disable-prefill-cuda-graph", "enable-cudagraph-gc", "enable-profile-cuda-graph",

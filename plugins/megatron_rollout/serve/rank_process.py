@@ -1,7 +1,7 @@
 """The process of one server rank, and the supervisor's handle on it.
 
 The process first runs functions for the supervisor, which therefore needs no torch. It then receives its task and
-serves. It exits when its pipe closes, so it never outlives the supervisor.
+serves, and reports its progress. The kernel kills it when the supervisor exits, even if it hangs.
 """
 
 from __future__ import annotations
@@ -19,19 +19,27 @@ import time
 import traceback
 import warnings
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.fault_injection import arm_fault
 from megatron_rollout.process import end_with_parent
+from megatron_rollout.serve.exits import CellEnded as CellEnded
+from megatron_rollout.stacks import offer_stacks
+from megatron_rollout.threads import in_daemon_thread
 
 logger = logging.getLogger(__name__)
 
 #: The startup timeout. Large models take long to load.
 START_S = 1800.0
 #: Seconds for which a failed rank stays, so that pending requests receive their error responses.
-_DRAIN_S = 1.0
+LINGER_S = 1.0
+#: Seconds between two reports of progress.
+_REPORT_S = 0.25
+#: Asks the leader to finish its requests, and is its answer once it has.
+DRAIN = "drain"
 #: Default variables of a rank. The NCCL settings equal SGLang's, because they must match the trainer's.
 _ENVIRONMENT = dict(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", NCCL_CUMEM_ENABLE="0", NCCL_NVLS_ENABLE="0")
 #: Training scripts allow one hardware queue, in which reading a step's results would wait for the next step.
@@ -61,10 +69,6 @@ def _rank_environment() -> dict[str, str]:
     return environment
 
 
-class CellEnded(RuntimeError):
-    """A rank failed to start or exited. The message names the rank and the cause."""
-
-
 class RankProcess:
     """A child process that runs `run_rank`. `process` has the methods of `subprocess.Popen` that wait and kill."""
 
@@ -73,7 +77,10 @@ class RankProcess:
 
     @classmethod
     def start(cls, *, reads_stdin: bool, warm_up_for: str = "") -> RankProcess:
-        """Start a process. With `warm_up_for`, it imports in advance what serving that checkpoint needs."""
+        """Start a process, which is killed when the calling thread ends.
+
+        With `warm_up_for`, it imports in advance what serving that checkpoint needs.
+        """
         pipe, theirs = Pipe()
         code = f"import sys; from {__name__} import run_rank; sys.exit(run_rank(int(sys.argv[1]), sys.argv[2]))"
         process = subprocess.Popen(
@@ -114,7 +121,10 @@ def kill_ranks(ranks: Sequence[RankProcess]) -> None:
     for rank in ranks:
         rank.process.kill()
     for rank in ranks:
-        rank.process.wait(10.0)
+        try:
+            rank.process.wait(10.0)
+        except subprocess.TimeoutExpired:  # This must not hide why the server ends.
+            logger.warning("Process %d has not exited after SIGKILL, and may still hold its GPU.", rank.process.pid)
 
 
 def run_rank(pipe: int, warm_up_for: str = "") -> int:
@@ -122,15 +132,15 @@ def run_rank(pipe: int, warm_up_for: str = "") -> int:
     owner = Connection(pipe)
     logging.basicConfig(level="WARNING", format="%(levelname)s %(message)s")
     _hide_import_warnings()
-    end_with_parent()  # Nothing reads the pipe during imports.
+    end_with_parent()
     if warm_up_for and not owner.poll() and not _warm_up(warm_up_for):
         return 1
     try:
         task = _answer_calls(owner)
     except (EOFError, ConnectionError):
         return 1
-    end_with_parent(0)
-    threading.Thread(target=_end_with_owner, args=(owner,), name="owner", daemon=True).start()
+    asked_to_drain = threading.Event()
+    threading.Thread(target=_listen, args=(owner, asked_to_drain), name="owner", daemon=True).start()
     spec, rank, (host, port) = task["spec"], task["rank"], task["store"]
     try:
         from megatron_rollout.rank.worker import LocalWorker
@@ -138,20 +148,38 @@ def run_rank(pipe: int, warm_up_for: str = "") -> int:
         worker = LocalWorker(deterministic=spec.engine.deterministic, local_rank=task["gpu"])
         if task["faults"]:
             threading.Thread(target=_obey_stdin, args=(worker,), name="stdin", daemon=True).start()
+        timeout_s = task.get("dist_timeout_s", START_S)
         if rank == 0:
-            worker.serve_world_store(START_S, host, port)
-        worker.join_world(host, port, rank, spec.tp * spec.pp, START_S)
-        worker.start_rollout(spec, cell=0, timeout_s=START_S, seed=task["seed"])
+            worker.serve_world_store(max(START_S, timeout_s), host, port)
+        worker.join_world(host, port, rank, spec.tp * spec.pp, timeout_s)
+        worker.start_rollout(spec, cell=0, timeout_s=timeout_s, seed=task["seed"])
         if rank == 0:
             worker.serve_http(task["settings"], port=task["http_port"])
     except Exception as error:  # The supervisor reports every startup error.
         traceback.print_exc()
         owner.send(f"{type(error).__name__}: {error}")
         return 1
-    owner.send("")
-    worker.wait()
-    time.sleep(_DRAIN_S)
+    # Slurm and systemd send SIGTERM to all processes. The supervisor ends this one when the requests have finished.
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    with contextlib.suppress(ConnectionError):
+        owner.send("")
+        owner.send(offer_stacks())
+        _report_until_failure(owner, worker.loop, worker.drain, asked_to_drain)
+    time.sleep(LINGER_S)
     os._exit(1)  # Closing the process groups could hang, and an open port would make the server look alive.
+
+
+def _report_until_failure(owner: Connection, loop: Any, drain: Callable[[], None], asked: threading.Event) -> None:
+    """Send the step loop's progress, the end of a drain, and finally the engine's failure."""
+    draining: Future[None] | None = None
+    while loop.is_alive():
+        owner.send(loop.progress())
+        if draining is None and asked.is_set():
+            draining = in_daemon_thread(drain)
+        if draining is not None and draining.done() and loop.error is None:
+            owner.send(DRAIN)
+        loop.join(_REPORT_S)
+    owner.send(loop.error)
 
 
 def _hide_import_warnings() -> None:
@@ -189,9 +217,11 @@ def _answer_calls(owner: Connection) -> dict[str, Any]:
     return message
 
 
-def _end_with_owner(owner: Connection) -> None:
+def _listen(owner: Connection, asked_to_drain: threading.Event) -> None:
+    """Wait for `DRAIN`, and exit if the pipe closes: the supervisor may have exited before `end_with_parent`."""
     with contextlib.suppress(EOFError, OSError):
-        owner.recv()  # Blocks until the supervisor exits.
+        while owner.recv() == DRAIN:
+            asked_to_drain.set()
     os._exit(1)
 
 

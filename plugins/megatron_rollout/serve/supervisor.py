@@ -16,16 +16,16 @@ from typing import Any
 from megatron_rollout.config import ConfigError
 from megatron_rollout.distributed.ports import HeldPort, answers, is_loopback
 from megatron_rollout.model.hub import model_name
-from megatron_rollout.serve.args import make_settings, make_spec
+from megatron_rollout.rank.progress import HEARTBEAT_S
+from megatron_rollout.serve.args import WATCHDOG_S, make_settings, make_spec
 from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.rank_process import START_S, CellEnded, RankProcess, kill_ranks
+from megatron_rollout.serve.serving import Serving, first_sigterm
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
 
 WATCH_S = 1.0
-#: Seconds between two checks of the ranks.
-_POLL_S = 0.1
 
 
 def _check_gpus(needed: int) -> None:
@@ -117,14 +117,14 @@ def _summary(spec: RolloutSpec) -> str:
 
 
 def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> None:
-    """Run this node's part of the cell, and print the URL once it serves.
+    """Run this node's part of the cell, and print the URL once it serves. Return once SIGTERM has drained it.
 
     Args:
         started: Processes to use for the first ranks. With at least one, this process does not import torch.
 
     Raises:
         ConfigError: The options do not fit the model or the GPUs.
-        CellEnded: A rank has exited. The others have been killed.
+        CellEnded: A rank has exited or hangs. All have been killed.
     """
     world_size = args.tp_size * args.pp_size
     local, rest = divmod(world_size, args.nnodes)
@@ -149,30 +149,32 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
         while not answers(store):  # The startup timeout begins when the gate opens.
             time.sleep(WATCH_S)
     task = dict(spec=spec, settings=settings, store=store, http_port=http.port if http else 0)
+    # The followers of an idle leader wait in a collective, which must not time out.
+    task["dist_timeout_s"] = dist_timeout_s = max(getattr(args, "dist_timeout", START_S), 3 * HEARTBEAT_S)
     ranks: list[Rank] = []
     try:
         for i in range(local):
             ranks.append(Rank(args, args.node_rank * local + i, i, started[i] if i < len(started) else None, **task))
-        _wait_until_up(ranks)
-        if http:
-            print(f"The server is ready: {summary}", file=sys.stderr, flush=True)
-            print(http.url, flush=True)
-        while not (ended := [rank for rank in ranks if rank.process.poll() is not None]):
-            time.sleep(_POLL_S)
-        gone = min(ended, key=lambda rank: rank.process.returncode)  # A rank killed by a signal is the root cause.
-        raise CellEnded(f"rank {gone.number} of cell 0 is gone ({gone.ending()})")
+        _wait_until_up(ranks, max(START_S, dist_timeout_s))
+        watchdog_s = getattr(args, "watchdog_timeout", WATCHDOG_S)
+        serving = Serving({rank.number: rank for rank in ranks}, watchdog_s, has_owner=args.faults_from_stdin)
+        with first_sigterm() as stop:
+            if http:
+                print(f"The server is ready: {summary}", file=sys.stderr, flush=True)
+                print(http.url, flush=True)
+            serving.watch(stop)
     finally:  # Free the GPU memory before exiting.
         kill_ranks(ranks)
 
 
-def _wait_until_up(ranks: Sequence[Rank]) -> None:
-    deadline = time.monotonic() + START_S
+def _wait_until_up(ranks: Sequence[Rank], timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
     starting: dict[Any, Rank] = {rank.pipe: rank for rank in ranks}
     while starting:
         answered = wait(starting, max(0.0, deadline - time.monotonic()))
         if not answered:
             late = [rank.number for rank in starting.values()]
-            raise CellEnded(f"cell 0: ranks {late} were not up within {START_S:g} s")
+            raise CellEnded(f"cell 0: ranks {late} were not up within {timeout_s:g} s")
         rank = starting.pop(answered[0])
         try:
             error = rank.pipe.recv()

@@ -64,6 +64,12 @@ class GroupedEngine(Engine):
         if self.placement.place(request.request_id, request.prompt_ids, tokens) == self._number:
             super().add(request, streams=streams)
 
+    def add_to_group(self, number: int, request: GenerationRequest) -> None:
+        """Like `add`, for a request that must run in group `number`."""
+        self.placement.assign(request.request_id, number, request.cost)
+        if number == self._number:
+            super().add(request)
+
     def step(self) -> StepResult:
         return self._share(super().step())
 

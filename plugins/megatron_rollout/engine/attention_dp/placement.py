@@ -61,16 +61,20 @@ class Placement:
             return -max((group.prompts[key] for key in known), default=0), group.requests, group.tokens
 
         chosen = min(candidates, key=preference)
+        self.assign(request_id, chosen, tokens)
         group = self._groups[chosen]
-        group.requests += 1
-        group.tokens += tokens
         if hashes:
             group.prompts[hashes[-1]] = len(hashes)
             group.prompts.move_to_end(hashes[-1])
             if len(group.prompts) > self._blocks:  # The cache cannot hold more prompts than it has blocks.
                 group.prompts.popitem(last=False)
-        self.placed[request_id] = chosen, tokens
         return chosen
+
+    def assign(self, request_id: str, number: int, tokens: int) -> None:
+        """Record that group `number` has a new request."""
+        self._groups[number].requests += 1
+        self._groups[number].tokens += tokens
+        self.placed[request_id] = number, tokens
 
     def remove(self, request_id: str) -> None:
         """Forget a request that has ended."""

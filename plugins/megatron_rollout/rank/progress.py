@@ -1,0 +1,25 @@
+"""What a step loop reports to those who watch it. This module imports no torch."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+#: Seconds between the turns of an idle step loop. It must be well below the collective timeout.
+HEARTBEAT_S = 20.0
+
+
+class Activity(Enum):
+    """What a step loop is doing. A command, such as a weight update, may take as long as its caller allows."""
+
+    IDLE = "waiting for work"
+    STEP = "in a step"
+    COMPILING = "compiling a kernel"
+    COMMAND = "running a command"
+
+
+class Progress(NamedTuple):
+    """The iterations that a step loop has completed, and its activity in the current one."""
+
+    turns: int
+    activity: Activity
