@@ -58,14 +58,20 @@ def rejected_options() -> Iterator[str]:
                 yield _row(f"`{rule.flag}`", framework.replace("miles", "Miles") or "Both", allowed, rule.remedy)
 
 
-def patches() -> Iterator[str]:
-    """Yield the lines of the patch inventory. The source is only parsed, so no RL framework has to be installed."""
+def inventory() -> dict[Path, list[tuple[str, str, str]]]:
+    """Return each file's patches as (target, kind, reason). It only parses, so no RL framework has to be installed."""
     trees = {path: _with_reasons(ast.parse(path.read_text())) for package in PACKAGES for path in package.rglob("*.py")}
     wrappers = {name: reason for tree in trees.values() for name, reason in _wrappers(tree)}
+    return {path: list(_patch_calls(tree, {}, wrappers)) for path, tree in trees.items()}
+
+
+def patches() -> Iterator[str]:
+    """Yield the lines of the patch inventory."""
+    found = inventory()
     for package in PACKAGES:
         for path in sorted(package.rglob("*.py")):
             targets: dict[tuple[str, str], dict[str, None]] = {}
-            for target, kind, reason in _patch_calls(trees[path], {}, wrappers):
+            for target, kind, reason in found[path]:
                 targets.setdefault((kind, reason), {})[f"`{target}`"] = None
             if targets:
                 yield f"\n### [{path.relative_to(package.parent)}](../../{path.relative_to(DOCS.parent)})\n"

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
 
 def test_a_tested_framework_passes():
     facts = run_probe(None, "framework", FRAMEWORK)
-    assert [facts.get(name) for name in ("import", "rollouts", "cells", "true_on_policy")] == [""] * 4, facts
+    assert [facts.get(name) for name in ("import", "names", "rollouts", "cells", "true_on_policy")] == [""] * 5, facts
     assert facts["tested"]
 
 

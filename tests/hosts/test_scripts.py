@@ -1,4 +1,4 @@
-"""The framework names that we rely on, and the framework's example scripts behind our launcher."""
+"""The framework's example scripts behind our launcher."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 from framework_modules import framework_module
-from names import differences
 from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
@@ -19,11 +18,6 @@ STARTER = {
     "slime": ["examples/geo3k_vlm_multi_turn/run_geo3k_vlm_multi_turn.py"],
     "miles": ["scripts/run_qwen3_4b.py", "train", "--num-nodes", "2"],
 }[FRAMEWORK]
-
-
-@pytest.mark.only("slime", "miles")
-def test_the_upstream_names_that_we_rely_on_exist() -> None:
-    assert differences(FRAMEWORK, ROOT) == [], "tests/hosts/support/names.py --write writes the table anew"
 
 
 @pytest.mark.only("slime", "miles")

@@ -49,6 +49,8 @@ def check_framework(facts: Facts) -> Iterator[Finding]:
         return
     untested = "" if facts["tested"] else f"{facts['version']} is not a tested version"
     yield _outcome("framework", untested, facts["version"], _VERSIONS, WARNING)
+    if (names := facts.get("names")) is not None:  # A run may not use the feature that needs a name.
+        yield _outcome("names", names, "it has every function and option that the plugin uses", _VERSIONS, WARNING)
     yield _outcome("rollouts", facts["rollouts"], "the patches for --rollout-backend megatron apply", _VERSIONS)
     yield _outcome("cells", facts["cells"], "the patches for --num-trainer-cells apply", _VERSIONS)
     if (exact := facts.get("true_on_policy")) is not None:

@@ -11,6 +11,7 @@ import json
 import sys
 from collections.abc import Callable, Iterable
 from importlib import metadata
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import megatron_rollout
@@ -119,11 +120,21 @@ def framework(name: str) -> dict[str, Any]:
     facts["version"] = launch.framework_version(adapters)
     facts["tested"] = any(tested[:12] in facts["version"] for tested in (adapters.tested, *adapters.also_tested))
     if not facts["import"]:
+        facts["names"] = _failure(_check_names, name)
         facts["rollouts"] = _failure(_patch_for_rollouts, adapters, args)
         facts["cells"] = _failure(_patch_for_cells, adapters, args)
         facts["true_on_policy"] = _failure(_patch_for_exactness, name)
     facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.control")
     return facts | _backend()
+
+
+def _check_names(name: str) -> None:
+    from megatron_rollout.patches import PatchError
+    from trainer_hooks.doctor.framework_names import defined_names, missing_names, recorded_names, version_of
+
+    package = Path(next(iter(importlib.import_module(name).__path__)))
+    if missing := missing_names(recorded_names(version_of(package)), defined_names(package)):
+        raise PatchError(f"the plugin uses {', '.join(missing)}, which this {name} lacks")
 
 
 def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:

@@ -69,12 +69,13 @@ def patch(owner: Any, name: str, replacement: Any, *, reason: str, params: Seque
 
 
 def wrapper_of(
-    owner: Any, name: str, *, params: Sequence[str] = (), until: contextlib.ExitStack | None = None
+    owner: Any, name: str | tuple[str, ...], *, params: Sequence[str] = (), until: contextlib.ExitStack | None = None
 ) -> Callable[[Original], None]:
     """Return a decorator that patches a function, for good or `until` a stack is closed.
 
     The wrapper receives the original function before the arguments, and the first line of its docstring is the reason.
-    Callers still see the original's signature and attributes.
+    Callers still see the original's signature and attributes. For a function that was renamed, `name` lists its names in
+    the supported versions, and the first that exists is patched.
     """
 
     def install(wrapper: Original) -> None:
@@ -82,7 +83,8 @@ def wrapper_of(
             return wrapper(original, *args, **kwargs)
 
         reason = (wrapper.__doc__ or "").partition("\n")[0]
-        found = (patched if until else patch)(owner, name, replacement, reason=reason, params=params)
+        present = name if isinstance(name, str) else _first_present(owner, name, reason)
+        found = (patched if until else patch)(owner, present, replacement, reason=reason, params=params)
         original = until.enter_context(found) if until else found
         functools.update_wrapper(replacement, original)
         if inspect.iscoroutinefunction(wrapper):
@@ -104,6 +106,14 @@ def patched(owner: Any, name: str, replacement: Any, *, reason: str, params: Seq
             delattr(owner, name)  # The attribute was inherited.
         else:
             _assign(owner, name, before.get(name, original))
+
+
+def _first_present(owner: Any, names: Sequence[str], reason: str) -> str:
+    owner = _resolve(owner, reason)
+    for name in names:
+        if hasattr(owner, name):
+            return name
+    raise patch_error(f"{_describe(owner)} has neither {' nor '.join(names)}", reason)
 
 
 def _names(code: CodeType) -> set[str]:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import json
 import re
 import subprocess
 import sys
 import types
 from argparse import Namespace
-from pathlib import Path
 
 import pytest
 
@@ -392,12 +390,13 @@ NO_REQUESTS = {"get_url", "init", "shutdown", "simulate_crash"}
 
 
 def test_every_framework_request_has_an_endpoint():
-    """Check against the table of upstream signatures that tests/hosts/support/names.py generates."""
-    table = json.loads((Path(__file__).parents[2] / "hosts/support/names.json").read_text())
+    """Check against the records that tests/hosts/support/names.py generates."""
+    from trainer_hooks.doctor.framework_names import recorded_names
+
     calls = [
         re.match(r"SGLang(?:Engine|ApiClient)\.(\w+)", name)
-        for host in table.values()
-        for file in host["names"].values()
+        for version in ("slime", "miles")
+        for file in recorded_names(version).values()
         for name in file
     ]
     names = {call[1] for call in calls if call} - NO_REQUESTS

@@ -2,27 +2,25 @@
 
 import ast
 import pickle
+import sys
 from argparse import Namespace
 from copy import copy
 from pathlib import Path
 
 import pytest
 
+from trainer_hooks.doctor.framework_names import RECORDS, read_record
 from trainer_hooks.frameworks.launcher import rules
 from trainer_hooks.frameworks.launcher.rules import RULES, rule_problems
 from trainer_hooks.frameworks.settings import Settings
 
 ROOT = Path(__file__).parents[3]
-#: By framework and version. tests/hosts/test_recorded_options.py keeps them true.
-RECORDED = {
-    path.stem.removeprefix("options_"): set(path.read_text().split())
-    for path in (ROOT / "tests/hosts/stored").glob("options_*.txt")
-}
-#: slime sets `update_weight_start_version` while it runs. Only slime 0.4.0 or Miles 0.2.0 has the others.
-UNRECORDED = {
-    *("multimodal_token_space_processing", "rollout_routed_expert_format", "rollout_top_logprobs_num", "router"),
-    *("starts_inference_engines", "update_weight_start_version", "use_output_store", "use_score_centering"),
-}
+sys.path.insert(0, str(ROOT / "tests/hosts/support"))
+
+from framework_uses import option_uses, options_of  # noqa: E402
+
+VERSIONS = sorted(path.stem for path in RECORDS.glob("*.json"))
+TESTED = [version for version in VERSIONS if "like" not in read_record(version)]
 ADAPTERS = [
     *(ROOT / "trainer_hooks/frameworks").rglob("*.py"),
     ROOT / "trainer_hooks/slime.py",
@@ -31,31 +29,42 @@ ADAPTERS = [
 ALL_RULES = [(feature, framework, rule) for (feature, framework), own in RULES.items() for rule in own]
 
 
-def known(framework=""):
-    return set().union(*(names for version, names in RECORDED.items() if version.startswith(framework)))
-
-
 def calls(function):
     trees = {path: ast.parse(path.read_text()) for path in ADAPTERS if path.name != "settings.py"}
     nodes = [node for tree in trees.values() for node in ast.walk(tree) if isinstance(node, ast.Call)]
     return [node for node in nodes if ast.unparse(node.func).endswith(function)]
 
 
-def test_every_rule_names_an_option_of_its_framework():
-    assert len(RECORDED) == 4
-    assert {rule.name for _, framework, rule in ALL_RULES if rule.name not in known(framework)} - UNRECORDED == set()
+@pytest.mark.parametrize("version", TESTED)
+def test_a_version_has_every_option_that_we_read_except_those_that_its_record_lists(version):
+    """A renamed option would silently read as None, and its rule would never fire."""
+    ours = option_uses(version)
+    assert len(TESTED) == 4 and len(ours.optional) > 50 and len(ours.required) > 50
+    absent = (ours.optional | ours.required) - options_of(version)
+    assert sorted(absent) == read_record(version)["absent_options"], f"adapt our code, or edit {version}.json"
+
+
+@pytest.mark.parametrize("version", sorted(set(VERSIONS) - set(TESTED)))
+def test_options_that_a_later_version_has_removed_are_read_as_optional(version):
+    removed = options_of(read_record(version)["like"]) - options_of(version)
+    assert option_uses(version).required & removed == set()
+
+
+def test_no_option_is_absent_from_every_version():
+    """Such a name is misspelled, except this one, which slime sets while it runs."""
+    absent = {name for version in TESTED for name in read_record(version)["absent_options"]}
+    assert absent.difference(*map(options_of, VERSIONS)) == {"update_weight_start_version"}
+
+
+def test_a_rule_for_one_framework_names_an_option_of_that_framework():
+    for name in ("slime", "miles"):
+        own = {rule.name for _, framework, rule in ALL_RULES if framework == name}
+        assert own.difference(*(options_of(version) for version in VERSIONS if version.startswith(name))) == set()
 
 
 def test_the_launcher_applies_every_part_of_the_table():
     keys = {tuple(eval(ast.unparse(one), vars(rules)) for one in call.args[1:]) for call in calls("rule_problems")}
     assert {(*key, rules.BOTH)[:2] for key in keys} == RULES.keys()
-
-
-def test_every_optional_read_names_an_option():
-    names = [call.args[1] for call in calls("option") if len(call.args) == 2]
-    read = {name.value for name in names if isinstance(name, ast.Constant)}
-    assert len(read) > 50
-    assert (read | {rule.name for *_, rule in ALL_RULES}) - known() == UNRECORDED
 
 
 def test_no_option_is_read_with_an_unchecked_default():

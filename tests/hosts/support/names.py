@@ -1,165 +1,164 @@
-"""Compare a checkout with names.json, which lists the names and signatures of slime and Miles that we rely on.
+"""Compare a checkout of slime or Miles with the record of the names and signatures that we use in that version.
 
     python tests/hosts/support/names.py CHECKOUT [--write]
 
-It only reads the source, so it needs no framework environment. --write records the checkout as the launcher's `TESTED`.
+It only reads source, so it needs no framework environment. The names are derived from our patches, imports, remote calls and
+options. --write updates the record in trainer_hooks/doctor/records/. It never drops a name that we still use: if a release
+has removed one, adapt our code, and then delete that line by hand.
 """
 
 from __future__ import annotations
 
 import argparse
-import ast
+import fnmatch
 import json
+import sys
 from pathlib import Path
 
-TABLE = Path(__file__).with_suffix(".json")
-# The upstream names that we rely on, by file. Class.* means all public methods, for classes that call a server or whose
-# interface we must implement.
+from framework_uses import Uses, uses
+
+from trainer_hooks.doctor.framework_names import (
+    ANYWHERE,
+    RECORDS,
+    Names,
+    defined_names,
+    missing_names,
+    read_record,
+    recorded_names,
+    version_of,
+)
+
+# What cannot be derived, such as the methods that our subclasses override. Class.* means all public methods, for classes
+# that call a server or whose interface we must implement.
 RELIED_ON = {
-    "slime": {  # This includes names that exist only in 0.4.0, which the table lacks.
-        "slime/backends/megatron_utils/actor.py": "forward_only MegatronTrainRayActor.init MegatronTrainRayActor.sleep "
+    "slime": {
+        "slime/backends/megatron_utils/actor.py": "MegatronTrainRayActor.init MegatronTrainRayActor.sleep "
         "MegatronTrainRayActor._switch_model MegatronTrainRayActor.compute_log_prob "
         "MegatronTrainRayActor.train MegatronTrainRayActor.update_weights MegatronTrainRayActor.wake_up",
-        "slime/backends/megatron_utils/model.py": "finalize_model_grads get_args loss_function train_one_step "
-        "megatron_finalize_model_grads",
+        "slime/backends/megatron_utils/model.py": "finalize_model_grads get_args loss_function",
         "slime/backends/megatron_utils/update_weight/common.py": "named_params_and_buffers",
-        "slime/backends/megatron_utils/update_weight/update_weight_from_distributed.py": "UpdateWeightFromDistributed."
-        "_update_bucket_weights_from_distributed",
-        "slime/backends/megatron_utils/update_weight/update_weight_from_tensor.py": "UpdateWeightFromTensor."
-        "_send_hf_params",
-        "slime/backends/sglang_utils/arguments.py": "add_sglang_arguments",
-        "slime/backends/sglang_utils/engine_group.py": "ServerGroup.retire_engine",
-        "slime/backends/sglang_utils/sglang_config.py": "SglangConfig.from_yaml",
-        "slime/backends/sglang_utils/sglang_engine.py": "ServerArgs launch_server_process SGLangEngine.*",
-        "slime/data/batch_builder.py": "BatchBuilder.split_by_dp build_dp_schedule",
+        "slime/backends/sglang_utils/sglang_engine.py": "SGLangEngine.*",
         "slime/observability/logging_utils.py": "log",
-        "slime/observability/train_metric_utils.py": "dist gather_and_reduce_log_dict rollout_log_metric_contribution",
-        "slime/ray/actor_group.py": "ray RayTrainGroup.* RayTrainGroup._allocate_gpus_for_actor",
-        "slime/ray/placement_group.py": "RayTrainGroup RolloutStartup.close",
-        "slime/ray/rollout.py": "SGLangEngine build_dp_schedule RolloutManager.clear_updatable_num_new_engines "
-        "RolloutManager.get_updatable_engines_and_lock RolloutManager.health_monitoring_pause "
-        "RolloutManager.recover_updatable_engines RolloutManager.register_training_actors "
+        "slime/ray/actor_group.py": "RayTrainGroup.* RayTrainGroup._allocate_gpus_for_actor",
+        "slime/ray/rollout.py": "SGLangEngine RolloutManager.clear_updatable_num_new_engines "
+        "RolloutManager.health_monitoring_pause RolloutManager.recover_updatable_engines "
         "RolloutManager._get_updatable_server RolloutManager._split_train_data_by_dp",
-        "slime/ray/serving.py": "ServingCluster.finish_rollout",
-        "slime/ray/training_recovery.py": "training_recovery_enabled",
         "slime/ray/utils.py": "Lock",
         "slime/utils/arguments.py": "parse_args",
-        "slime/utils/distributed_utils.py": "dist",
-        "slime/utils/external_utils/command_utils.py": "exec_command execute_train",
+        "slime/utils/external_utils/command_utils.py": "execute_train",
         "slime/utils/health_monitor.py": "RolloutHealthMonitor._check_engine_health",
-        "slime/utils/misc.py": "Box",
-        "slime/utils/routing_replay.py": "RoutingReplay.clear_all",
         "slime/utils/tensor_backper.py": "TensorBackuper.create",
     },
     "miles": {
-        "miles/backends/megatron_utils/actor.py": "get_rollout_data MegatronTrainRayActor._enable_weight_backup "
+        "miles/backends/megatron_utils/actor.py": "MegatronTrainRayActor._enable_weight_backup "
         "MegatronTrainRayActor._switch_model MegatronTrainRayActor.init MegatronTrainRayActor.sleep "
         "MegatronTrainRayActor.train MegatronTrainRayActor.update_weights MegatronTrainRayActor.wake_up",
-        "miles/backends/megatron_utils/ft/types.py": "TrainStepOutcome",
-        "miles/backends/megatron_utils/model.py": "finalize_model_grads get_args loss_function train_one_step",
-        "miles/backends/megatron_utils/update_weight/update_weight_from_distributed/broadcast.py": "init_process_group "
-        "update_weights_from_distributed UpdateWeightFromDistributed.connect_rollout_engines "
-        "UpdateWeightFromDistributed._update_weight_implementation",
-        "miles/backends/megatron_utils/update_weight/update_weight_from_tensor.py": "update_weights_from_distributed "
-        "UpdateWeightFromTensor.connect_rollout_engines UpdateWeightFromTensor._send_base_params",
+        "miles/backends/megatron_utils/model.py": "finalize_model_grads get_args loss_function",
+        "miles/backends/megatron_utils/update_weight/update_weight_from_distributed/broadcast.py": ""
+        "UpdateWeightFromDistributed.connect_rollout_engines UpdateWeightFromDistributed._update_weight_implementation",
+        "miles/backends/megatron_utils/update_weight/update_weight_from_tensor.py": ""
+        "UpdateWeightFromTensor.connect_rollout_engines",
         "miles/backends/sglang_utils/sglang_api_client.py": "SGLangApiClient.*",
-        "miles/backends/sglang_utils/sglang_config.py": "resolve_sglang_config",
-        "miles/backends/sglang_utils/sglang_engine.py": "compute_engine_launch_cmd",
-        "miles/backends/training_utils/log_utils.py": "MultiPGUtil gather_log_data",
-        "miles/ray/placement_group.py": "_RetryableWeightUpdateError",
-        "miles/ray/rollout/inference_controller.py": "UpdatableEngines InferenceController._reconcile "
+        "miles/ray/rollout/inference_controller.py": "InferenceController._reconcile "
         "InferenceController.end_update_weights InferenceController.is_initialized InferenceController.offload "
         "InferenceController.onload_kv InferenceController.onload_weights InferenceController.start_update_weights "
         "InferenceController.abort_update_weights InferenceController.wait_expected_num_cells",
         "miles/ray/rollout/server_cell.py": "ServerCell.is_pending_weights_or_serving ServerCell.server_url",
-        "miles/ray/rollout/train_data_conversion.py": "ROLLOUT_DATA_VALUE_SPEC build_dp_schedule "
-        "split_train_data_by_dp_scheduled_raw",
-        "miles/ray/specs/inference.py": "INFERENCE_CONTROLLER_WORKER_CLASS compute_engine_launch_cmd",
-        "miles/ray/specs/train.py": "TRAINER_CONCURRENCY_GROUPS TRAINER_CONTROLLER_WORKER_CLASS _TRAINER_ACTOR_CLASSES "
-        "compute_trainer_num_cells compute_trainer_pool_id",
+        "miles/ray/rollout/train_data_conversion.py": "ROLLOUT_DATA_VALUE_SPEC split_train_data_by_dp_scheduled_raw",
         "miles/ray/train/group.py": "TrainerController.*",
-        "miles/ray/train_actor.py": "TrainRayActor.configure_master_addr_and_port",
-        "miles/utils/arguments.py": "miles_validate_args parse_args sglang_validate_args",
-        "miles/utils/async_utils.py": "run wait_futures",
-        "miles/utils/distributed_utils.py": "GeneralPGUtil",
-        "miles/utils/external_utils/command_utils/base_backend.py": "BaseCommandBackend.execute_train",
-        "miles/utils/external_utils/command_utils/ray_backend/backend.py": "shell_safe_model_args "
-        "RayCommandBackend._execute_train_inner",
-        "miles/utils/ft_utils/indep_dp.py": "IndepDPInfo.create_trivial",
-        "miles/utils/object_store.py": "get_instance init_instance",
-        "miles/utils/replay_base.py": "all_replay_managers BaseReplayManager.clear_all",
+        "miles/utils/arguments.py": "parse_args",
+        "miles/utils/replay_base.py": "BaseReplayManager.clear_all",
         "miles/utils/tracking_utils/tracking.py": "log",
-        "miles/utils/workers/naming.py": "compute_cell_id",
-        "miles/utils/workers/ray_worker_manager.py": "RayWorkerManager.get_actor_handle RayWorkerManager.get_handle "
-        "RayWorkerManager.get_worker_infos RayWorkerManager.start_cells RayWorkerManager.stop_cells",
+        "miles/utils/workers/ray_worker_manager.py": "RayWorkerManager.get_worker_infos RayWorkerManager.stop_cells",
         "miles/utils/workers/worker_provider/ray.py": "RayWorkerProvider.stop_cells",
-        "miles/utils/workers/worker_spec.py": "MASTER_PORT_NAME",
     },
 }
 
 
-def signatures(source: str, wanted: str) -> list[str]:
-    """Return `name(arguments)` for functions and the bare name for other objects. Missing names are omitted."""
-    names = wanted.split()
-    classes = tuple(name[:-1] for name in names if name.endswith(".*"))
-    found = set()
-    for where, node in _definitions(ast.parse(source)):
-        name = where + node.name
-        if name in names or (classes and name.startswith(classes) and "._" not in name):
-            found.add(name + (f"({_arguments(node.args)})" if not isinstance(node, ast.ClassDef) else ""))
-    others = set()
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.alias):
-            others.add(node.asname or node.name)
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            others.add(node.id)
-    return sorted(found | (others & set(names)))
+def used_names(version: str, defined: Names) -> Names:
+    """Return those of a checkout's names that we use, with their signatures."""
+    ours = uses(version)
+    places = [*_listed(version.partition("-")[0], defined), *_derived(ours, defined)]
+    names: Names = {}
+    for file, name in sorted(set(places)):
+        names.setdefault(file, {})[name] = defined[file][name]
+    return names
 
 
-def _definitions(module: ast.Module):
-    for node in module.body:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield "", node
-        if isinstance(node, ast.ClassDef):
-            yield from (
-                (f"{node.name}.", one) for one in node.body if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)
-            )
+def _listed(framework: str, defined: Names):
+    for file, patterns in RELIED_ON[framework].items():
+        for pattern in patterns.split():
+            for name in fnmatch.filter(defined.get(file, ()), pattern.replace("*", "[a-z]*")):
+                if name == pattern or defined[file][name]:
+                    yield file, name
 
 
-def _arguments(given: ast.arguments) -> str:
-    named = [one.arg for one in (*given.posonlyargs, *given.args, *given.kwonlyargs) if one.arg not in ("self", "cls")]
-    return ", ".join(named + [f"*{one.arg}" for one in (given.vararg, given.kwarg) if one])
+def _derived(ours: Uses, defined: Names):
+    for path in ours.paths:
+        yield from _resolve(path.split("."), defined)
+    for member in ours.members & defined[ANYWHERE].keys():
+        functions = [
+            (file, name)
+            for file, entries in defined.items()
+            for name, parameters in entries.items()
+            if parameters and name.rpartition(".")[2] == member
+        ]
+        yield functions[0] if len(functions) == 1 else (ANYWHERE, member)
+    for option in ours.optional | ours.required:
+        if (flag := "--" + option.replace("_", "-")) in defined[ANYWHERE]:
+            yield ANYWHERE, flag
 
 
-def read(host: str, checkout: Path) -> dict[str, list[str]]:
-    """Return the signatures by file. A missing file has none."""
-    files = {file: checkout / file for file in RELIED_ON[host]}
-    return {
-        file: signatures(path.read_text(), RELIED_ON[host][file]) if path.exists() else []
-        for file, path in files.items()
-    }
+def _resolve(parts: list[str], defined: Names):
+    """Yield the file of a dotted path, and as much of the remaining name as that file defines."""
+    for depth in range(len(parts), 0, -1):
+        for file in ("/".join(parts[:depth]) + suffix for suffix in (".py", "/__init__.py")):
+            if file in defined:
+                names = [".".join(parts[depth : depth + length]) for length in (2, 1)]
+                yield from [(file, name) for name in names if name in defined[file]][:1]
+                return
 
 
-def differences(host: str, checkout: Path) -> list[str]:
-    """Return one line per signature that `checkout` has removed (-) or added (+) relative to the table."""
-    table, there = json.loads(TABLE.read_text())[host]["names"], read(host, checkout)
-    gone = [f"- {file}: {name}" for file in table for name in table[file] if name not in there.get(file, ())]
-    return gone + [f"+ {file}: {name}" for file in there for name in there[file] if name not in table.get(file, ())]
+def _lines(names: Names) -> set[str]:
+    return {f"{file}: {name}{parameters}" for file, entries in names.items() for name, parameters in entries.items()}
 
 
-def main(checkout: Path, write: bool) -> None:
-    host = next(host for host in RELIED_ON if (checkout / host).is_dir())
-    print("\n".join(differences(host, checkout)))
-    if not write:
-        return
-    launcher = (TABLE.parents[3] / "trainer_hooks" / f"{host}.py").read_text()
-    revision = next(line.split('"')[1] for line in launcher.splitlines() if line.startswith("TESTED = "))
-    table = json.loads(TABLE.read_text()) | {host: {"revision": revision, "names": read(host, checkout)}}
-    TABLE.write_text(json.dumps(table, indent=1) + "\n")
+def differences(package: Path) -> list[str]:
+    """Return one line per name or signature that a framework's package has removed (-) or added (+)."""
+    version, defined = version_of(package), defined_names(package)
+    if "like" in read_record(version):  # Such a record has no signatures.
+        return [f"- {name}" for name in missing_names(recorded_names(version), defined)]
+    recorded, found = _lines(recorded_names(version)), _lines(used_names(version, defined))
+    return [f"- {line}" for line in sorted(recorded - found)] + [f"+ {line}" for line in sorted(found - recorded)]
 
 
-if __name__ == "__main__":
+def write(package: Path) -> None:
+    version, defined = version_of(package), defined_names(package)
+    record, recorded = read_record(version), recorded_names(version)
+    if "like" in record:
+        sys.exit(f'{version}.json lists differences; to record a checkout, replace "like" with "names": {{}}')
+    everything = {file: defined.get(file, {}) | recorded.get(file, {}) for file in {*defined, *recorded}}
+    everything[ANYWHERE] |= {name.rpartition(".")[2]: "" for entries in recorded.values() for name in entries}
+    if gone := missing_names(used_names(version, everything), defined):
+        sys.exit(f"we use {', '.join(gone)}, which {package} lacks; adapt our code, and delete it from {version}.json")
+    record["names"] = used_names(version, defined)
+    (RECORDS / f"{version}.json").write_text(json.dumps(record, indent=1) + "\n")
+
+
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("checkout", type=Path)
     parser.add_argument("--write", action="store_true")
-    main(**vars(parser.parse_args()))
+    args = parser.parse_args()
+    packages = [args.checkout / name for name in RELIED_ON if (args.checkout / name / "utils").is_dir()]
+    if not packages:
+        parser.error(f"{args.checkout} has no folder slime or miles; give a checkout of one of them")
+    lines = differences(packages[0])
+    print("\n".join(lines))
+    if args.write:
+        write(packages[0])
+    return int(bool(lines) and not args.write)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -56,10 +56,9 @@ def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
 
     # A plain import would return the function of the same name.
     finalizing = importlib.import_module("megatron.core.distributed.finalize_model_grads")
-    name = "finalize_model_grads" if hasattr(model, "finalize_model_grads") else "megatron_finalize_model_grads"
     new_bias: list[Tensor] = []  # The current step's biases, held back until the vote.
 
-    @wrapper_of(model, name)
+    @wrapper_of(model, ("finalize_model_grads", "megatron_finalize_model_grads"))
     def finalize_over_cells(
         original: Original, chunks: Sequence[Module], num_tokens: Tensor | None = None, **options: object
     ) -> None:
