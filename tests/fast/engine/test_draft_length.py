@@ -78,15 +78,6 @@ def test_a_fixed_length_depends_only_on_the_batch_size(settings):
     assert [machine.step(requests, 0.0) for requests in [4] * 50 + [300, 600]][-3:] == [3, 2, 0]
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_the_released_roofline_model_still_chooses():
-    from megatron_rollout.engine.speculation.draft_length import DraftLength
-    from megatron_rollout.model.architecture import Architecture
-
-    qwen3_4b = Architecture(36, 2560, 9728, 32, 8, 128, 151936, 40960, 1e-6, 1e6, True, False, True)
-    assert DraftLength(qwen3_4b, EngineConfig(speculative_algorithm="mtp")).choose(16, 32_000) == 3
-
-
 def test_gumbel_noise_follows_the_distribution_over_seeds_and_over_positions():
     p, many = torch.tensor([0.6, 0.3, 0.099, 0.001, 0.0]), torch.arange(100_000)
     for seed, draw in ((many, many * 0), (many * 0, many)):

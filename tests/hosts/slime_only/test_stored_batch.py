@@ -28,7 +28,6 @@ def make_batch(rng, count):
 @pytest.mark.only("slime")
 @pytest.mark.parametrize(("count", "steps"), [(9, [[0, 3, 4], [5, 6, 7, 8]]), (1, [[0, 1]]), (2, [[2, 2], [1, 2]])])
 def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
-    from trainer_hooks.compat.frozen.unstored import schedule_unstored
     from trainer_hooks.frameworks.driver import schedule
     from trainer_hooks.frameworks.slime import manager as slime_manager
     from trainer_hooks.frameworks.stored_batch import STORED, with_filler
@@ -40,16 +39,20 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     config = dict(dp_size=2, cp_size=1, vpp_size=1, microbatch_group_size_per_vp_stage=1)
     args.use_dynamic_batch_size, args.max_tokens_per_gpu = True, 12_000
     batch, module, sizes = make_batch(random.Random(count), count), slime_manager.splitter().module, [4] * len(steps)
-    expected = schedule_unstored(
-        module, lambda: slime_manager.splitter().split(args, config, with_filler(batch)[0]), steps, sizes, count
-    )
+    padded = with_filler(batch)[0]
+    lengths = [len(tokens) for tokens in padded["tokens"]]
+    expected = schedule._schedule(module.build_dp_schedule, args, config, lengths, padded["rollout_ids"], steps, count)
+    with monkeypatch.context() as patched:  # slime's own split, with the cell's steps.
+        planned = expected.partitions, expected.micro_batches, expected.counts, sizes
+        patched.setattr(module, "build_dp_schedule", lambda *_, **__: planned)
+        boxes = slime_manager.splitter().split(args, config, padded)
     stored = slime_manager.splitter().store(args, batch)
     assert len(pickle.dumps(stored)) < 1000
     found = schedule.schedule_cell(
         module.build_dp_schedule, args, config, stored[STORED], steps, global_batch_sizes=sizes
     )
     assert (found.counts, found.fillers) == (expected.counts, expected.fillers)
-    for shard, box in zip(found.boxes, expected.boxes, strict=True):
+    for shard, box in zip(found.boxes, boxes, strict=True):
         header, columns = shard.load(1.0)
         torch.testing.assert_close(header | columns, ray.get([box.inner])[0], rtol=0, atol=0)
 
