@@ -61,6 +61,7 @@ def test_this_environment_and_a_real_model(checkpoints, gpus, status, text, caps
     assert text in capsys.readouterr().out
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("words", ["", "train", "serve", "slime", "miles"])
 def test_version(words):
     command = [sys.executable, "-m", "trainer_hooks", *words.split(), "--version"]

@@ -34,6 +34,7 @@ def check_timeline(output: Path, cells: set[str], ranks: int = 1) -> None:
             assert there or name == "driver" or ("rollout" if phase == "train" else "trainer") in name
 
 
+@pytest.mark.e2e
 @pytest.mark.timeout(DEADLINE_S + 60)
 def test_the_default_job_learns(tmp_path: Path) -> None:
     metrics = run(tmp_path / "run", "--save-hf", str(tmp_path / "final"), "--profile")
