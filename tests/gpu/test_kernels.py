@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from paged_attention_case import check_paged_attention
 from sizes import sized
 
 from megatron_rollout.engine.sampler.sampler import RequestSampler
@@ -170,37 +171,19 @@ def check_experts(tokens: int, device: str, dtype: torch.dtype, *, tolerance: fl
     torch.testing.assert_close(found, expected, rtol=tolerance, atol=tolerance)
 
 
-@pytest.mark.parametrize(
-    "backend", ["triton", pytest.param("flash", marks=pytest.mark.real_gpu("a CUDA library", "FlashAttention 4"))]
-)
-def test_paged_attention_equals_torch(backend: str) -> None:
-    """Decode and prefill through the block table, on requests of different lengths."""
-    from megatron_rollout.compat.frozen import paged_attention as attention_kernels
-    from megatron_rollout.engine.attention import reference as paged_attention
+@pytest.mark.real_gpu("a CUDA library", "FlashAttention 4")
+def test_flash_attention_equals_torch() -> None:
+    cute = pytest.importorskip("flash_attn.cute", reason="flash-attn 4 is not installed")
 
-    torch.manual_seed(3)
-    heads, kv_heads, dim, block, blocks = 12, 2, 128, 256, 24
-    k, v = (torch.randn(blocks, block, kv_heads, dim, device="cuda", dtype=torch.bfloat16) for _ in range(2))
-    lengths = torch.tensor([1, 17, 256, 300, 700], dtype=torch.int32, device="cuda")
-    table = torch.randperm(blocks, device="cuda")[:20].reshape(5, 4).int()
-    q = torch.randn(5, 1, heads, dim, device="cuda", dtype=torch.bfloat16)
-    expected = paged_attention.kvcache(q, k, v, lengths, block_table=table)
-    queries = torch.tensor([1, 5, 256, 44, 130], dtype=torch.int32, device="cuda")
-    cu_q = torch.cat((torch.zeros(1, device="cuda"), queries.cumsum(0))).int()
-    cu_k = torch.cat((torch.zeros(1, device="cuda"), lengths.cumsum(0))).int()
-    packed = torch.randn(int(queries.sum()), heads, dim, device="cuda", dtype=torch.bfloat16)
-    expected_prefill = paged_attention.varlen(packed, k, v, cu_q, cu_k, 256, 700, block_table=table)
-    if backend == "triton":
-        found = attention_kernels.kvcache(q, k, v, lengths, block_table=table)
-        found_prefill = attention_kernels.varlen(packed, k, v, cu_q, cu_k, 256, 700, block_table=table)
-    else:
-        cute = pytest.importorskip("flash_attn.cute", reason="flash-attn 4 is not installed")
-        steps = torch.arange(6, device="cuda", dtype=torch.int32)
+    def attend(q, k, v, lengths, table, cu_q, longest):
         common = dict(max_seqlen_k=1024, seqused_k=lengths, page_table=table, causal=True, num_splits=1)
-        found = cute.flash_attn_varlen_func(q[:, 0], k, v, cu_seqlens_q=steps, max_seqlen_q=1, **common)[0][:, None]
-        found_prefill = cute.flash_attn_varlen_func(packed, k, v, cu_seqlens_q=cu_q, max_seqlen_q=256, **common)[0]
-    assert (found.float() - expected.float()).abs().max() < 0.02
-    assert (found_prefill.float() - expected_prefill.float()).abs().max() < 0.03
+        return cute.flash_attn_varlen_func(q, k, v, cu_seqlens_q=cu_q, max_seqlen_q=longest, **common)[0]
+
+    steps = torch.arange(6, device="cuda", dtype=torch.int32)
+    check_paged_attention(
+        decode=lambda q, k, v, lengths, table: attend(q[:, 0], k, v, lengths, table, steps, 1)[:, None],
+        prefill=lambda q, k, v, lengths, table, cu_q, cu_k: attend(q, k, v, lengths, table, cu_q, 256),
+    )
 
 
 def test_filtered_rows_match_torch_and_non_finite_logits_are_noticed() -> None:

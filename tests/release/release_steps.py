@@ -71,7 +71,8 @@ def _slow(tests: str) -> str:
 
 
 def _simulated_gpu(initials: str) -> str:
-    return f'{_RUN} tests/simulated_gpu/run pytest tests/gpu/test_[{initials}]*.py -n 2 -m "not real_gpu"'
+    tests = f"$(find tests/gpu -name 'test_[{initials}]*.py' | sort)"
+    return f'{_RUN} tests/simulated_gpu/run pytest {tests} -n 2 -m "not real_gpu"'
 
 
 def _benchmarks(*commands: str) -> str:
