@@ -66,7 +66,7 @@ def test_a_grammar_that_names_the_tags_covers_the_reasoning(family):
         assert parts(client.ask(text, regex=regex, thinking_token_budget=2))[0] == "ab"
 
 
-def test_G5_a_schema_beside_json_object_is_enforced():
+def test_a_schema_beside_json_object_is_enforced():
     with chats("qwen3") as client:
         reply = client.ask('{"b":1}', response_format={"type": "json_object", "schema": SCHEMA})
         assert reply["content"] == '{"a":1}'
@@ -74,7 +74,7 @@ def test_G5_a_schema_beside_json_object_is_enforced():
 
 @pytest.mark.parametrize("family", THOUGHTS)
 @pytest.mark.parametrize("space", ["", "\n", " \n"])
-def test_R1_R3_a_grammar_begins_after_the_reasoning(family, space):
+def test_a_grammar_begins_after_the_reasoning(family, space):
     opening, closing, header = THOUGHTS[family]
     with chats(family) as client:
         for body, answer in (
@@ -87,7 +87,7 @@ def test_R1_R3_a_grammar_begins_after_the_reasoning(family, space):
             assert parts(client.ask(header + answer, **body)) == ("", answer, [])
 
 
-def test_R3_a_prompt_may_open_a_thought_whose_tags_are_several_tokens():
+def test_a_prompt_may_open_a_thought_whose_tags_are_several_tokens():
     with chats("olmo") as client:
         assert parts(client.ask('Hm.</think>{"a":1}', enable_thinking=True, **AS_JSON)) == ("Hm.", '{"a":1}', [])
         client.ask("Hm.</think>x", enable_thinking=True, max_tokens=12, **AS_JSON)
@@ -96,7 +96,7 @@ def test_R3_a_prompt_may_open_a_thought_whose_tags_are_several_tokens():
 
 @pytest.mark.parametrize("family", THOUGHTS)
 @pytest.mark.parametrize("seed", range(3))
-def test_R2_R4_any_response_keeps_its_budget_and_its_grammar(family, seed):
+def test_any_response_keeps_its_budget_and_its_grammar(family, seed):
     opening, closing, header = THOUGHTS[family]
     rng = random.Random(seed)
     with chats(family) as client:
@@ -114,13 +114,13 @@ def test_R2_R4_any_response_keeps_its_budget_and_its_grammar(family, seed):
                 )
 
 
-def test_R2_the_label_of_a_thought_is_not_cut_off():
+def test_the_label_of_a_thought_is_not_cut_off():
     with chats("gemma") as client:
         reply = client.ask('<|channel>thought\n{"a":1}', thinking_token_budget=0, **AS_JSON)
         assert parts(reply) == ("", '{"a":1}', [])
 
 
-def test_R4_R5_the_budget_covers_all_thoughts_and_nothing_else():
+def test_the_budget_covers_all_thoughts_and_nothing_else():
     with chats("qwen3") as client:
         assert parts(client.ask("<think>ab</think><think>cdefghijkl</think>x", thinking_token_budget=2))[0] == "ab"
         assert parts(client.ask("Use <think> to begin.", thinking_token_budget=2)) == ("", "Use <think> to begin.", [])
@@ -129,7 +129,7 @@ def test_R4_R5_the_budget_covers_all_thoughts_and_nothing_else():
 @pytest.mark.parametrize(
     ("settings", "body"), [({"separate_reasoning": False}, {}), ({}, {"separate_reasoning": False})]
 )
-def test_H1_H2_reasoning_can_be_told_from_the_answer_without_a_parser(settings, body):
+def test_reasoning_can_be_told_from_the_answer_without_a_parser(settings, body):
     with chats("gpt-oss", **settings) as client:
         assert parts(client.ask(f'{ANALYSIS}{FINAL}{{"a":1}}', **AS_JSON, **body)) == ("Hm.", '{"a":1}', [])
         assert parts(client.ask(f"{ANALYSIS}{FINAL}Hello.", **body)) == ("Hm.", "Hello.", [])
@@ -137,7 +137,7 @@ def test_H1_H2_reasoning_can_be_told_from_the_answer_without_a_parser(settings, 
         assert client.ask(text := "<|channel>thought\nHm.\n<channel|>Hello.", **body)["content"] == text
 
 
-def test_H3_E2_headers_and_calls_of_gpt_oss_end_at_their_tags():
+def test_headers_and_calls_of_gpt_oss_end_at_their_tags():
     with chats("gpt-oss") as client:
         reply = client.ask(f"<|channel|>commentary to=assistant?{THEN}{ANALYSIS}{FINAL}Hello.", tools=[tool({})])
         assert parts(reply) == ("Hm.", "Hello.", [])
@@ -201,7 +201,7 @@ def test_a_forced_call_with_unquoted_values_follows_its_schema(case):
         ("olmo", '<function_calls>f(env={"k":1,"k":2})</function_calls>'),
     ],
 )
-def test_F8_a_forced_call_may_repeat_a_key(family, wish):
+def test_a_forced_call_may_repeat_a_key(family, wish):
     with chats(family) as client:
         reply = client.ask(wish, tools=[tool({"env": {"type": "object"}})], tool_choice="required")
         assert parts(reply)[2] == [{"env": {"k": 1}}]
@@ -221,7 +221,7 @@ def test_a_response_with_a_schema_may_be_one_call_instead(family):
 
 
 @pytest.mark.parametrize("arguments", ["{{ f.arguments | tojson }}", "{}"])
-def test_T1_T2_gpt_oss_takes_its_own_messages_back(arguments):
+def test_gpt_oss_takes_its_own_messages_back(arguments):
     tools = [tool({}), tool({}, "g")]
     template = FAMILIES["gpt-oss"].template.replace("{{ f.arguments | tojson }}", arguments)
     with chats(FAMILIES["gpt-oss"]._replace(template=template)) as client:
@@ -275,7 +275,7 @@ def test_reasoning_in_the_content_is_not_closed_twice():
 
 
 @pytest.mark.parametrize("parser", ["auto", "deepseekv32"])
-def test_D1_deepseek_v32_marks_its_strings(parser):
+def test_deepseek_v32_marks_its_strings(parser):
     values = "".join(
         f'<｜DSML｜parameter name="{key}" string="{is_string}">5</｜DSML｜parameter>\n'
         for key, is_string in (("n", "false"), ("s", "true"))

@@ -84,6 +84,19 @@ def test_an_asynchronous_wrapper_stays_a_coroutine_function():
     assert inspect.iscoroutinefunction(owner.sleep) and asyncio.run(owner.sleep(4)) == 8
 
 
+def test_a_wrapper_patches_the_name_that_a_version_has():
+    def negated(original, text):
+        """Negate the length."""
+        return -original(text)
+
+    for name in ("measure", "count"):
+        owner = SimpleNamespace(**{name: len})
+        wrapper_of(owner, ("measure", "count"))(negated)
+        assert [function("abc") for function in vars(owner).values()] == [-3]
+    with pytest.raises(PatchError, match="has neither size nor length.*Negate the length"):
+        wrapper_of(owner, ("size", "length"))(negated)
+
+
 def test_a_temporary_wrapper_ends_with_its_stack():
     owner = SimpleNamespace(measure=len)
     with ExitStack() as stack:

@@ -12,12 +12,15 @@ from pathlib import Path
 
 #: Names the file to which each watched process appends the frozen functions that it calls.
 _LOG = "FROZEN_CALLS_LOG"
+_log = ""
 _TOOL = 4  # The lower numbers are reserved for debuggers, coverage and profilers.
 
 
 def watch():
     """Log this process's calls of frozen functions. Other functions are looked at once, so this costs no time."""
-    if _LOG in os.environ and sys.monitoring.get_tool(_TOOL) is None:
+    global _log
+    _log = _log or os.environ.get(_LOG, "")  # A test may replace the environment.
+    if _log and sys.monitoring.get_tool(_TOOL) is None:
         sys.monitoring.use_tool_id(_TOOL, "frozen_guard")
         sys.monitoring.register_callback(_TOOL, sys.monitoring.events.PY_START, _on_start)
         sys.monitoring.set_events(_TOOL, sys.monitoring.events.PY_START)
@@ -28,12 +31,12 @@ def _on_start(code, offset):
     # Inspecting a class imports its old members, so the bodies of modules and classes do not count.
     if not is_frozen or not code.co_flags & inspect.CO_OPTIMIZED or code.co_name.startswith("<"):
         return sys.monitoring.DISABLE
-    with open(os.environ[_LOG], "a") as log:
+    with open(_log, "a") as log:
         print(f"{module}:{code.co_qualname}", file=log)
 
 
 def _take_calls():
-    log = Path(os.environ[_LOG])
+    log = Path(_log)
     calls = log.read_text().split()
     if calls:
         log.write_text("")
