@@ -8,11 +8,12 @@ README's figures and run only with --sglang-python. The tests of torch's new NCC
 only with --newest-python. The engine's tests need the extras `gpu` and `fla`.
 
 Each step has its own time limit, log and output folder, and a failure does not stop the others. A second run skips
-successful steps and resumes the generation grid. A step starts over if the commit, machine or command has changed.
+successful steps and resumes the generation grid. A step starts over if the commit, code, machine or command has changed.
 --budget limits the total time. --quick uses tiny settings, with which everything but the GPU tests also runs on the
 CPU.
 
-The last output line is JSON: {step: {"status", "seconds", "result", "command", "commit", "machine"}}. The status is
+The last output line is JSON: {step: {"status", "seconds", "result", "command", "commit", "code", "machine"}}, and so is
+summary.json in --output. `gpu_verdicts.py` adds that file to the manual. The status is
 "passed", "partly skipped", "skipped" (all tests), "failed", "out of time" or "not run". The result is the step's last
 JSON line or pytest's summary. The exit status is 0 if every step passed or was partly skipped; --quick also allows
 skipped steps.
@@ -33,6 +34,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from check_inputs import product_digest
 from result_file import commit
 from step_runner import ENDING_S, run_step, write_record
 
@@ -238,7 +240,7 @@ def main() -> int:
     output.mkdir(parents=True, exist_ok=True)
     summary = output / "summary.json"
     kept = json.loads(summary.read_text()) if summary.exists() else {}
-    here = {"commit": commit(), "machine": _machine()}
+    here = {"commit": commit(), "code": product_digest(), "machine": _machine()}
     end = time.monotonic() + args.budget
     asked: dict[str, dict[str, Any]] = {}
     pythons = {"sglang": args.sglang_python, "newest": args.newest_python}

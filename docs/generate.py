@@ -1,9 +1,10 @@
-"""Regenerate the reference's tables of options, rejected options and patches: `python docs/generate.py`."""
+"""Regenerate the tables of options, rejected options, patches and runs on a GPU: `python docs/generate.py`."""
 
 from __future__ import annotations
 
 import argparse
 import ast
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -162,6 +163,14 @@ def _values(node: ast.AST | None, scope: dict[str, list[str]]) -> list[str]:
     return []
 
 
+def gpu_runs() -> Iterator[str]:
+    """Yield the lines of the table of what has run on a GPU."""
+    sys.path.insert(0, str(DOCS.parent / "benchmarks"))
+    from gpu_verdicts import section
+
+    return section()
+
+
 def _row(*cells: str) -> str:
     return "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |"
 
@@ -169,6 +178,7 @@ def _row(*cells: str) -> str:
 def pages() -> dict[Path, str]:
     """Return the up-to-date text of each generated page."""
     generated = {DOCS / f"reference/{lines.__name__}.md": lines() for lines in (options, rejected_options, patches)}
+    generated[DOCS / "compatibility.md"] = gpu_runs()
     return {
         path: path.read_text().partition(MARKER)[0] + MARKER + "\n".join(lines) + "\n"
         for path, lines in generated.items()

@@ -32,7 +32,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
-from release_inputs import commit_of, source_files  # noqa: E402
+from check_inputs import commit_of, source_files  # noqa: E402
 from release_steps import CHECKOUTS, ENVIRONMENTS, STEPS, Step  # noqa: E402
 from step_runner import ROOT, run_step, write_record  # noqa: E402
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-sys.path.insert(0, str(ROOT / "tests/release"))
+sys.path[:0] = str(ROOT / "tests/release"), str(ROOT / "benchmarks")
 
+import check_inputs  # noqa: E402
 import release_check  # noqa: E402
-import release_inputs  # noqa: E402
 import release_steps  # noqa: E402
 
 # The check kills all descendants of its process after a step, so it gets a process of its own, in a small repository.
@@ -33,7 +33,7 @@ def commit(checkout, text):
     (checkout / "slime/train.py").write_text(text)
     for words in ("init -q", "add .", "-c user.name=test -c user.email=test@localhost commit -qm change"):
         subprocess.run(["git", *words.split()], cwd=checkout, check=True)
-    return release_inputs.commit_of(checkout, "slime")
+    return check_inputs.commit_of(checkout, "slime")
 
 
 def record(tmp_path):
@@ -43,7 +43,7 @@ def record(tmp_path):
 @pytest.fixture
 def release(tmp_path):
     repository = tmp_path / "repository"
-    copied = "tests/release/release_check.py", "tests/release/release_inputs.py", "benchmarks/step_runner.py"
+    copied = "tests/release/release_check.py", "benchmarks/check_inputs.py", "benchmarks/step_runner.py"
     files = {name: (ROOT / name).read_text() for name in (*copied, ".gitignore")}
     files["tests/release/release_steps.py"] = STEPS.replace("TESTED", commit(tmp_path / "slime", "tested"))
     files |= {"source/a": "", "other/a": "", "benchmarks/results/a": ""}
@@ -112,7 +112,7 @@ def outdated_by(path, old, new):
     text = (ROOT / path).read_text()
     edited, count = re.subn(old, new, text, count=1)
     assert count == 1
-    before, after = ({path: release_inputs.code_of(path, one.encode()).hex()} for one in (text, edited))
+    before, after = ({path: check_inputs.code_of(path, one.encode()).hex()} for one in (text, edited))
     return {
         step.name
         for step in release_steps.STEPS

@@ -14,6 +14,7 @@ import pytest
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
+import gpu_verdicts  # noqa: E402
 import run_gpu  # noqa: E402
 
 # This step starts a process in its own session, which gets no signal from its parent and is orphaned.
@@ -72,6 +73,7 @@ def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatc
     monkeypatch.setattr(run_gpu, "STEPS", (run_gpu.Step("a", "full", 9, "quick"),))
     monkeypatch.setattr(run_gpu, "run", run)
     monkeypatch.setattr(run_gpu, "_machine", lambda: machine)
+    monkeypatch.setattr(run_gpu, "product_digest", lambda: "the same")
     assert main("--quick") == (0, ["quick"])
     assert main("--budget", "1") == (1, []), "no time was left"
     assert main() == (0, ["full"])
@@ -92,3 +94,26 @@ def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
     named = {word for step in run_gpu.STEPS for word in step.command.split() if word.startswith("tests/")}
     root = BENCHMARKS.parent
     assert named == {str(path.relative_to(root)) for path in root.glob("tests/gpu/test_*.py")}
+
+
+def test_the_manual_shows_failures_outdated_passes_and_steps_that_never_ran(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpu_verdicts, "VERDICTS", tmp_path / "verdicts.json")
+    monkeypatch.setattr(gpu_verdicts, "product_digest", lambda: "today")
+
+    def ran(status, code="today", device="1 x H200"):
+        return dict(status=status, code=code, commit="abc1234", machine={"device": device}, result="/some/path")
+
+    gpu_verdicts.add({"engine": ran("passed", "earlier"), "node": ran("failed"), "runs": ran("passed")})
+    gpu_verdicts.add({"node": ran("passed"), "runs": ran("out of time"), "doctor": {"status": "not run"}})
+    with pytest.raises(ValueError, match="ran on CPU"):
+        gpu_verdicts.add({"runs": ran("passed", device="CPU, 2 cores")})
+    *table, never_run = gpu_verdicts.section()
+    verdicts = {row.split("`")[1]: row.split(" | ")[2] for row in table if row.startswith("| `")}
+    assert verdicts == {"engine": "Passed, outdated", "node": "**Passed on retry**", "runs": "**Out of time**"}
+    assert "`doctor`" in never_run and "`node`" not in never_run
+    assert "/some/path" not in gpu_verdicts.VERDICTS.read_text()
+
+
+def test_every_step_of_gpu_tests_says_what_it_covers():
+    tests = {step.name for step in run_gpu.STEPS if "-m pytest" in step.command}
+    assert tests <= gpu_verdicts.COVERS.keys() <= {step.name for step in run_gpu.STEPS}

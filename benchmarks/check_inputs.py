@@ -1,4 +1,7 @@
-"""What can change the verdict of a step of `.ci/release`: the code of this repository, and the frameworks' commits."""
+"""What can change the verdict of a long check: the code of this repository, and the frameworks' commits.
+
+`.ci/release` and `run_gpu.py` share this. It needs only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ import re
 import subprocess
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[1]
 #: The digest of each file's code, by the digest of its bytes. Parsing all files takes several seconds.
 _CACHE = ROOT / "runs/release/digests.json"
 _RESULTS = "benchmarks/results/"
@@ -36,6 +39,13 @@ def source_files() -> dict[str, str]:
     if current != cached:
         _write_cache(current)
     return digests
+
+
+def product_digest() -> str:
+    """Return one digest of the code of both packages. It also works in a copy without git's files."""
+    paths = sorted(path for package in ("plugins", "trainer_hooks") for path in (ROOT / package).rglob("*.py"))
+    names = [str(path.relative_to(ROOT)) for path in paths]
+    return _digest(b"".join(name.encode() + code_of(name, (ROOT / name).read_bytes()) for name in names))[:16]
 
 
 def code_of(path: str, content: bytes) -> bytes:

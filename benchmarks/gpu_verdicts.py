@@ -1,0 +1,88 @@
+"""Keep the verdicts of `run_gpu.py`, from which docs/generate.py writes what has run on a GPU.
+
+    python benchmarks/gpu_verdicts.py runs/gpu/summary.json && python docs/generate.py
+
+Each step keeps its latest verdict. A pass is outdated once the code of the packages has changed, and a pass after a failure
+of the same code is "passed on retry". A `note` may be added to a verdict by hand.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import json
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from check_inputs import product_digest
+from run_gpu import STEPS
+from step_runner import write_record
+
+VERDICTS = Path(__file__).parent / "results/gpu-verdicts.json"
+_PASSES = ("passed", "partly skipped")
+COVERS = {
+    "engine": "Kernels, generation, CUDA graphs, sleep, FP8 weights, drafts, LoRA, images and structured output",
+    "engine-alone": "The engine's tests that measure the whole device",
+    "devices": "Each rank's use of its own GPU, and prompt logprobs",
+    "doctor": "`doctor --gpu`",
+    "drafts": "The speed of n-gram drafts",
+    "newest-torch": "The NCCL backend of torch 2.15 and later",
+    "node": "Several servers and trainer cells on one node",
+    "sparse-attention": "Sparse attention",
+    "true-on-policy": "`--true-on-policy` in the built-in trainer",
+    "parallel-generation": "Generation with TP and PP",
+    "attention-dp": "Attention DP",
+    "attention-variants": "Sliding windows, sinks and the FP8 KV cache",
+    "families": "gpt-oss, Gemma 4 and MiniMax-M2",
+    "combined-features": "Combinations of families and features",
+    "runs": "Whole runs of the built-in trainer, and weight updates",
+    "training": "The built-in trainer's gradients with packing, TP, PP and CP",
+    "failures": "Heals, failed weight updates and warm spares of servers",
+    "ppo": "PPO, and the all-reduce across cells with a killed, stopped or slow cell",
+}
+
+
+def read() -> dict[str, dict[str, Any]]:
+    return json.loads(VERDICTS.read_text()) if VERDICTS.exists() else {}
+
+
+def add(summary: Mapping[str, Mapping[str, Any]]) -> None:
+    """Replace the verdicts of the steps that have run. Commands and results stay out, since they hold a machine's paths."""
+    verdicts = read()
+    for name, found in summary.items():
+        if found["status"] in ("not run", "interrupted"):
+            continue
+        device = found["machine"]["device"]
+        if device.startswith("CPU"):
+            raise ValueError(f"{name} ran on {device}; give the summary.json of a run on a GPU")
+        status, before = found["status"], verdicts.get(name, {})
+        if status == "passed" and before.get("code") == found["code"] and before["status"] not in _PASSES:
+            status = "passed on retry"
+        verdicts[name] = {"status": status, "commit": found["commit"], "code": found["code"], "device": device}
+    write_record(VERDICTS, verdicts)
+
+
+def section() -> Iterator[str]:
+    """Yield the lines of the manual's table, and the steps that have never run."""
+    verdicts, present_code = read(), functools.cache(product_digest)
+    yield "\n| Step | Covers | Verdict | Commit | GPUs | Note |\n| --- | --- | --- | --- | --- | --- |"
+    for name, found in verdicts.items():
+        verdict = found["status"].capitalize()
+        if found["status"] not in _PASSES:
+            verdict = f"**{verdict}**"
+        elif "code" not in found or found["code"] != present_code():
+            verdict += ", outdated"
+        covers = found.get("covers") or COVERS.get(name, "A benchmark")
+        yield f"| `{name}` | {covers} | {verdict} | `{found['commit']}` | {found['device']} | {found.get('note', '')} |"
+    never_run = ", ".join(f"`{step.name}`" for step in STEPS if step.name not in verdicts)
+    yield f"\nThese steps have no verdict: {never_run or 'none'}."
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("summary", type=Path)
+    try:
+        add(json.loads(parser.parse_args().summary.read_text()))
+    except (OSError, ValueError) as error:
+        parser.error(str(error))
