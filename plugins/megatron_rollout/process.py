@@ -11,6 +11,7 @@ import subprocess
 
 from megatron_rollout.fault_injection import arm_fault
 from megatron_rollout.ray_utils import own_host
+from megatron_rollout.stacks import offer_stacks
 from megatron_rollout.tracing import Span, take_spans
 
 _libc = ctypes.CDLL(None)
@@ -43,6 +44,7 @@ class CellProcess:
 
     def begin_process(self) -> None:
         """Start an OS process group, so that children can be killed with this process, and exit with the raylet."""
+        offer_stacks()
         with contextlib.suppress(OSError):  # The process is already a group leader.
             os.setpgid(0, 0)
         # Ray takes up to a minute to notice a dead node, and an orphan would hold its GPU memory until then.

@@ -6,6 +6,7 @@ to know nothing else about other cells.
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,6 +21,7 @@ import torch.distributed as dist
 from megatron_rollout.device import synchronize
 from megatron_rollout.fault_injection import InjectedFault, fault_point
 from megatron_rollout.process import CellProcess
+from megatron_rollout.stacks import is_compiling
 from trainer_hooks.cells.quorum import Ballot, Discarded, Position, StepAlreadyApplied, Vote
 from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.collectives import CrossCellGroup, GroupError
@@ -28,7 +30,7 @@ from trainer_hooks.cells.ranks.relay import CellVotes, Relay
 from trainer_hooks.cells.ranks.state import replicated_weights
 from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
 from trainer_hooks.cells.supervision.diagnosis import diagnose
-from trainer_hooks.cells.supervision.health import CROSS_CELL, PROBE, CellTimeouts, first_line
+from trainer_hooks.cells.supervision.health import COMPILE, CROSS_CELL, PROBE, CellTimeouts, first_line
 from trainer_hooks.faults import sketch
 
 #: The Ray concurrency groups of a rank's actor. Heartbeats, aborts and votes are served while it trains.
@@ -305,8 +307,12 @@ class CellRank(CellProcess):
             return 0 if self.cells is None else self.progress, "idle", ""
         if self.cells.waiting:
             return self.progress, "waiting", CROSS_CELL
-        waiting = self._deciding or self._healing.waiting
-        return self.progress, "waiting" if waiting else "working", phases[0]
+        if self._deciding or self._healing.waiting:
+            return self.progress, "waiting", phases[0]
+        return self.progress, "working", COMPILE if phases == ["train"] and self._is_compiling() else phases[0]
+
+    def _is_compiling(self) -> bool:
+        return any(map(is_compiling, sys._current_frames()))  # A backward pass has its own thread.
 
     def last_result(self) -> object:
         """Return the result of the last attempt again, once all earlier work has ended."""

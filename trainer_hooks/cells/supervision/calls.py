@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,6 +21,7 @@ from trainer_hooks.cells.supervision.health import (
     is_interrupted,
     is_link_error,
 )
+from trainer_hooks.cells.supervision.limits import LearnedLimit
 
 #: Seconds after a rank's exception at which the unfinished ranks of its cell count as blocked.
 _GRACE_S = 10.0
@@ -29,6 +31,8 @@ _FETCH_S = 60.0
 _BATCH_S = 1e-4
 #: Seconds before a call is repeated whose connection has broken. The heartbeats bound how long that goes on.
 REPEAT_S = 0.5
+#: How often a wait wakes up within the margin of its limit.
+_POLLS = 24
 
 #: Starts a remote call, given (cell, actor of one of its ranks).
 Call = Callable[[Cell, Any], Any]
@@ -103,6 +107,32 @@ def finished_calls(calls: list[Any], timeout_s: float) -> list[Any]:
     if done and pending:
         done += ray.wait(pending, num_returns=len(pending), timeout=_BATCH_S * len(pending))[0]
     return list(done)
+
+
+def failed_calls[K](calls: Mapping[K, Any], limit: LearnedLimit) -> Iterator[tuple[K, Exception]]:
+    """Wait for one call to each of several servers, and yield the key and error of each that fails or is late.
+
+    While none of several has answered, they share their slowness and keep the long limit. `limit` learns from the answers.
+    """
+    pending = {call: key for key, call in calls.items()}
+    limit_s = limit.seconds() if len(calls) == 1 else limit.longest_s
+    is_measured = limit.slowest_s < math.inf
+    poll_s = min(limit.margin_s, limit.longest_s) / _POLLS
+    waited_s = 0.0
+    while pending and waited_s < limit_s:
+        began = time.monotonic()
+        done = finished_calls(list(pending), poll_s)
+        waited_s += min(time.monotonic() - began, 2 * poll_s)  # A longer time is this process's own pause.
+        for call in done:
+            key = pending.pop(call)
+            if isinstance(answer := outcome(call), Exception):
+                yield key, answer
+                continue
+            limit.observe(waited_s)
+            if is_measured:
+                limit_s = limit.seconds()
+    for key in pending.values():
+        yield key, TimeoutError(f"it did not answer within {limit_s:.0f} s")
 
 
 def outcome(call: Any) -> Any:

@@ -11,6 +11,7 @@ from typing import Any
 
 from megatron_rollout.patches import require
 from megatron_rollout.ray_utils import local_pids, process_stat, ray
+from megatron_rollout.stacks import COMPILE_S
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis
 from trainer_hooks.cells.supervision.hardware import live_nodes
 
@@ -39,6 +40,9 @@ class CellTimeouts:
         kill_s: From SIGKILL until the process is gone.
         last_cell_s: How long a cell may be silent or stalled when no responsive cell could take over its state.
         save_stall_s: How long a save may write nothing before another cell takes it over.
+        progress_margin_s: The margin of a `LearnedLimit` below `progress_s`. Infinity turns that limit off.
+        save_margin_s: The same for `save_stall_s`.
+        compile_s: How long a compilation may take, if that is longer than `progress_s`.
     """
 
     start_s: float = 300.0
@@ -55,6 +59,9 @@ class CellTimeouts:
     kill_s: float = 20.0
     last_cell_s: float = 600.0
     save_stall_s: float = 600.0
+    progress_margin_s: float = math.inf
+    save_margin_s: float = math.inf
+    compile_s: float = COMPILE_S
 
     @property
     def detection_s(self) -> float:
@@ -95,9 +102,22 @@ class DeathCause:
         unrelated = DeathKind.OUT_OF_MEMORY, DeathKind.NODE_LOST, DeathKind.STALLED_SAVE
         return self.diagnosis.may_be_gpu and self.kind not in unrelated
 
+    @property
+    def has_stalled(self) -> bool:
+        """Whether the processes are still there, so that their stacks may show why."""
+        return self.kind in (DeathKind.HANG, DeathKind.NO_HEARTBEAT, DeathKind.STALLED_SAVE)
+
     def __str__(self) -> str:
         kind = self.kind.value.replace("_", " ")
         return f"{kind}: {self.detail}" if self.detail else kind
+
+
+class Hung(TimeoutError):
+    """Processes have run into a limit. `stacks` shows where they were."""
+
+    def __init__(self, message: str, stacks: str = "") -> None:
+        super().__init__(message)
+        self.stacks = stacks
 
 
 def death_of(error: BaseException) -> DeathCause | None:
@@ -151,6 +171,10 @@ Beat = tuple[int, str, str]
 CROSS_CELL = "cross-cell"
 #: The phase in which two cells test their link with a small all-reduce.
 PROBE = "probe"
+#: The phase of a rank that moves its model between the GPU and the host, or frees memory.
+OFFLOAD = "offload"
+#: The phase of a rank, and of its cell, while it compiles a kernel.
+COMPILE = "compile"
 #: The activity of a cell in which some ranks wait for another cell, and the others probably wait for those.
 HELD_UP = "held up"
 
@@ -160,6 +184,10 @@ class Pulse:
 
     It checks liveness, because a stopped process sends no heartbeat, and progress, because a cell that hangs in a
     collective still sends them. A cell that waits for other cells does not have to make progress.
+
+    Attributes:
+        still_s: For how long the cell has worked without progress.
+        has_moved: Whether the latest heartbeat has started that count anew.
     """
 
     def __init__(self, timeouts: CellTimeouts) -> None:
@@ -167,16 +195,24 @@ class Pulse:
         refit_s = timeouts.refit_s + timeouts.progress_s  # The refit's own timeout gives a better error.
         self._limits = {"start": timeouts.start_s, "checkpoint": timeouts.checkpoint_s, "refit": refit_s}
         self._limits["save"] = math.inf  # The driver watches the files instead.
+        self._limits[COMPILE] = max(timeouts.compile_s, timeouts.progress_s)
         self._last: Beat = (0, "idle", "")
         self._misses = 0
         self.silent_s = 0.0
-        self._still_s = 0.0
+        self.still_s = 0.0
+        self.has_moved = False
 
     @property
     def activity(self) -> str:
         """The activity in the latest heartbeat."""
         _, activity, _ = self._last
         return activity
+
+    @property
+    def phase(self) -> str:
+        """The phase in the latest heartbeat."""
+        _, _, phase = self._last
+        return phase
 
     def judge(
         self, beat: Beat | None, elapsed_s: float, *, last: bool = False, patience_s: float = math.inf
@@ -191,22 +227,23 @@ class Pulse:
             patience_s: A shorter limit for work without progress, where earlier work has shown how long it takes.
         """
         elapsed_s = min(elapsed_s, 2 * self._timeouts.heartbeat_s)
+        self.has_moved = beat is not None and (beat != self._last or beat[1] != "working")
+        if self.has_moved:
+            self.still_s = 0.0
         if beat is None:
             # Cells often pause together. The first one to wake up must not turn the others' pause into a death.
             self._misses += not last
             self.silent_s += elapsed_s
         else:
             self._misses, self.silent_s = 0, 0.0
-            if beat != self._last or beat[1] != "working":
-                self._still_s = 0.0
             self._last = beat
         counter, activity, phase = self._last
         if activity == "working":
-            self._still_s += elapsed_s
+            self.still_s += elapsed_s
             limit = min(self._limits.get(phase, self._timeouts.progress_s), patience_s)
             if last:
                 limit = max(limit, self._timeouts.last_cell_s)
-            if self._still_s > limit:
+            if self.still_s > limit:
                 return DeathCause(DeathKind.HANG, f"no progress in phase {phase!r} beyond {counter} within {limit:g} s")
         if self._misses >= self._timeouts.heartbeat_misses:
             return DeathCause(DeathKind.NO_HEARTBEAT, f"{self._misses} heartbeats in a row were missed")
@@ -220,10 +257,12 @@ class Heartbeat:
 
     Attributes:
         patience_s: See `Pulse.judge`.
+        round_s: The time in which each rank is polled once, and so the error of what is measured.
     """
 
     def __init__(self, actors: Sequence[Any], identities: Sequence[Identity], timeouts: CellTimeouts) -> None:
         self.patience_s = math.inf
+        self.round_s = len(actors) * timeouts.heartbeat_s
         self._actors = actors
         #: The processes that the driver can watch directly, by rank.
         self._pids = {rank: one[1] for rank, one in enumerate(identities) if local_pids([one]) and process_stat(one[1])}
@@ -242,6 +281,21 @@ class Heartbeat:
     def activity(self) -> str:
         """What the cell did at its latest heartbeats: "idle", "working", "waiting" or "held up"."""
         return self._pulse.activity
+
+    @property
+    def phase(self) -> str:
+        """The cell's phase at its latest heartbeats."""
+        return self._pulse.phase
+
+    @property
+    def still_s(self) -> float:
+        """For how long the cell has worked without progress."""
+        return self._pulse.still_s
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether the latest check has started that count anew."""
+        return self._pulse.has_moved
 
     @property
     def beat(self) -> Beat | None:
@@ -283,8 +337,8 @@ def _of_cell(beats: Sequence[Beat]) -> Beat:
     cell, its cell is only held up. The ranks of a cell that hangs are never ahead of their peers in other cells.
     """
     counters, activities, phases = zip(*beats, strict=True)
-    if "working" in activities:
-        activity = HELD_UP if CROSS_CELL in phases else "working"
-    else:
-        activity = "waiting" if "waiting" in activities else "idle"
-    return sum(counters), activity, phases[0]
+    if "working" not in activities:
+        return sum(counters), "waiting" if "waiting" in activities else "idle", phases[0]
+    activity = HELD_UP if CROSS_CELL in phases else "working"
+    phase = COMPILE if COMPILE in phases else phases[activities.index("working")]
+    return sum(counters), activity, phase

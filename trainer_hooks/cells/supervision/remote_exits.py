@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from megatron_rollout import ray_utils
 from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.health import Identity
+from trainer_hooks.cells.supervision.nodes import run_on_node
+from trainer_hooks.cells.supervision.stacks import stacks_of
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -43,7 +45,7 @@ class RemoteExits:
             return
         for node, pids in self._pids.items():
             if node not in self._tasks:
-                self._tasks[node] = _kill_on(node, pids)
+                self._tasks[node] = run_on_node(node, _kill_here, pids)
         done, _ = ray.wait(list(self._tasks.values()), num_returns=len(self._tasks), timeout=timeout_s)
         for node in [node for node, task in self._tasks.items() if task in done]:
             try:
@@ -67,8 +69,14 @@ class StartingRanks:
         """Ask the actors that were added since the last call."""
         self._identities += [actor.identity.remote() for actor in self.actors[len(self._identities) :]]
 
-    def kill(self, nodes: Sequence[str], timeout_s: float) -> None:
-        """Kill the actors, and wait up to `timeout_s` seconds for the processes that are known. `nodes` are by rank."""
+    def stacks(self, nodes: Sequence[str]) -> str:
+        """Return the stacks of the processes that are known. `nodes` are by rank."""
+        known = self._known()
+        ranks = range(len(self.actors))
+        nodes = [nodes[rank] if nodes and rank in known else "" for rank in ranks]
+        return stacks_of([known.get(rank, ("", 0)) for rank in ranks], nodes)
+
+    def _known(self) -> dict[int, Identity]:
         known: dict[int, Identity] = {}
         if self.actors and ray.is_initialized():
             self.identify()
@@ -76,6 +84,11 @@ class StartingRanks:
             for rank, call in enumerate(self._identities):
                 with contextlib.suppress(ray.exceptions.RayError):
                     known[rank] = ray.get(call, timeout=0)
+        return known
+
+    def kill(self, nodes: Sequence[str], timeout_s: float) -> None:
+        """Kill the actors, and wait up to `timeout_s` seconds for the processes that are known. `nodes` are by rank."""
+        known = self._known()
         identities = list(known.values())
         remote = RemoteExits(identities, [nodes[rank] for rank in known] if nodes else [])
         deadline = time.monotonic() + timeout_s
@@ -84,11 +97,6 @@ class StartingRanks:
         while (left_s := deadline - time.monotonic()) > 0:
             with contextlib.suppress(TimeoutError):
                 return remote.wait(left_s)
-
-
-def _kill_on(node: str, pids: Sequence[int]) -> ObjectRef:
-    place = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=False)
-    return ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=place)(_kill_here).remote(pids)
 
 
 def _kill_here(pids: Sequence[int]) -> bool:

@@ -3,18 +3,94 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
+import tempfile
 import time
-from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import wait
+from typing import TYPE_CHECKING, Any
 
-from trainer_hooks.cells.supervision.calls import finished_calls, outcome
+from megatron_rollout.threads import in_daemon_thread
+from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.supervision.calls import Call, finished_calls, outcome
+from trainer_hooks.cells.supervision.cell import Cell
+from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, is_interrupted
+from trainer_hooks.cells.supervision.limits import LearnedLimit
 
 if TYPE_CHECKING:
     from ray import ObjectRef
 
-#: Seconds between two looks at the files.
+    from trainer_hooks.cells.membership import Membership
+
+#: Seconds between two looks at the files, and for the storage to take a byte from the driver.
 _POLL_S = 10.0
+
+
+class Saves:
+    """Lets one cell of a group write at a time, and another take over if it dies or hangs.
+
+    A save may take any time while its files grow. If they do not, the cell may hang. A second stall would show that the
+    storage is at fault, so a save is taken over at most once within `attempt_s`. That is also how long the last cell may
+    write nothing.
+    """
+
+    def __init__(self, cells: Membership, timeouts: CellTimeouts) -> None:
+        self._cells = cells
+        self._timeouts = timeouts
+        self._limit = LearnedLimit(timeouts.save_margin_s, timeouts.save_stall_s)
+        self._stalled_at = -math.inf
+
+    def on_one(
+        self, begin: Callable[[Cell], Sequence[Any]], directories: Sequence[str], prefer: Cell | None, settle: Call
+    ) -> tuple[Cell, list[Any]]:
+        """See `Membership.save_on_one`."""
+        cells = self._cells
+        interrupted = None
+        while live := cells.live:
+            cell = prefer if prefer is not None and prefer in live else live[0]
+            started = [settle(cell, actor) for actor in cell.actors] if cell is interrupted else begin(cell)
+            calls = dict(zip(cell.actors, started, strict=True))
+            if stall := self._await(cell, started, directories):
+                cells.mark_dead(cell, DeathCause(DeathKind.STALLED_SAVE, stall))
+                self._stalled_at = time.monotonic()
+            elif any(is_interrupted(outcome(call)) for call in finished_calls(list(started), 0.0)):
+                cells.died(cell)
+                interrupted = prefer = cell
+            elif cell is interrupted:
+                interrupted = None
+            elif found := cells.work([cell], lambda _, actor: calls[actor], self._timeouts.progress_s):  # noqa: B023
+                return cell, found[cell.index]
+        raise NoLiveCells(f"no {cells.role} cell holds the run's state any more")
+
+    def _await(self, cell: Cell, calls: Sequence[ObjectRef], directories: Sequence[str]) -> str:
+        """Wait until the calls have ended, and return "". Return why if the cell hangs instead."""
+        timeouts = self._timeouts
+        learned_s = self._limit.seconds()
+        is_learned = learned_s < self._limit.longest_s
+        poll_s = min(_POLL_S, learned_s / 4)
+        changed_at = time.monotonic()
+        own_s = 0.0  # The silence that the storage does not explain. Counting looks leaves out the driver's pauses.
+        slowest_s = 0.0
+        for has_grown in _looks(calls, directories, poll_s):
+            own_s += poll_s
+            slowest_s = max(slowest_s, own_s)
+            if has_grown:
+                changed_at = time.monotonic()
+                own_s = 0.0
+                continue
+            if is_learned and own_s > learned_s / 2 and not _storage_answers(directories):
+                own_s = 0.0
+            silent_s = time.monotonic() - changed_at
+            if time.monotonic() - self._stalled_at < timeouts.attempt_s or cell in self._cells.irreplaceable():
+                is_stalled = silent_s > max(timeouts.save_stall_s, timeouts.attempt_s)
+            else:
+                is_stalled = silent_s > timeouts.save_stall_s or (is_learned and own_s > learned_s)
+            if is_stalled:
+                return f"it wrote nothing for {silent_s:.0f} s"
+        if cell.alive:
+            self._limit.observe(slowest_s)
+        return ""
 
 
 def await_writes(calls: Iterable[ObjectRef], directories: Sequence[str], limit_s: Callable[[], float]) -> bool:
@@ -23,22 +99,28 @@ def await_writes(calls: Iterable[ObjectRef], directories: Sequence[str], limit_s
     Returns:
         False if the size of `directories` has not changed for `limit_s()` seconds before that.
     """
-    pending = list(calls)
-    size = 0
     changed_at = time.monotonic()
-    while pending:
-        done = finished_calls(pending, min(_POLL_S, limit_s() / 4))
-        if any(isinstance(outcome(call), Exception) for call in done):
-            break
-        pending = [call for call in pending if call not in done]
-        if done:
-            continue
-        if (new_size := _size(directories)) != size:
-            size = new_size
+    for has_grown in _looks(calls, directories, min(_POLL_S, limit_s() / 4)):
+        if has_grown:
             changed_at = time.monotonic()
         elif time.monotonic() - changed_at > limit_s():
             return False
     return True
+
+
+def _looks(calls: Iterable[ObjectRef], directories: Sequence[str], poll_s: float) -> Iterator[bool]:
+    """Yield every `poll_s` seconds whether the files' size has changed, until all calls have returned or one has failed."""
+    pending = list(calls)
+    size = 0
+    while pending:
+        done = finished_calls(pending, poll_s)
+        if any(isinstance(outcome(call), Exception) for call in done):
+            return
+        pending = [call for call in pending if call not in done]
+        if not done:
+            earlier = size
+            size = _size(directories)
+            yield size != earlier
 
 
 def _size(directories: Sequence[str]) -> int:
@@ -49,3 +131,16 @@ def _size(directories: Sequence[str]) -> int:
                 with contextlib.suppress(OSError):  # A writer may have renamed the file.
                     total += os.stat(os.path.join(parent, name)).st_size
     return total
+
+
+def _storage_answers(directories: Sequence[str]) -> bool:
+    """Return whether the driver can write beside the directories. If not, any other cell would stall there too."""
+
+    def write() -> None:
+        for parent in {os.path.dirname(os.path.abspath(directory)) for directory in directories}:
+            with tempfile.TemporaryFile(dir=parent, buffering=0) as file:
+                file.write(b"\0")
+                os.fsync(file.fileno())
+
+    written = in_daemon_thread(write)
+    return bool(wait([written], _POLL_S).done) and written.exception() is None

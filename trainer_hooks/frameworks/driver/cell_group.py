@@ -30,7 +30,7 @@ from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
 from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Hardware, SharedHardware, Slot, SlotTable
-from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.supervision.remote_exits import StartingRanks
 from trainer_hooks.cells.supervision.restarts import StartLimit
 from trainer_hooks.cells.supervision.spares import WarmSpares
@@ -44,6 +44,7 @@ from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
+from trainer_hooks.frameworks.timeouts import cell_timeouts
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
 
@@ -68,21 +69,7 @@ class FrameworkCells:
         self._options = options
         self._manager: ActorHandle = None
         self._config: dict[str, int] = {}
-        framework_timeout_s = 60.0 * (option(args, "distributed_timeout_minutes") or 10)
-        self.timeouts = CellTimeouts(
-            last_cell_s=framework_timeout_s,
-            attempt_s=max(CellTimeouts.attempt_s, framework_timeout_s),
-            heartbeat_s=args.heartbeat_interval,
-            heartbeat_misses=args.heartbeat_misses,
-            collective_s=args.cross_cell_timeout,
-            start_s=args.cell_start_timeout,
-            progress_s=args.cell_progress_timeout,
-            configure_s=args.cell_progress_timeout,
-            transfer_stall_s=args.cell_progress_timeout,
-            heal_s=max(args.cell_start_timeout, args.cell_progress_timeout),
-            checkpoint_s=max(args.cell_start_timeout, framework_timeout_s),
-            save_stall_s=option(args, "cell_save_timeout") or args.cell_start_timeout,
-        )
+        self.timeouts = cell_timeouts(args)
         RayWithThreads.limit_s = self.timeouts.start_s
         self._start_limit = StartLimit(self.timeouts.collective_s, self.timeouts.start_s)
         self._first_rollouts: dict[int, list[int]] = {}

@@ -23,6 +23,9 @@ from megatron_rollout.device import release_cached_memory
 from megatron_rollout.distributed.cross_world import abort_group, in_thread, outlives_peers
 from megatron_rollout.patches import Original, patch, patched, wrapper_of
 
+#: Seconds within which a rank that waits for engines notices that its update was ended.
+_POLL_S = 1.0
+
 
 class _WeightUpdater(Protocol):
     """The framework's object that sends a rank's weights. It has the last three attributes only with --colocate."""
@@ -150,7 +153,8 @@ class EngineGuard:
         dist.destroy_process_group(group)
         self._get(calls)
 
-    def _fail(self, error: Exception) -> None:
+    def fail(self, error: Exception) -> None:
+        """End the current update with `error`, unless it has failed already. Any thread may call this."""
         if self.error is None:
             self.error = error
             self.abort()
@@ -158,11 +162,15 @@ class EngineGuard:
     def _get(self, references: ray.ObjectRef | list[ray.ObjectRef]) -> object:
         if not isinstance(references, list):  # An updater calls its lock one at a time, and its engines in lists.
             return ray.get(references)
-        if self.error is None:
+        deadline = time.monotonic() + self._timeout_s
+        while self.error is None:
             try:
-                return ray.get(references, timeout=self._timeout_s)
+                return ray.get(references, timeout=min(_POLL_S, self._timeout_s))
+            except ray.exceptions.GetTimeoutError as error:
+                if time.monotonic() > deadline:
+                    self.fail(error)
             except ray.exceptions.RayError as error:
-                self._fail(error)
+                self.fail(error)
         return []
 
     def _connect(
@@ -177,13 +185,13 @@ class EngineGuard:
                 pings = [getattr(engine, self._ping).remote() for engine in engines]
                 self._get(ray.wait(pings, num_returns=len(pings), timeout=0.2)[0])
                 if time.monotonic() > deadline:
-                    self._fail(TimeoutError(f"the engines did not connect within {self._timeout_s:g} s"))
+                    self.fail(TimeoutError(f"the engines did not connect within {self._timeout_s:g} s"))
         if not wait([group], 1.0).done:
             return None
         try:
             return group.result()
         except RuntimeError as error:
-            self._fail(error)
+            self.fail(error)
             return None
 
     def _broadcast(self, original: Original, *args: object, **kwargs: object) -> Any:
@@ -192,7 +200,7 @@ class EngineGuard:
             try:
                 return original(*args, **kwargs)
             except RuntimeError as error:
-                self._fail(error)
+                self.fail(error)
         return []
 
     def _repack_all(self, original: Original, *, rollout_engines: Sequence[ActorHandle], **kwargs: object) -> None:

@@ -28,7 +28,7 @@ from trainer_hooks.cells.ranks.state import (
     raw_tensor,
 )
 from trainer_hooks.cells.ranks.state_transfer import round_trip
-from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.health import OFFLOAD, first_line
 from trainer_hooks.frameworks.rank.offloading import Offloading
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups
 
@@ -102,10 +102,20 @@ class StatefulRank(CellRank):
                 self.cells.close()
             return offload(*arguments)
 
-        return self.offloading.sleep(leave_and_offload, awaits_heal=self.awaits_heal)
+        with self._moving_memory():
+            return self.offloading.sleep(leave_and_offload, awaits_heal=self.awaits_heal)
 
     def wake_up(self, *arguments: object) -> object:
-        return self.offloading.wake_up(functools.partial(super().wake_up, *arguments))  # type: ignore[misc]
+        with self._moving_memory():
+            return self.offloading.wake_up(functools.partial(super().wake_up, *arguments))  # type: ignore[misc]
+
+    def clear_memory(self) -> object:
+        with self._moving_memory():
+            return super().clear_memory()  # type: ignore[misc]
+
+    def _moving_memory(self) -> contextlib.AbstractContextManager[None]:
+        """Let the driver watch an offload. The first one is part of the start."""
+        return contextlib.nullcontext() if self.cells is None else self.phase(OFFLOAD)
 
     def in_order[T](self, work: Callable[[], T]) -> T:
         """Onload the model before cross-cell communication. Ray already runs the actor's methods in order."""

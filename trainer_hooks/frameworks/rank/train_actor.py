@@ -29,6 +29,7 @@ from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
+from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
@@ -65,6 +66,7 @@ class FrameworkRank(StatefulRank):
     tracker: RankTracker
     padding: Padding
     record: CheckpointRecord
+    _guard: EngineGuard
 
     #: The framework's current optimizer step.
     step: Position = (-1, -1)
@@ -151,6 +153,12 @@ class FrameworkRank(StatefulRank):
                 self.attempt(number, work)
         finally:
             self.data = None  # Its references would keep the samples in the object store.
+
+    @ray.method(concurrency_group="health")
+    def abort_update(self, reason: str) -> None:
+        """Stop waiting for the engines in the current weight update, if there is one."""
+        if "refit" in self._phases:
+            self._guard.fail(TimeoutError(reason))
 
     def _get_rollout_data(self, *arguments: object) -> Batch:
         data = super()._get_rollout_data(*arguments)  # type: ignore[misc]

@@ -1,4 +1,7 @@
-"""Rollout servers, their router and the framework's rollout manager, around the product's `ServerService`."""
+"""Rollout servers, their router and the framework's rollout manager, around the product's `ServerService`.
+
+As with the README's command, neither the framework nor its router checks the servers' health.
+"""
 
 import itertools
 import math
@@ -6,16 +9,21 @@ import random
 from types import SimpleNamespace
 
 import httpx
+from ray.exceptions import ActorDiedError
 
+from megatron_rollout.serve.args import WATCHDOG_S
 from simulation import kernel
+from simulation.defaults import launcher_defaults
 from simulation.kernel import Future
 from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe
 
 ROUTER = "router", 1
 #: slime tries each request this often, once per second.
 TRIES = 60
-#: Seconds after which the framework's health check finds a server that hangs.
-_HEALTH_CHECK_S = 40.0
+#: Seconds that a server's watchdog takes for the stacks and the kill.
+_WATCHDOG_EXIT_S = 1.5
+#: Seconds from a server's first non-finite sample until it has tried its fixed prompts and exited.
+_NAN_EXIT_S = 5.0
 #: Seconds for which a server that has lost an update may still get requests.
 _STALE_S = 20.0
 
@@ -34,6 +42,9 @@ class Server:
     """A `ServerProcess`, and its own actor handle. It begins with version 0, and `weights` is None until it gets some.
 
     Attributes:
+        hangs: Whether it answers no call and no request, with its port open.
+        is_frozen: Whether it does not even answer a ping, as after SIGSTOP.
+        computes_nan: Whether it fails every request.
         is_stale: Whether it has lost an update without a word, or has copied from a server that did.
     """
 
@@ -47,6 +58,12 @@ class Server:
         self.joined = joined
         self.killed = False
         self.hangs = False
+        self.is_frozen = False
+        self.computes_nan = False
+        self._exits_for_nan = False
+        #: The calls that it will never answer, and the threads of its requests.
+        self._unanswered = []
+        self._requests = []
         self.loses_update = False
         self.is_stale = False
         self.first_stale_request = math.inf
@@ -59,7 +76,7 @@ class Server:
         self.is_connected = False
         self.is_paused = False
         self.destroy_weights_update_group = SimpleNamespace(remote=lambda name: self._clear("is_connected"))
-        self.continue_generation = SimpleNamespace(remote=lambda: self._clear("is_paused"))
+        self.continue_generation = SimpleNamespace(remote=lambda: self._clear("is_paused", "resume"))
         self._actor_id = SimpleNamespace(hex=lambda: self.url)
         servers.by_url[self.url] = self
         servers.world.rules.note_start(("rollout", number), [(node.id, gpu)])
@@ -73,27 +90,49 @@ class Server:
         return self.alive and not self.hangs and not self.node.has("server_rejects")
 
     def hang(self):
-        """Stop answering with the port open. The framework's health check finds only the servers in its own list."""
-
-        def check_health():
-            self.killed |= self.joined
-            if not self.killed:
-                kernel.current.later(_HEALTH_CHECK_S, check_health)
-
+        """Hang in a step, which the server's own watchdog ends."""
         self.hangs = True
-        kernel.current.later(_HEALTH_CHECK_S, check_health)
+        kernel.current.later(self._servers.watchdog_s, lambda: self.is_frozen or self.exit())
+
+    def freeze(self):
+        self.hangs = True
+        self.is_frozen = True
+
+    def exit(self):
+        self.killed = True
+        for call in self._unanswered:
+            call.finish(error=ActorDiedError())
+        kernel.current.wake(self._requests)
+
+    def begin_command(self, step):
+        """Hang if a fault waits for this step. The watchdog counts neither a start nor a command."""
+        if step and self._servers.hangs_in == step:
+            self._servers.hangs_in = ""
+            self._servers.on_hang()
+            self.hangs = True
 
     def answer(self, seconds=0.0, work=lambda: None, step=""):
         """Return the future of a call."""
-        if step and self._servers.hangs_in == step:
-            self._servers.hangs_in = ""
-            self.hang()
+        self.begin_command(step)
         if self.hangs:
-            return Future()
+            self._unanswered.append(call := Future())
+            return call if self.alive else call.finish(error=ActorDiedError())
         return later(seconds, work) if seconds else Future().finish(work())
 
-    def _clear(self, flag):
-        return self.answer(work=lambda: setattr(self, flag, False))
+    def generate(self, seconds):
+        """Return whether a request succeeds. The clients have no timeout."""
+        if self.computes_nan:
+            self._exits_for_nan = True
+            kernel.current.later(_NAN_EXIT_S, self.exit)
+            return False
+        self._servers.on_request(self)
+        kernel.current.wait_until(lambda: not self.alive, [self._requests], seconds)
+        while self.hangs and self.alive:
+            kernel.current.block([self._requests], 30.0)
+        return self.alive and (not self.computes_nan or self.generate(0.0))
+
+    def _clear(self, flag, step=""):
+        return self.answer(work=lambda: setattr(self, flag, False), step=step)
 
     def receive(self, version, weights):
         self._servers.world.rules.check_version(version, weights)
@@ -107,7 +146,9 @@ class Server:
 
     def probe(self, with_version):
         version = str(self.version) if with_version and not self.hangs else None
-        return Future().finish(Probe("" if self.alive else "it has exited", version))
+        if not self.alive:
+            return Future().finish(Probe("it has exited", non_finite=self._exits_for_nan))
+        return Future().finish(Probe(version=version, silent=self.is_frozen))
 
     def can_copy_from(self, source):
         return self._servers.plan.servers_copy
@@ -121,22 +162,25 @@ class Server:
             self.is_stale = source.is_stale
 
         if self.node.has("server_copies_hang"):
-            self.hang()
+            self.hangs = True
         return self.answer(kernel.current.rng.uniform(1, 8), copy, "copy")
 
     def change_memory(self, held, wanted):
         return self.answer(1.0, lambda: self._hold(wanted), "memory")
 
     def _release(self, tags=ALL_MEMORY):
-        return self.answer(work=lambda: self._hold(self.memory - frozenset(tags)))
+        return self.answer(self._servers.offload_s(), lambda: self._hold(self.memory - frozenset(tags)), "offload")
 
     def _resume(self, tags=ALL_MEMORY):
-        return self.answer(work=lambda: self._hold(self.memory | frozenset(tags)))
+        return self.answer(self._servers.offload_s(), lambda: self._hold(self.memory | frozenset(tags)), "onload")
 
     def _hold(self, memory):
         self.memory = memory
         if "weights" not in memory:
             self.weights = None
+
+    def stacks(self):
+        return ""
 
     def join(self):
         self.joined = True
@@ -144,7 +188,7 @@ class Server:
     def stop(self):
         self._servers.world.rules.check_server_stop(self)
         self.joined = False
-        self.killed = True
+        self.exit()
         kernel.current.later(kernel.current.rng.uniform(0, 4), self.exited.finish)
         return self.exited
 
@@ -195,12 +239,24 @@ class Servers:
         first = 0 if colocate else plan.cells * plan.cell_size
         places = [placement.places[first + offset] for offset in self.engine_gpu_offsets]
         self.processes = [Server(self, number, *place, joined=True) for number, place in enumerate(places)]
-        #: The step in which the next replacement hangs.
+        #: The start or the command in which the next server hangs.
         self.hangs_in = ""
+        self.had_nan = False
+        shortening = launcher_defaults()["cross_cell_timeout"] / plan.args(world.storage).cross_cell_timeout
+        self.watchdog_s = WATCHDOG_S / shortening + _WATCHDOG_EXIT_S
         self.positions = [(SimpleNamespace(needs_offload=colocate), None)] * plan.servers
         self.worker_types = {}
         self.router = Router()
         self.router.workers = {server.url for server in self.processes}
+
+    def offload_s(self):
+        return 0.0
+
+    def on_hang(self):
+        """Hook: a server hangs in the step `hangs_in`."""
+
+    def on_request(self, server):
+        """Hook: a server begins to generate."""
 
     def find(self, number):
         return self.processes[number] if self.processes[number].joined else None
@@ -214,7 +270,7 @@ class Servers:
         node = next(node for node in world.cluster.machines if node.id == slots[0].node)
         self.processes[number] = server = Server(self, number, node, slots[0].gpu, joined=False)
         if node.has("server_starts_hang"):
-            server.hang()
+            server.hangs = True
 
         def start():
             if world.storage.has("outage") or node.has("server_starts_fail") or not server.alive:
@@ -270,14 +326,11 @@ class Manager:
                 server.first_stale_request = min(server.first_stale_request, kernel.now())
                 is_late = kernel.now() > server.first_stale_request + _STALE_S and server.joined
                 self.world.violate_if(is_late, "a server that has lost an update stays in service")
-            elif server is not None and server.alive and server.hangs:
-                kernel.sleep(_HEALTH_CHECK_S)
             elif server is not None and server.alive:
-                is_current = server.weights in weights
+                is_current = server.weights in weights or server.hangs
                 self.world.violate_if(not is_current, "a request reaches a server without the current weights")
                 version = server.version
-                kernel.sleep(self.world.plan.generate_s)
-                if server.alive and not router.killed:
-                    return SimpleNamespace(weight_versions=[version], response_length=1)
+                if server.generate(self.world.plan.generate_s) and not router.killed:
+                    return SimpleNamespace(weight_versions=[version], response_length=1, loss_mask=None)
             kernel.sleep(1.0)
         raise httpx.ConnectError(f"a request failed {TRIES} times")

@@ -32,6 +32,10 @@ class Storage:
     def has(self, fault):
         return self.until[fault] > kernel.now()
 
+    def answers(self):
+        """Return whether the driver could write beside the checkpoints."""
+        return not any(map(self.has, ("stalled", "absent", "save_full")))
+
     def fail(self, fault, seconds):
         if fault == "absent":
             if self.has(fault):

@@ -64,6 +64,7 @@ class _MilesSender(Sender):
 
     def __init__(self, owner: ManagedCells) -> None:
         self._owner = owner
+        self.can_retry = wants_megatron(owner.args)
 
     def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
         owner = self._owner

@@ -1,0 +1,104 @@
+"""Record the Python stacks of Ray actors that are about to be killed, on whichever nodes they run."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from megatron_rollout import ray_utils
+from megatron_rollout.ray_utils import ray
+from megatron_rollout.stacks import StackFile, take_stacks
+from trainer_hooks.cells.supervision.health import Identity
+from trainer_hooks.cells.supervision.nodes import run_on_node
+
+#: How long other nodes get to answer. The kill waits for this.
+_NODES_S = 8.0
+_MOST_CHARACTERS = 16384
+#: The target of a descriptor that `offer_stacks` has opened.
+_STACK_FILE = "/memfd:stacks"
+_THREAD = re.compile(r"^(?:Current thread|Thread) 0x.*\n", re.MULTILINE)
+
+
+def stacks_of(identities: Sequence[Identity], nodes: Sequence[str] = (), label: str = "rank") -> str:
+    """Return the stacks of some actors and their descendants as text, or "" if none can be reached.
+
+    Args:
+        nodes: The Ray node of each actor. Without them, only the actors on this machine are included.
+        label: What the text calls an actor, before its number.
+    """
+    here: dict[int, int] = {}
+    elsewhere: dict[str, dict[int, int]] = defaultdict(dict)
+    for number, (host, pid) in enumerate(identities):
+        if ray_utils.local_pids([(host, pid)]):
+            here[number] = pid
+        elif number < len(nodes) and nodes[number]:
+            elsewhere[nodes[number]][number] = pid
+    tasks = []
+    if elsewhere and ray.is_initialized():
+        tasks = [run_on_node(node, _dump_here, pids) for node, pids in elsewhere.items()]
+    dumps = _dump_here(here)
+    if tasks:
+        for task in ray.wait(tasks, num_returns=len(tasks), timeout=_NODES_S)[0]:
+            with contextlib.suppress(ray.exceptions.RayError):  # The node is lost.
+                dumps |= ray.get(task, timeout=_NODES_S)
+    return summarize(dumps, label)
+
+
+def summarize(dumps: Mapping[int, str], label: str) -> str:
+    """List each different stack once, with the actors that have it. The deepest come first, as idle threads are shallow."""
+    owners: dict[str, set[int]] = defaultdict(set)
+    for number, dump in dumps.items():
+        for stack in _THREAD.split(dump):
+            if stack.strip() not in ("", "<no Python frame>"):
+                owners[stack.strip("\n")].add(number)
+    parts = []
+    for stack in sorted(owners, key=lambda stack: ("File " in stack, -stack.count("\n"))):
+        numbers = ", ".join(map(str, sorted(owners[stack])))
+        order = " (most recent call first)" if "File " in stack else ""
+        parts.append(f"{label} {numbers}{order}:\n{stack}\n")
+    return "\n".join(parts)[:_MOST_CHARACTERS]
+
+
+def _dump_here(pids: Mapping[int, int]) -> dict[int, str]:
+    dumps: dict[int, str] = defaultdict(str)
+    files: dict[StackFile, int] = {}
+    for number, actor in pids.items():
+        for pid in _with_descendants(actor):
+            state = (ray_utils.process_stat(pid) or ("",))[0]
+            if state in ("T", "t"):  # It must not run again, because the others have gone on without it.
+                dumps[number] += f"Thread 0x0\n  Process {pid} is stopped by a signal or a debugger.\n"
+            elif file := _stack_file(pid):
+                files[file] = number
+    if files:
+        for number, dump in zip(files.values(), take_stacks(list(files)), strict=True):
+            dumps[number] += f"Thread 0x0\n{dump}"
+    return dict(dumps)
+
+
+def _with_descendants(pid: int) -> list[int]:
+    """Forked children are left out, because they share their parent's file and its command line."""
+    found = [pid]
+    parents = {int(name): _parent(int(name)) for name in os.listdir("/proc") if name.isdigit()}
+    for parent in found:
+        command = ray_utils.proc_file(parent, "cmdline")
+        children = [child for child in parents if parents[child] == parent]
+        found += [child for child in children if ray_utils.proc_file(child, "cmdline") != command]
+    return found
+
+
+def _parent(pid: int) -> int:
+    fields = ray_utils.proc_file(pid, "stat").rpartition(")")[2].split()
+    return int(fields[1]) if fields else 0
+
+
+def _stack_file(pid: int) -> StackFile | None:
+    """Return the file of a process that offers its stacks. The signal would end any other process."""
+    with contextlib.suppress(OSError):
+        for descriptor in os.listdir(f"/proc/{pid}/fd"):
+            with contextlib.suppress(OSError):
+                if os.readlink(f"/proc/{pid}/fd/{descriptor}").startswith(_STACK_FILE):
+                    return StackFile(pid, int(descriptor))
+    return None
