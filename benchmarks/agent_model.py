@@ -7,6 +7,7 @@ request, so blocks have 512 real tokens.
 
 from __future__ import annotations
 
+import functools
 import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -22,10 +23,12 @@ from megatron_rollout.engine import conversations, scheduler
 from megatron_rollout.engine import engine as engine_module
 from megatron_rollout.engine.attention_dp.placement import Placement
 from megatron_rollout.engine.cache import cache_size as sizes
+from megatron_rollout.engine.step_costs import StepCosts
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.rank.prefill_log import advised_limit
 from megatron_rollout.serve.memory import weight_bytes
-from megatron_rollout.types import GenerationOutput, GenerationRequest, RolloutSpec, SamplingParams
+from megatron_rollout.types import GenerationOutput, GenerationRequest, PrefillCounts, RolloutSpec, SamplingParams
 
 SCALE = 32
 #: These are in real tokens.
@@ -72,6 +75,22 @@ class Hardware:
     groups: int = 1
     max_tokens: int = 8192  # SCALE real steps may prefill so many tokens each, so this is not scaled.
 
+    @property
+    def cache_tokens(self) -> int:
+        """The real tokens that the caches of all groups hold."""
+        return self.groups * self.size.blocks * BLOCK
+
+    def conversations(self, tokens: float) -> int:
+        """Return how many conversations of so many real tokens fit. Each keeps two last windows or recurrent states."""
+        size = self.size
+        fit = self.cache_tokens / tokens
+        if size.snapshots:
+            fit = min(fit, size.snapshots / 2)
+        if size.window_pages:
+            pages = size.window_pages - self.max_tokens * SCALE // BLOCK
+            fit = min(fit, pages / (size.window * SCALE // BLOCK + 2) / 2)
+        return max(1, round(fit))
+
 
 #: Qwen3-4B with a cache of 1,362,000 tokens.
 REFERENCE = Hardware(
@@ -85,6 +104,7 @@ REFERENCE = Hardware(
 )
 
 
+@functools.cache
 def _architecture(shape: str) -> Architecture:
     with tempfile.TemporaryDirectory() as directory:
         return read_architecture(str(host.write_config(shape, Path(directory))))
@@ -174,6 +194,9 @@ class ModelledServer:
         self._engines = [
             engine_module.Engine(rank.model, architecture, config, groups=rank.groups) for _ in range(hardware.groups)
         ]
+        costs = StepCosts.of(architecture.with_attention_dp(hardware.groups), tp=2 // hardware.groups, gpu=True)
+        for engine in self._engines:
+            engine.scheduler._rule.costs = replace(costs, pair=costs.pair * SCALE, key=costs.key * SCALE)
         room = dict(max_requests=hardware.max_requests, blocks=hardware.size.blocks, block_size=BLOCK // SCALE)
         self._placement = Placement(hardware.groups, affinity=hardware.groups > 1, **room)
         self.now = 0.0
@@ -182,6 +205,11 @@ class ModelledServer:
     @property
     def prefilled(self) -> int:
         return sum(engine.prefill_counts.tokens for engine in self._engines)
+
+    @property
+    def advised_limit(self) -> int | None:
+        """The limit for the client that the server would log."""
+        return advised_limit(sum((engine.prefill_counts for engine in self._engines), PrefillCounts()))
 
     def add(self, name: str, prompt: tuple[int, ...], length: int, limit: int) -> None:
         """Queue a request for at most `limit` tokens, whose answer stops after `length`."""
@@ -228,7 +256,6 @@ def set_up() -> Any:
     scheduler._HORIZON //= SCALE
     scheduler._HEAD_START //= SCALE
     conversations._REWRITTEN_TOKENS = 1
-    conversations._CPU_STEP_COST = conversations._GPU_STEP_COST
     engine_module.cache_size = lambda *_, **__: REFERENCE.size
     config = EngineConfig(dtype="float32", block_size_tokens=BLOCK // SCALE, max_sequence_length=CONTEXT // SCALE)
     with tempfile.TemporaryDirectory() as directory:

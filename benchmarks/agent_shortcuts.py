@@ -1,7 +1,7 @@
 """Quicker stand-ins for the bookkeeping under the scheduler, which takes most of the time of `agent_model.py`.
 
 megatron-core keeps its tables with many small torch operations. These do the same with NumPy, and leave out the tables
-that only a real forward pass reads. They change no decision, which `bench_agents.py` checks in each run.
+that only a real forward pass reads. They change no decision, which `bench_agents.py` checks.
 """
 
 from __future__ import annotations
@@ -115,10 +115,19 @@ def _deregister(allocator: Any, blocks: torch.Tensor) -> None:
     _free(allocator, blocks.numpy())
 
 
+def _numpy(tensor: torch.Tensor) -> np.ndarray:
+    """Return a tensor's array. The tensor keeps it, because making one takes longer than most uses of it."""
+    array = torch._C.TensorBase.numpy(tensor)
+    vars(tensor)["numpy"] = lambda: array
+    return array
+
+
 def shortcuts() -> ExitStack:
     """Install the stand-ins until the returned context ends."""
     stack = ExitStack()
     for owner, name, replacement in (
+        (torch.Tensor, "numpy", _numpy),
+        (torch.Tensor, "__len__", torch._C.TensorBase.__len__),
         (scheduler, "extend_hashes", _extend_hashes),
         (inference_request, "copy", SimpleNamespace(deepcopy=copy.copy)),
         (ContextWithoutCache, "check_availability", _check_availability),

@@ -69,13 +69,20 @@ def _tokens(rng: np.random.Generator, median: float, sigma: float, most: int = _
 class World:
     """Runs clients against a server, and records how long their requests take.
 
+    Args:
+        limit: The most episodes that run at a time, as with a semaphore in the client.
+        deadline: The virtual time at which the run is given up.
+
     Attributes:
         least: The tokens that a cache without a limit, which is never emptied, would prefill for the agents.
         final_tokens: The total length of the finished conversations.
     """
 
-    def __init__(self, server: ModelledServer) -> None:
+    def __init__(self, server: ModelledServer, limit: int | None = None, deadline: float = math.inf) -> None:
         self.server = server
+        self._places = limit or math.inf
+        self._episodes: deque[Client] = deque()
+        self._deadline = deadline
         self.least = self.final_tokens = self.clients = 0
         self.open: dict[str, tuple[Client, float, int | None]] = {}
         self._due: list[tuple[float, int, Client, Any]] = []
@@ -90,6 +97,18 @@ class World:
         self.clients += 1
         self._wake(client, after)
 
+    def start_episode(self, episode: Client) -> None:
+        """Start an episode, or queue it behind the limit. That wait is no part of a request."""
+        self._episodes.append(episode)
+        if self._places:
+            self._places -= 1
+            self.start(self._run_episodes())
+
+    def _run_episodes(self) -> Client:
+        while self._episodes:
+            yield from self._episodes.popleft()
+        self._places += 1
+
     def _wake(self, client: Client, after: float, value: Any = None) -> None:
         heapq.heappush(self._due, (self.server.now + float(after), next(self._order), client, value))
 
@@ -102,7 +121,7 @@ class World:
     @torch.inference_mode()
     def run(self, until: Callable[[], bool] = lambda: False) -> None:
         server = self.server
-        while self.clients and not until():
+        while self.clients and server.now < self._deadline and not until():
             if not self.open:
                 server.now = max(server.now, self._due[0][0])
             while self._due and self._due[0][0] <= server.now:
@@ -133,13 +152,14 @@ class World:
         turns = [seconds for episode, seconds in self._longest.items() if episode is not None]
         return {
             "modelled_s": round(self.server.now, 2),
-            "longest_request_modelled_s": round(max(turns)),
+            "longest_request_modelled_s": round(max(turns, default=0)),
             "longest_side_request_modelled_s": round(self._longest.get(None, 0)),
             **{f"episodes_over_{limit}_s": sum(seconds > limit for seconds in turns) for limit in TIMEOUTS},
             "prefilled_tokens": self.server.prefilled * SCALE,
             "least_prefilled_tokens": self.least * SCALE,
             "final_tokens": self.final_tokens * SCALE,
             "steps_with_rule": self.server.steps_with_rule,
+            "advised_limit": self.server.advised_limit,
             "schedule": self.server.schedule,
         }
 
@@ -197,9 +217,9 @@ def _aligned(prompt_tokens: int, turns: list[Turn]) -> Iterator[Turn]:
     yield turns[-1]
 
 
-def coding_agents(world: World, count: int, tools: str, seed: int, limit: int | None = None) -> None:
-    """Run agents in groups of 8, at most `limit` at a time. The median episode has 29 turns."""
-    rng, todo = np.random.default_rng(seed), deque()
+def coding_agents(world: World, count: int, tools: str, seed: int) -> None:
+    """Run agents in groups of 8. The median episode has 29 turns."""
+    rng = np.random.default_rng(seed)
     median, sigma = TOOLS[tools]
     for number in range(count):
         if number % 8 == 0:
@@ -207,14 +227,7 @@ def coding_agents(world: World, count: int, tools: str, seed: int, limit: int | 
             world.least += len(prompt)
         gaps = rng.lognormal(math.log(median), sigma, int(np.clip(rng.lognormal(math.log(29), 0.51), 5, 99)))
         turns = [Turn(_tokens(rng, 200, 0.8), _tokens(rng, 600, 1.0), min(gap, _LONGEST_TOOL_S)) for gap in gaps]
-        todo.append(_episode(world, number, prompt, list(_aligned(len(prompt), turns))))
-
-    def worker() -> Client:
-        while todo:
-            yield from todo.popleft()
-
-    for _ in range(limit or count):
-        world.start(worker())
+        world.start_episode(_episode(world, number, prompt, list(_aligned(len(prompt), turns))))
     world.run()
 
 
@@ -283,6 +296,15 @@ class Workload:
         room = dict(agents=96, rollouts=1, cache_share=round(self.cache_share / 2.5, 2))
         return replace(self, task="coding", tool_s=(round(median_s / 10, 2), sigma), **room)
 
+    def small(self) -> Workload:
+        """Return the same with a cache of 150,000 to 290,000 tokens. Each attention DP group holds the whole context."""
+        least = max(150_000, self.hardware.groups * 100_000)
+        tokens = np.random.default_rng([self.seed, 3]).uniform(least, 290_000)
+        workload = self
+        for _ in range(5):  # The tokens are not quite proportional to the memory.
+            workload = replace(workload, cache_share=workload.cache_share * tokens / workload.hardware.cache_tokens)
+        return workload
+
     @property
     def hardware(self) -> Hardware:
         return hardware(*next(one for one in MODELS[self.cache] if one[0] == self.model), self.cache_share)
@@ -313,7 +335,7 @@ class Workload:
             count = np.clip(round(rng.lognormal(math.log(task.turns[0]), task.turns[1])), 1, 4 * round(task.turns[0]))
             gaps = rng.lognormal(math.log(median_s), sigma, count).clip(max=_LONGEST_TOOL_S).tolist()
             turns = [Turn(_tokens(rng, *task.answer), _tokens(rng, *task.tool), gap) for gap in gaps]
-            world.start(_episode(world, number, prompt, turns, rewrites=self.rewrites, judge=self.judge))
+            world.start_episode(_episode(world, number, prompt, turns, rewrites=self.rewrites, judge=self.judge))
 
     def _run_with_interruptions(self, world: World) -> None:
         server, rng = world.server, np.random.default_rng([self.seed, 2])

@@ -306,11 +306,16 @@ class PrefillCounts:
         tokens: The tokens that were prefilled, without those from the prefix cache.
         repeated_tokens: Those of them that were computed before, for a previous turn or before a preemption.
         held_requests: The requests that wait now, so that conversations keep their contexts.
+        returned_turns, overdue_turns: The turns that continued a conversation, and those held for as long as allowed.
+        episodes_that_fit: How many episodes could run at a time without evicting each other.
     """
 
     tokens: int = 0
     repeated_tokens: int = 0
     held_requests: int = 0
+    returned_turns: int = 0
+    overdue_turns: int = 0
+    episodes_that_fit: int = 0
 
     def __add__(self, other: PrefillCounts) -> PrefillCounts:
         return PrefillCounts(*(own + vars(other)[name] for name, own in vars(self).items()))

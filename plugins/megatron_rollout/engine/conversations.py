@@ -3,6 +3,8 @@
 An agent holds no KV blocks while its tool runs. If other conversations evict its context, its next turn evicts another's,
 and the server does little but prefill. So the blocks of an ended turn get a lease, and a conversation that has lost its
 context must fit beside them. That shrinks the batch, so it is done only while it saves more time than it costs.
+
+Time is counted in steps, or in the work that `StepCosts` estimates for them, so all ranks decide alike.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from collections import OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from megatron_rollout.device import on_gpu
+from megatron_rollout.engine.step_costs import StepCosts
 
 #: A chat template may rewrite the response, and so many tokens at the end of the prompt before it.
 _REWRITTEN_TOKENS = 8
@@ -22,12 +24,14 @@ _PROMPTS, _TURNS_PER_PROMPT = 4096, 32
 _AVERAGED, _HISTORY = 32, 512
 #: The shares of the gaps between two turns that are no longer than a usual one, and than a lease.
 _USUAL_GAPS, _COVERED_GAPS = 0.75, 0.95
-#: The fixed cost of a step, in prefilled tokens. This is about the device's ratio of arithmetic to memory bandwidth.
-_GPU_STEP_COST, _CPU_STEP_COST = 256, 8
-#: Holding begins when lost contexts cost so many times as much as it would, because it also delays the longest episodes.
-_MARGIN = 4
+#: Holding begins when the lost prefill is so many times a turn's own time, because it also delays the longest episodes.
+_MARGIN = 3
+#: Holding goes on until tool calls take so many times as long as they may for it to begin.
+_SLOWER_TOOLS = 2
 #: Conversations grow, so admission leaves this much room on top of what they have.
-_HEADROOM = 0.2
+_HEADROOM = 0.1
+#: A limit in the client works best if each episode has room for so many times the mean context.
+_ROOM_PER_EPISODE = 1.25
 
 
 @dataclass(slots=True, eq=False)
@@ -35,7 +39,7 @@ class EndedTurn:
     """A turn that a later request may continue.
 
     Attributes:
-        step: When it ended.
+        step, work: When it ended.
         flushes: How often the prefix cache had been emptied when it began.
         kept, tail: The tokens that the next turn is sure to begin with, and a hash of those after the last full block.
         blocks: The full blocks that it computed. If the next turn rewrites its response, they are only the kept ones.
@@ -45,6 +49,7 @@ class EndedTurn:
     """
 
     step: int
+    work: float
     flushes: int
     kept: int
     tail: int
@@ -54,18 +59,53 @@ class EndedTurn:
     next_arrival: tuple[int, float] = 0, 0.0
 
 
+class _Mean:
+    """The mean of the first `span` values, and then a moving average over about as many."""
+
+    def __init__(self, span: int = _AVERAGED) -> None:
+        self.value = 0.0
+        self.count = 0
+        self._span = span
+
+    def add(self, value: float) -> None:
+        self.count += 1
+        self.value += (value - self.value) / min(self.count, self._span)
+
+
+class _Gaps:
+    """The latest times between a turn's end and the arrival of the next."""
+
+    def __init__(self) -> None:
+        self._latest: deque[float] = deque(maxlen=_HISTORY)
+        self._sorted: list[float] = []
+
+    def add(self, gap: float) -> None:
+        if len(self._latest) == _HISTORY:
+            self._sorted.remove(self._latest[0])
+        self._latest.append(gap)
+        bisect.insort(self._sorted, gap)
+
+    def quantile(self, share: float) -> float:
+        return self._sorted[int(share * len(self._sorted))] if self._sorted else 0
+
+
 class Turns:
-    """The turns that have ended on one engine. The caller counts in `flushes` how often it empties the prefix cache."""
+    """The turns that have ended on one engine.
+
+    Attributes:
+        flushes, work: How often the prefix cache has been emptied, and the cost of all steps. The caller counts both.
+    """
 
     def __init__(self, block_size: int) -> None:
         self.flushes = 0
+        self.work = 0.0
         self._block_size = block_size
         #: The turns that have no successor yet, by the hash of their last kept block.
         self._ended: OrderedDict[int, deque[EndedTurn]] = OrderedDict()
         #: The turns whose successors have not ended yet, by their `next_key`.
         self._continued: OrderedDict[int, EndedTurn] = OrderedDict()
-        self._gaps: deque[int] = deque(maxlen=_HISTORY)
-        self._sorted_gaps: list[int] = []
+        self._step_gaps = _Gaps()
+        self._work_gaps = _Gaps()
         #: The share of the recent turns whose response was rewritten.
         self._rewritten = 0.0
 
@@ -79,7 +119,8 @@ class Turns:
         if (blocks := kept // self._block_size) < 1:
             return
         turns = self._ended.setdefault(hashes[blocks - 1], deque(maxlen=_TURNS_PER_PROMPT))
-        turns.append(EndedTurn(step, self.flushes - stale, kept, self._tail(prompt, kept), len(hashes), hashes[-1]))
+        tail = self._tail(prompt, kept)
+        turns.append(EndedTurn(step, self.work, self.flushes - stale, kept, tail, len(hashes), hashes[-1]))
         self._ended.move_to_end(hashes[blocks - 1])
         for table in (self._ended, self._continued):
             while len(table) > _PROMPTS:
@@ -110,10 +151,8 @@ class Turns:
         turn.next_key = hashes[-1]
         turn.next_arrival = arrival
         self._continued[turn.next_key] = turn
-        if len(self._gaps) == _HISTORY:
-            self._sorted_gaps.remove(self._gaps[0])
-        self._gaps.append(arrival[0] - turn.step)
-        bisect.insort(self._sorted_gaps, self._gaps[-1])
+        self._step_gaps.add(arrival[0] + 1 - turn.step)
+        self._work_gaps.add(self.work - turn.work)
         if rewritten := turn.last not in hashes[turn.blocks - 1 : turn.blocks]:
             turn.blocks = turn.kept // self._block_size
         self._rewritten += (rewritten - self._rewritten) / _AVERAGED
@@ -124,8 +163,11 @@ class Turns:
 
     def gap(self, share: float) -> int:
         """Return the steps within which this share of the conversations come back."""
-        gaps = self._sorted_gaps
-        return gaps[int(share * len(gaps))] + 1 if gaps else 0
+        return int(self._step_gaps.quantile(share))
+
+    def gap_work(self, share: float) -> float:
+        """Return the same as work, which unlike the steps does not depend on how much they prefill."""
+        return self._work_gaps.quantile(share)
 
     @property
     def are_rewritten(self) -> bool:
@@ -134,42 +176,85 @@ class Turns:
 
 
 class HoldRule:
-    """Weighs the prefill that holding saves against the smaller batch. `max_ends` is that of `PagedContext`.
+    """Decides whether to hold the turns that have lost their contexts.
 
-    A conversation that stays cached takes one of the n places in the batch, for its answer and its tool call. That costs
-    1 / n of each of these steps, and saves the prefill of one context.
+    Without holding, each turn prefills its context again. With it, only the conversations that fit make progress, and
+    they keep their room while their tools run.
+
+    Args:
+        cache_tokens: The size of the KV cache.
+        max_ends: That of `PagedContext`.
 
     Attributes:
-        pays: Whether conversations that have lost their contexts should be held.
+        pays: Whether such turns should be held.
         most_running: The largest batch in which conversations keep their last windows or recurrent states.
     """
 
-    def __init__(self, turns: Turns, max_ends: int) -> None:
+    def __init__(self, turns: Turns, costs: StepCosts, *, cache_tokens: int, max_ends: int) -> None:
         self.pays = False
-        self._most_cached = max_ends / 2 / (1 + _HEADROOM)  # A prompt and a response each leave one.
-        self.most_running = self._most_cached
-        self.step_cost = _GPU_STEP_COST if on_gpu() else _CPU_STEP_COST
+        self.costs = costs
         self._turns = turns
-        #: Averages over the recent turns. The first is the share that could reuse a context, and the last two are n times
-        #: the tokens that were reusable, and that were lost.
-        self._returning = self._answer = self._reusable = self._lost = 0.0
+        self._cache_tokens = cache_tokens
+        self._most_cached = max_ends / 2  # A prompt and a response each leave one.
+        self.most_running = self._most_cached
+        #: The share of the turns that could reuse a context, and the length of their answers.
+        self._returning = _Mean()
+        self._answer = _Mean()
+        #: The contexts that came back lately, and over whole episodes.
+        self._context = _Mean()
+        self._long_run_context = _Mean(_PROMPTS)
 
-    def weigh(self, answer: int, reusable: int, cached: int, rows: int, used: int) -> None:
-        """Decide anew after a turn of `answer` tokens, in a batch of `rows` whose blocks have `used` tokens."""
-        self._returning += (bool(reusable) - self._returning) / _AVERAGED
-        self._answer += (answer - self._answer) / _AVERAGED
-        cycle = self._answer + self._turns.gap(_USUAL_GAPS)
-        self.most_running = self._most_cached * self._answer / cycle
-        n = min(rows, self.most_running)
-        self._reusable += (n * bool(reusable) * used / rows - self._reusable) / _AVERAGED  # Shared blocks count once.
-        self._lost += (n * max(0, reusable - cached) - self._lost) / _AVERAGED
-        saved = self._reusable if self.pays else self._lost / _MARGIN  # While it holds, little is lost.
-        self.pays = saved > self.step_cost * cycle
+    def note_return(self, turn: EndedTurn, requests: int) -> None:
+        """Decide anew when the successor of `turn` joins so many unfinished `requests`."""
+        if context := self._turns.reusable_tokens(turn):
+            self._context.add(context)
+            self._long_run_context.add(context)
+        self._decide(requests)
+
+    def note_end(self, previous: EndedTurn | None, answer: int, requests: int) -> None:
+        """Decide anew after an `answer` of so many tokens, which leaves so many unfinished `requests`."""
+        self._returning.add(self._turns.reusable_tokens(previous) > 0)
+        self._answer.add(answer)
+        self._decide(requests)
+
+    def _decide(self, requests: int) -> None:
+        if self._context.count < _AVERAGED:  # The first to come back are those with the quickest tools.
+            return
+        answer = max(1.0, self._answer.value)
+        running_share = answer / (answer + self._turns.gap(_USUAL_GAPS))
+        self.most_running = self._most_cached * running_share
+        room = self._cache_tokens / self._context.value
+        fit = min(room / (1 + _HEADROOM), self._most_cached)
+        competes = requests / running_share > fit
+
+        prefill = self.costs.prefill(self._context.value)
+        decoding = answer * self.costs.step
+        tool = self._turns.gap_work(_USUAL_GAPS)
+        # These are the times per turn. Without holding, a batch that fills the cache shares the steps of an answer.
+        without_holding = prefill + decoding / max(fit, min(room, requests))
+        with_holding = (decoding + tool / (_SLOWER_TOOLS if self.pays else 1)) / fit
+        # A held episode falls behind. If it is the longest, its remaining turns then run on an idle server.
+        outweighs_delay = requests * prefill > (1 if self.pays else _MARGIN) * (decoding + tool)
+        self.pays = competes and with_holding < without_holding and outweighs_delay
 
     def lease(self, running_tokens: int) -> int:
-        """Return for how many steps the blocks of an ended turn are kept, which is never longer than it pays."""
-        return min(self._turns.gap(_COVERED_GAPS), int(self._returning * running_tokens / self.step_cost))
+        """Return for how many steps the blocks of an ended turn are kept.
+
+        Idle blocks shrink the batch that shares the cost of a step. The lease ends before that has cost more than
+        prefilling them again would.
+        """
+        context = max(1.0, self._context.value)
+        per_token = self._returning.value * self.costs.prefill(context) / context
+        return min(self._turns.gap(_COVERED_GAPS), int(per_token * running_tokens / self.costs.step))
 
     def blocks_to_keep(self, used: int, leased: int) -> int:
         """Return how many blocks a held turn must leave, when requests have `used` and ended turns lease `leased`."""
-        return leased + int(_HEADROOM * self._returning * (used + leased))
+        return leased + int(_HEADROOM * self._returning.value * (used + leased))
+
+    @property
+    def episodes_that_fit(self) -> int:
+        """How many episodes can run at a time without evicting each other, or 0 if no conversation has come back."""
+        if not self._long_run_context.count:
+            return 0
+        room = self._cache_tokens / (_ROOM_PER_EPISODE * self._long_run_context.value)
+        return max(1, int(min(room, self._most_cached)))

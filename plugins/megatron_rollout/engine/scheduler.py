@@ -33,6 +33,7 @@ from megatron_rollout.engine.conversations import HoldRule, Turns
 from megatron_rollout.engine.images import cache_tokens
 from megatron_rollout.engine.megatron_checks import check_admission, check_allocator, check_names
 from megatron_rollout.engine.sample import Sample
+from megatron_rollout.engine.step_costs import StepCosts
 from megatron_rollout.types import PrefillCounts
 
 check_names()
@@ -69,6 +70,7 @@ class Scheduler(DynamicInferenceEngine):
         context: The record of KV blocks.
         on_preempt: Called with a sample that has just lost its blocks, before they can be overwritten.
         max_hold_steps, max_hold_seconds: For how long a turn may be held. With 0 steps, none is.
+        costs: What the parts of a step cost, by which it is decided whether holding pays.
 
     Attributes:
         now: The time in seconds. The caller advances it, alike on all ranks.
@@ -88,6 +90,7 @@ class Scheduler(DynamicInferenceEngine):
         *,
         max_hold_steps: int = 0,
         max_hold_seconds: float = math.inf,
+        costs: StepCosts | None = None,
     ) -> None:
         super().__init__(TextGenerationController(GPTInferenceWrapper(model, context), tokenizer=None), context)
         self._loop = _NoEventLoop()
@@ -100,13 +103,13 @@ class Scheduler(DynamicInferenceEngine):
         self._had_images = False
         self.prefill_counts = PrefillCounts()
         self._turns = Turns(context.block_size_tokens)
-        self._rule = HoldRule(self._turns, context.max_ends)
+        capacity = context.kv_block_allocator.pool_size * context.block_size_tokens
+        self._rule = HoldRule(self._turns, costs or StepCosts(), cache_tokens=capacity, max_ends=context.max_ends)
         self._max_hold_steps = max_hold_steps
         self._max_hold_seconds = max_hold_seconds
         #: A heap of the first arrival and the id of each sample that has been held.
         self._held: list[tuple[tuple[int, float], int]] = []
-        #: The rows of the latest step, and the tokens in their blocks.
-        self._load = 1, 0
+        self._returned_turns = self._overdue_turns = 0
         #: What stopped admission in this step: a sample that has lost its context while it waited, or the leases.
         self._evicted: Sample | None = None
         self._holding = False
@@ -123,6 +126,8 @@ class Scheduler(DynamicInferenceEngine):
             hashes = sample.hashes[: sample.reusable_tokens // self.context.block_size_tokens]
             sample.continuation = self._turns.recognize(prompt, hashes, (arrival, self.now))
         if sample.continuation:
+            self._returned_turns += 1
+            self._rule.note_return(sample.continuation, len(self.samples))
             arrival = sample.continuation.next_arrival[0] if self._holds_back else arrival  # A retry keeps its place.
             sample.known_blocks = sample.continuation.blocks
             if self.context.windows is not None:
@@ -138,8 +143,7 @@ class Scheduler(DynamicInferenceEngine):
         prompt = sample.request.prompt_ids
         hashes = sample.hashes[: (len(sample.tokens) - 1) // context.block_size_tokens]
         self._turns.end(prompt, hashes, sample.continuation, context.step_count, sample.stale)
-        reusable = self._turns.reusable_tokens(sample.continuation)
-        self._rule.weigh(sample.generated, reusable, sample.cached_tokens, *self._load)
+        self._rule.note_end(sample.continuation, sample.generated, len(self.samples))
         if context.snapshots is not None and self._turns.are_rewritten:
             context.snapshots.retire(hashes[len(prompt) // context.block_size_tokens :])
 
@@ -181,17 +185,19 @@ class Scheduler(DynamicInferenceEngine):
         if not (turn and self._holds_back) or sample.started or self._is_overdue(*turn.next_arrival):
             return False
         cached = self.context.cached_blocks(self.get_request(sample.id)) * self.context.block_size_tokens
-        kept = turn.kept - turn.kept % self.context.block_size_tokens
-        return cached < _CACHED_SHARE * min(kept, self._turns.reusable_tokens(turn))
+        return cached < _CACHED_SHARE * (turn.kept - turn.kept % self.context.block_size_tokens)
 
     def _is_overdue(self, step: int, second: float) -> bool:
         return self.context.step_count - step >= self._max_hold_steps or self.now - second >= self._max_hold_seconds
 
-    def _release_overdue(self) -> None:
-        while self._held and self._is_overdue(*self._held[0][0]):
+    def _release_held(self) -> None:
+        """Return the overdue turns to their places in the queue, or all if holding no longer pays."""
+        while self._held and (not self._holds_back or self._is_overdue(*self._held[0][0])):
             _, request_id = heapq.heappop(self._held)
             if request_id in self.samples and request_id not in self.context.slots:
                 self._move(self.samples[request_id], _READY)
+                if self._holds_back:
+                    self._overdue_turns += 1
 
     def _hash_blocks(self, sample: Sample) -> None:
         extend_hashes(sample.hashes, cache_tokens(sample.tokens, sample.request.images), self.context.block_size_tokens)
@@ -205,28 +211,36 @@ class Scheduler(DynamicInferenceEngine):
             self.preempt([min(self.resident, key=self._redo_cost)])
             self.preemptions += 1
         context.prepare_requests()
-        self._release_overdue()
+        self._release_held()
         self._holding = False
         self.schedule_waiting_requests()
         context.step_count += 1
         self._count_free_blocks()
         if not context.total_request_count:
             return None
-        used = context.kv_block_allocator.pool_size - self.free_blocks
-        self._load = context.total_request_count, used * context.block_size_tokens
         batch = context.take_batch()
+        self._turns.work += self._work(batch)
         samples = [self.samples[request_id] for request_id in context.running]
         repeated = sum(map(self._note_prefill, samples[batch.decoding :]))
         self.prefill_counts = PrefillCounts(
             tokens=self.prefill_counts.tokens + int(batch.counts[batch.decoding :].sum()),
             repeated_tokens=self.prefill_counts.repeated_tokens + repeated,
             held_requests=len(self.waiting_request_ids) if self._holding else 0,
+            returned_turns=self._returned_turns,
+            overdue_turns=self._overdue_turns,
+            episodes_that_fit=self._rule.episodes_that_fit,
         )
         if self._had_images:
             chunked = [self.samples[context.chunked_prefill_request_id]] if batch.sampling < len(batch.slots) else []
             batch.position_offsets = [sample.position_offset for sample in samples[: batch.decoding]]
             batch.images = [sample.request.images for sample in samples[batch.decoding :] + chunked]
         return batch, samples
+
+    def _work(self, batch: Batch) -> float:
+        """Estimate the cost of a step."""
+        costs, decoding = self._rule.costs, batch.decoding
+        prefill = sum(map(costs.prefill, batch.counts[decoding:].tolist(), batch.cached[decoding:].tolist()))
+        return costs.step + prefill + decoding + costs.key * int(batch.cached[:decoding].sum())
 
     def _note_prefill(self, sample: Sample) -> int:
         """Note that this step completes a sample's prefill. Return how many of its tokens were computed before."""
@@ -267,7 +281,7 @@ class Scheduler(DynamicInferenceEngine):
                 return False
             growth = np.append(context.tokens_left, req.sampling_params.num_tokens_to_generate).clip(max=_HORIZON).sum()
             needed = context.blocks_to_admit(req) + int(_RESERVED_SHARE * growth / context.block_size_tokens)
-            if sample.place[0] == _HELD and self._holds_back:
+            if sample.place[0] == _HELD:
                 self._holding = not self._fits_beside_leases(needed)
             if self._holding or not context.kv_block_allocator.is_memory_available(needed):
                 return False

@@ -16,6 +16,7 @@ from tiny_models import make_model
 
 from megatron_rollout.engine.cache.prefix_cache import extend_hashes
 from megatron_rollout.engine.conversations import HoldRule, Turns
+from megatron_rollout.engine.step_costs import StepCosts
 from megatron_rollout.rank.prefill_log import PrefillLog
 from megatron_rollout.types import GenerationRequest, PrefillCounts, SamplingParams
 
@@ -54,45 +55,58 @@ def test_only_a_later_turn_or_its_retry_continues_a_conversation(length):
     assert resume(second) is None, "a turn that has ended is not retried"
 
 
-def _rule(*, context=20_000, cached=0, answer=200, gap=100, rows=40, max_ends=10**6, rule=None):
-    """Return a GPU's rule after many alike turns. Earlier gaps and rare long ones do not count."""
-    rule = rule or HoldRule(Turns(BLOCK), max_ends)
-    rule.step_cost = 256
-    turns, rng = rule._turns, random.Random(0)
-    for number in range(700):
-        prompt = _text(rng, 30)
-        turns.end(prompt, _hashes(prompt), None, 0, False)
-        turns.recognize(2 * prompt, _hashes(2 * prompt), (10**6 if number < 100 or number % 50 == 0 else gap, 0.0))
-        rule.weigh(answer, context, cached, rows, rows * context)
+def _rule(
+    *, context=20_000, answer=200, gap=100, requests=96, cache=240_000, ends=10**6, step=128, turns=700, rule=None
+):
+    """Return the rule after many alike turns, whose `gap` is in steps of twice the fixed cost. A few gaps are long."""
+    rule = rule or HoldRule(Turns(BLOCK), StepCosts(step), cache_tokens=cache, max_ends=ends)
+    ended, rng = rule._turns, random.Random(gap + answer)
+    for number in range(turns):
+        prompt, steps = _text(rng, 30), 10**6 if number % 50 == 0 else gap
+        ended.end(prompt, _hashes(prompt), None, 0, False)
+        ended.work += 2 * step * steps
+        turn = ended.recognize(2 * prompt, _hashes(2 * prompt), (steps, 0.0))
+        turn.blocks = context // BLOCK
+        rule.note_return(turn, requests)
+        rule.note_end(turn, answer, requests)
     return rule
 
 
 @pytest.mark.parametrize("gap", [0, 40, 3000])
 def test_the_lease_follows_the_gaps_unless_prefilling_again_is_cheaper(gap):
-    rule = _rule(gap=gap)
-    assert [rule.lease(tokens) for tokens in (10**7, 25_000, 0)] == [gap + 1, min(gap + 1, 97), 0]
+    rule = _rule(gap=gap, rule=_rule(gap=10**5))
+    assert [rule.lease(tokens) for tokens in (10**7, 12_500, 0)] == [gap + 1, min(gap + 1, 97), 0]
+
+
+@pytest.mark.parametrize("cache", [50_000, 240_000, 1_400_000])
+def test_holding_begins_however_small_the_cache_is(cache):
+    assert _rule(cache=cache, gap=20).pays
 
 
 @pytest.mark.parametrize(
     "change",
-    [dict(cached=19_000), dict(context=2000), dict(answer=2000), dict(gap=2000), dict(rows=4), dict(max_ends=20)],
-    ids=str,
+    [
+        pytest.param(dict(cache=4_000_000), id="all conversations fit"),
+        pytest.param(dict(context=1000, cache=12_000), id="short contexts"),
+        pytest.param(dict(answer=8000), id="long answers"),
+        pytest.param(dict(gap=1000), id="slow tools"),
+        pytest.param(dict(step=2000), id="dear steps"),
+        pytest.param(dict(requests=6), id="few conversations"),
+        pytest.param(dict(ends=4), id="few recurrent states"),
+        pytest.param(dict(turns=20), id="little evidence"),
+    ],
 )
 def test_holding_begins_only_if_the_lost_prefill_exceeds_the_cost_of_the_smaller_batch(change):
     assert _rule().pays and not _rule(**change).pays
 
 
 def test_holding_goes_on_while_it_saves_prefill():
-    assert _rule(cached=20_000, rule=_rule()).pays
-    assert not _rule(cached=20_000, answer=4000, rule=_rule()).pays
+    assert _rule(answer=8000, rule=_rule()).pays
+    assert not _rule(answer=20_000, rule=_rule()).pays
 
 
-def test_the_released_class_still_works():
-    from megatron_rollout.engine.conversations import Conversations
-
-    conversations, prompt = Conversations(BLOCK), _text(random.Random(0), 50)
-    conversations.end(prompt, _hashes(prompt), step=0, seniority=7, continued=False)
-    assert conversations.recognize(2 * prompt, _hashes(2 * prompt), 1).seniority == 7
+def test_the_episodes_that_fit_are_bounded_by_the_cache_and_the_recurrent_states():
+    assert [_rule(**change).episodes_that_fit for change in ({}, dict(ends=10), dict(turns=0))] == [9, 5, 0]
 
 
 def test_the_log_reports_only_intervals_with_held_requests_or_much_repeated_prefill(caplog):
@@ -102,6 +116,14 @@ def test_the_log_reports_only_intervals_with_held_requests_or_much_repeated_pref
         log.note(PrefillCounts(*counts), minutes * 120.0)
     first, second = caplog.messages
     assert "120 s, 800 of 1000 prefilled tokens" in first and "7 requests are held" in second
+
+
+def test_the_log_names_a_limit_while_many_turns_are_overdue(caplog):
+    log = PrefillLog(0.0)
+    for minutes, (turns, overdue) in enumerate([(100, 10), (200, 80), (210, 80)], 1):
+        log.note(PrefillCounts(returned_turns=turns, overdue_turns=overdue, episodes_that_fit=7), minutes * 120.0)
+    [message] = caplog.messages
+    assert "80 of 200 turns" in message and "Limit the client to 7 episodes" in message
 
 
 def _engine(checkpoint, size=None, blocks=300, **options):
@@ -132,23 +154,29 @@ def _request(name, prompt, tokens):
 
 
 def _run_agents(engine, agents=24, turns=12, rewrite=False, each_step=lambda step: None):
-    """Return the prefilled tokens over the least possible. The conversations reach 900 tokens each."""
+    """Return the prefilled tokens over the least possible. The conversations reach 900 tokens each.
+
+    Tools take time, and not steps. A step takes as long as prefilling eight tokens, plus its own prefill.
+    """
     rng = random.Random(1)
     away = [(0, number, _text(rng, 150)) for number in range(agents)]
     left, least = dict.fromkeys(range(agents), turns), 150 * agents
     for step in range(20_000):
-        for _, number, prompt in (one for one in away if one[0] <= step):
+        now = 8 * step + engine.prefill_counts.tokens
+        for _, number, prompt in (one for one in away if one[0] <= now):
             engine.add(_request(number, prompt, rng.randint(4, 20)))
-        away = [one for one in away if one[0] > step]
+        away = [one for one in away if one[0] > now]
         if not (away or engine.has_work):
             return engine.prefill_counts.tokens / least
-        for output in engine.step().finished:
+        finished = engine.step().finished
+        now = 8 * step + engine.prefill_counts.tokens
+        for output in finished:
             number = int(output.request_id)
             left[number] -= 1
             if left[number]:
                 new = _text(rng, 50 + len(output.output_ids) * rewrite)
                 history = output.prompt_ids + (() if rewrite else output.output_ids)
-                away.append((step + rng.randint(0, 8), number, history + new))
+                away.append((now + rng.randint(0, 400), number, history + new))
                 least += len(new)
         each_step(step)
     raise AssertionError("the engine has stalled")
@@ -161,7 +189,7 @@ def _with_and_without(rank, world, checkpoint, size, rewrite, options):
     for setting in ({}, {"max_hold_steps": 0}):
         engine = _engine(checkpoint, size, **options, **setting)
         if size:  # Contexts as short as these would not be worth so small a batch.
-            engine.scheduler._rule.step_cost = 1
+            engine.scheduler._rule.costs = StepCosts(1)
         found.append(_run_agents(AsTheLeader(engine) if world > 1 else engine, 24 * world, rewrite=rewrite))
     return found
 
@@ -224,7 +252,7 @@ def _with_updates(rank, world, checkpoint, clients):
     schedules = []
     for steps in (1000, 0):
         engine = _engine(checkpoint, blocks=300 if clients == "agents" else 60, max_hold_steps=steps)
-        engine.scheduler._rule.step_cost = 0.01  # Any lost context would be worth holding for.
+        engine.scheduler._rule.costs = StepCosts(0.01)  # Any lost context would be worth holding for.
         if clients == "agents":
             _run_agents(engine, 4, each_step=lambda step, engine=engine: step % 20 or engine.drop_prefix_cache())
         else:
@@ -279,19 +307,21 @@ def _waits(rank, world, checkpoint, options):
         engine.scheduler.now = step + 1
 
     _run_agents(engine, each_step=each_step)
-    return waits, engine.scheduler.samples
+    return waits, engine.scheduler.samples, engine.prefill_counts
 
 
 def test_single_requests_do_not_wait_behind_held_conversations(one_rank, checkpoints):
-    [(waits, left)] = one_rank.run(_waits, str(checkpoints["qwen3"]), {"max_hold_seconds": 1e6})
+    [(waits, left, counts)] = one_rank.run(_waits, str(checkpoints["qwen3"]), {"max_hold_seconds": 1e6})
     assert waits["turn"] > 150 and 0 < waits["single"] <= 30 and not left
+    assert counts.returned_turns == 24 * 11 and not counts.overdue_turns
 
 
 @pytest.mark.parametrize("bound", ["max_hold_seconds", pytest.param("max_hold_steps", marks=pytest.mark.e2e)])
 def test_no_turn_is_held_beyond_the_bound(one_rank, checkpoints, bound):
-    [(waits, _)] = one_rank.run(_waits, str(checkpoints["qwen3"]), {bound: 60})
+    [(waits, _, counts)] = one_rank.run(_waits, str(checkpoints["qwen3"]), {bound: 60})
     # Overdue turns wait only for those before them, which take up to 20 steps.
     assert 60 <= waits["turn"] <= 60 + 2 * 20
+    assert counts.overdue_turns and 5 <= counts.episodes_that_fit <= 10
 
 
 def _with_evicted_turns(checkpoint, count, **options):
@@ -304,7 +334,8 @@ def _with_evicted_turns(checkpoint, count, **options):
     drain(engine)
     engine.add(_request("long", (5,), 500))
     engine.step()
-    engine.scheduler._rule.pays, engine.scheduler._rule.most_running = True, 1
+    rule = engine.scheduler._rule
+    rule.pays, rule.most_running, rule._decide = True, 1, lambda requests: None
     return engine, turns
 
 
@@ -324,6 +355,33 @@ def _retries(rank, world, checkpoint):
 
 def test_a_retried_turn_keeps_its_place_and_its_deadline(one_rank, checkpoints):
     assert one_rank.run(_retries, str(checkpoints["qwen3"])) == [[["0"], ["0", "1"], ["retry", "1"], ["1"]]]
+
+
+def _after_the_rule_ends(rank, world, checkpoint):
+    engine, [turn] = _with_evicted_turns(checkpoint, 1)
+    engine.add(turn)
+    waiting = []
+    for engine.scheduler._rule.pays in (True, False):
+        engine.add(_request(f"later {len(waiting)}", (6,), 50))
+        engine.step()
+        waiting.append(len(engine.scheduler.waiting_request_ids))
+    return waiting, engine.schedule[-1][0], engine.prefill_counts.overdue_turns
+
+
+def test_held_turns_get_their_places_back_when_holding_no_longer_pays(one_rank, checkpoints):
+    assert one_rank.run(_after_the_rule_ends, str(checkpoints["qwen3"])) == [
+        ([1, 0], ["long", "later 0", "0", "later 1"], 0)
+    ]
+
+
+def _costs(rank, world, checkpoint):
+    engine = build_rank(checkpoint, pp=world).engine
+    return engine.scheduler._rule.costs, StepCosts.of(engine.architecture, tp=1, gpu=False)
+
+
+def test_all_pipeline_stages_take_the_costs_from_the_whole_model(two_ranks, checkpoints):
+    (first, expected), (second, _) = two_ranks.run(_costs, str(checkpoints["qwen3_moe"]))
+    assert first == second == expected != StepCosts()
 
 
 def _clocks(rank, world, checkpoint):

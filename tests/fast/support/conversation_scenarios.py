@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from engine_scenarios import BLOCK, _check, run_alone
 
+from megatron_rollout.engine.step_costs import StepCosts
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 
@@ -32,7 +33,8 @@ def scripts(reference, seed, count=12, turns=4):
 def converse(engine, conversations, seed, tolerance=1e-5):
     """Drive `engine` with these `scripts`, random gaps, aborts and updates. Return how often each thing happened."""
     rng, seen = random.Random(seed), Counter()
-    engine.scheduler._rule.step_cost = 1  # Contexts that are as short as these would not be worth holding for.
+    rule = engine.scheduler._rule  # So few and short conversations would not be worth holding for.
+    rule.costs, rule._decide = StepCosts(1), lambda requests: None
     engine.drop_prefix_cache()
     free = engine.context.kv_block_allocator.pool_avail
     away = [(0, deque(script)) for script in conversations]
@@ -51,6 +53,7 @@ def converse(engine, conversations, seed, tolerance=1e-5):
                 away.append((step + rng.choice((0, 0, 0, 1, 3, 30)), script))
 
     for step in range(2000):
+        rule.pays = step % 40 < 35
         for script in [script for due, script in away if due <= step]:
             request = script[0][0]
             running[request.request_id] = script
