@@ -58,13 +58,11 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
     Raises:
         SystemExit: There is no checkpoint, or --max-run-restarts is used up. The message says what to do.
     """
-    log = Path(args.output_dir, "events.jsonl")
     failure = f"The run failed: {fatal_loss(error)}{save_traceback(error, args.output_dir)}."
-    history = History(iter_events(log) if log.exists() else ())
+    history = _history(args)
     if (rollout := history.resume_point(args)) is None:
         raise SystemExit(f"error: {failure} {history.explain_loss(args)}")
-    previous, _, count = os.environ.get(_RESTARTS, "").partition(":")
-    restarts = int(count) if previous == str(rollout) else 0
+    restarts = _restarts_from(rollout)
     if restarts >= args.max_run_restarts:
         raise SystemExit(
             f"error: {failure} It was restarted {restarts} times from the checkpoint of rollout {rollout}, the limit "
@@ -72,8 +70,29 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
         )
     attempt = f"restart {restarts + 1} of {args.max_run_restarts}"
     print(f"{failure} Resuming from the checkpoint of rollout {rollout} ({attempt}).", file=sys.stderr)
-    command = [sys.executable, *sys.orig_argv[1:], *([] if count else ["--output-dir", args.output_dir])]
+    command = [
+        sys.executable,
+        *sys.orig_argv[1:],
+        *([] if os.environ.get(_RESTARTS) else ["--output-dir", args.output_dir]),
+    ]
     _replace_process(command, {_RESTARTS: f"{rollout}:{restarts + 1}"})
+
+
+def restarts_so_far(args: Namespace) -> int | None:
+    """Return how often the run has been restarted from its last checkpoint, or None if it has none."""
+    rollout = _history(args).resume_point(args)
+    return None if rollout is None else _restarts_from(rollout)
+
+
+def _history(args: Namespace) -> History:
+    log = Path(args.output_dir, "events.jsonl")
+    return History(iter_events(log) if log.exists() else ())
+
+
+def _restarts_from(rollout: int) -> int:
+    previous, _, count = os.environ.get(_RESTARTS, "").partition(":")
+    restarts = int(count) if previous == str(rollout) else 0
+    return restarts
 
 
 def grow() -> NoReturn:
