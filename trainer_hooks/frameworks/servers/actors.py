@@ -23,6 +23,7 @@ from megatron_rollout.threads import Background
 from trainer_hooks.cells.supervision.hardware import Slot, describe_gpus
 from trainer_hooks.cells.supervision.health import Identity, first_line
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
+from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
 from trainer_hooks.frameworks.servers.pinger import Pinger
@@ -213,6 +214,10 @@ class ActorServer:
             with contextlib.suppress(httpx.HTTPError), server_client(self._address, token, 2.0) as client:
                 return str(client.get("/get_weight_version").raise_for_status().json()["weight_version"])
         return None
+
+    def stacks(self) -> str:
+        """Return the stacks of the server's ranks. SGLang's offer none."""
+        return stacks_of(self._identities, self._nodes, "node")
 
     def can_copy_from(self, source: ServerProcess) -> bool:
         return self._is_megatron and isinstance(source, ActorServer) and source._group is self._group

@@ -8,6 +8,7 @@ import logging
 import math
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -16,18 +17,28 @@ import ray
 from ray.actor import ActorHandle
 
 from megatron_rollout.threads import Background
+from trainer_hooks.cells.supervision.calls import failed_calls
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.limits import LearnedLimit
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.server_protocols import RolloutManager, ServedModel
-from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer, GroupLayout, failures, probe_generation
+from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer, GroupLayout, probe_generation
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
 from trainer_hooks.frameworks.servers.router import HttpRouter, RouterProcess, hold_requests
-from trainer_hooks.frameworks.servers.states import ALL_MEMORY, SILENCE_S, Memory, Place, SupervisedServer
+from trainer_hooks.frameworks.servers.states import (
+    ALL_MEMORY,
+    SILENCE_S,
+    Memory,
+    Place,
+    ServerProcess,
+    SupervisedServer,
+)
 from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor
 from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.timeouts import command_limit
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +85,8 @@ class ServerService:
         self._start_timeout_s = self._args.cell_start_timeout if restarts else math.inf
         #: Bounds every wait for a restart, which may take a server's start and a weight update.
         self._limit_s = 2.0 * self._start_timeout_s
+        #: By method and tags, the limits of the calls that move GPU memory.
+        self._memory_limits: dict[tuple[str, ...], LearnedLimit] = defaultdict(lambda: command_limit(self._args))
         self._supervisors = {
             (model.router_ip.strip("[]"), int(model.router_port)): self._supervise(model, layout, routers, restarts)
             for model in manager.servers.values()
@@ -207,10 +220,17 @@ class ServerService:
                 for server in supervisor.servers
                 if server.colocated and server.joined and isinstance(server.process, ActorServer)
             }
-        for (supervisor, server, process), error in failures(calls, self._args.cell_progress_timeout):
-            with self._changed:
-                if server.process is process:
-                    supervisor.drop(server.number, f"{method} failed: {first_line(error)}")
+        for (supervisor, server, process), error in failed_calls(calls, self._memory_limits[method, *(tags or ())]):
+            self._drop(supervisor, server, process, f"{method} failed: {first_line(error)}")
+
+    def _drop(
+        self, supervisor: ServerSupervisor, server: SupervisedServer, process: ServerProcess | None, cause: str
+    ) -> None:
+        """Stop a server that has failed a call. Its stacks take seconds, in which the supervisor must go on."""
+        stacks = process.stacks() if isinstance(process, ActorServer) else ""
+        with self._changed:
+            if server.process is process:
+                supervisor.drop(server.number, cause, stacks=stacks)
 
     def begin_generation(self) -> None:
         """Record that a rollout or an evaluation needs servers, so that the trainers may be asked for weights."""
@@ -305,9 +325,9 @@ class ServerService:
         self.check()
 
     def drop(self, number: int, cause: str) -> None:
-        with self._changed:
-            if self.policy is not None:
-                self.policy.drop(number, cause)
+        if self.policy is not None:
+            server = self.policy.servers[number]
+            self._drop(self.policy, server, server.process, cause)
 
     def prepare_update(self, rollout_id: int, paused: bool, wait_for_all: bool) -> None:
         if (policy := self.policy) is None:

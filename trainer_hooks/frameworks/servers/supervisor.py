@@ -133,10 +133,10 @@ class ServerSupervisor:
         self.offloaded = offloaded
         self.observe_again()
 
-    def drop(self, number: int, cause: str) -> None:
+    def drop(self, number: int, cause: str, *, stacks: str = "") -> None:
         """Stop a server that has failed a call."""
         if self.servers[number].joined:
-            self._stop(self.servers[number], cause)
+            self._stop(self.servers[number], cause, stacks=stacks)
             self._route()
 
     def observe_again(self) -> None:
