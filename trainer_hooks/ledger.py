@@ -1,15 +1,17 @@
 """What has happened on each place that a run's cells and servers have used, and what follows from that.
 
 A place is the GPUs of one cell or server. One failure rarely tells a faulty place from faulty software or an outage, so
-the ledger only records the run's events, and every verdict is derived anew when it is needed. It is not thread-safe.
+the ledger only records the run's events, and every verdict is derived anew when it is needed. A verdict only orders
+places. A proof alone keeps a cell off a GPU. The ledger is not thread-safe.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from trainer_hooks.log import Event
@@ -24,6 +26,8 @@ type Owner = tuple[str, int]
 _CHANCE = 0.001
 #: Failures of different cells on different nodes within this many seconds may have one cause.
 _TOGETHER_S = 120.0
+#: Deaths within this many seconds may have one passing cause, so they are no independent events.
+_PASSING_S = 1200.0
 #: Seconds after which a move no longer counts, and a place that was unreachable is no longer avoided.
 _MEMORY_S = 24 * 3600.0
 #: Seconds after which a cell that cannot start or link goes back to a place that it has left.
@@ -32,7 +36,9 @@ _RETURN_S = 3600.0
 
 def owner_of(fields: Mapping[str, Any]) -> Owner:
     """Return the cell or server that an event's fields name."""
-    return "rollout" if fields["side"] == "rollout" else fields.get("role", "actor"), fields["cell"]
+    if fields["side"] == "rollout":
+        return "rollout", fields["cell"]
+    return fields.get("role", "actor"), fields["cell"]
 
 
 def _place_in(event: Event) -> Place:
@@ -45,6 +51,8 @@ class _Failure:
     owner: Owner
     nodes: set[str]
     is_try: bool
+    #: The starts before a failed try, or the seconds in service before a death, on its place.
+    after: float
     is_shared: bool = False
 
 
@@ -70,16 +78,29 @@ class Record:
     left_at: float = -math.inf
 
     def service_s(self, now: float) -> float:
-        return self.served_s + (0.0 if self.since is None else now - self.since)
+        if self.since is None:
+            return self.served_s
+        return self.served_s + now - self.since
 
     def end_service(self, now: float) -> None:
         self.served_s = self.service_s(now)
         self.since = None
 
+    def own_failures(self, *, tries: bool) -> list[_Failure]:
+        """Return the failed tries or the deaths, without those that other cells have shared."""
+        return [one for one in self.failures if one.is_try == tries and not one.is_shared]
+
+    def keeps_failing(self, *, tries: bool) -> bool:
+        """Return whether there are several `own_failures`. Deaths must be further apart than a passing fault lasts."""
+        failures = self.own_failures(tries=tries)
+        return len(failures) > 1 and (tries or failures[-1].time - failures[0].time > _PASSING_S)
+
     def tally(self, now: float, *, tries: bool) -> tuple[int, float]:
-        """Return the failed tries and all tries, or the deaths and the seconds in service. Shared failures are left out."""
-        count = sum(one.is_try == tries and not one.is_shared for one in self.failures)
-        return count, count + self.starts if tries else self.service_s(now)
+        """Return the number of `own_failures`, and all tries or else the seconds in service."""
+        count = len(self.own_failures(tries=tries))
+        if tries:
+            return count, count + self.starts
+        return count, self.service_s(now)
 
     def describe(self, now: float) -> str:
         tries = sum(one.is_try for one in self.failures)
@@ -149,7 +170,8 @@ class Ledger:
             return
         if outcome in ("failed", "cut_off"):
             record.is_doubtful = outcome == "cut_off" or record.since is None
-            record.failures.append(self._failure(owner, place, is_try=record.is_doubtful))
+            after = record.starts if record.is_doubtful else record.service_s(self.now)
+            self._add(record, _Failure(self.now, owner, {node for node, _ in place}, record.is_doubtful, after))
         record.end_service(self.now)
         if outcome == "abandoned":
             record.left_at = self.now
@@ -162,14 +184,13 @@ class Ledger:
             record.starts += 1
             record.since = self.now
 
-    def _failure(self, owner: Owner, place: Place, *, is_try: bool) -> _Failure:
-        new = _Failure(self.now, owner, {node for node, _ in place}, is_try)
+    def _add(self, record: Record, new: _Failure) -> None:
         self._recent = [one for one in self._recent if one.time > self.now - _TOGETHER_S]
         for one in self._recent:
-            if one.is_try == is_try and one.owner != owner and one.nodes.isdisjoint(new.nodes):
+            if one.is_try == new.is_try and one.owner != new.owner and one.nodes.isdisjoint(new.nodes):
                 one.is_shared = new.is_shared = True
         self._recent.append(new)
-        return new
+        record.failures.append(new)
 
     def _all(self) -> Iterator[tuple[Place, Record]]:
         return (entry for records in self.records.values() for entry in records.items())
@@ -177,18 +198,41 @@ class Ledger:
     def verdict(self, owner: Owner, place: Place) -> Verdict | None:
         """Return why a place is faulty, if the best one that its owner has used since did far better.
 
-        An earlier place is no control, because faulty software may have begun to fail only later.
+        An earlier place is no control, because faulty software may have begun to fail only later. Failures that have
+        followed the owner from one place to the next count against neither, because their cause may simply have ended.
         """
         records = self.records[owner]
-        later = list(records)[list(records).index(place) + 1 :]
+        places = list(records)
+        at = places.index(place)
         for tries in (False, True):
             count, extent = records[place].tally(self.now, tries=tries)
-            tallies = {other: records[other].tally(self.now, tries=tries) for other in later if place - other}
-            best = max(tallies, key=lambda other: tallies[other][1] / (tallies[other][0] + 1), default=None)
-            if count > 1 and best is not None and (chance := _chance(count, extent, *tallies[best])) < _CHANCE:
+            later = [other for other in places[at + 1 :] if place - other]
+            if not (later and records[place].keeps_failing(tries=tries)):
+                continue
+            if at in self._followed(list(records.values()), tries=tries):
+                continue
+            tallies = {other: records[other].tally(self.now, tries=tries) for other in later}
+            best = max(tallies, key=lambda other: tallies[other][1] / (tallies[other][0] + 1))
+            chance = _chance(count, extent, *tallies[best])
+            if chance < _CHANCE:
                 here, there = records[place].describe(self.now), records[best].describe(self.now)
                 return Verdict(place - best, chance, f"{here} there, against {there} on {records[best].gpus}")
         return None
+
+    def _followed(self, records: Sequence[Record], *, tries: bool) -> set[int]:
+        """Return the positions of the places from which and to which repeated failures have followed their owner.
+
+        They have if the next failure came before the quiet in between could have got the earlier place named.
+        """
+        followed = set()
+        failing = [at for at, record in enumerate(records) if record.own_failures(tries=tries)]
+        for earlier, later in pairwise(failing):
+            count, extent = records[earlier].tally(self.now, tries=tries)
+            quiet = sum(record.tally(self.now, tries=tries)[1] for record in records[earlier + 1 : later])
+            quiet += records[later].own_failures(tries=tries)[0].after
+            if count > 1 and _chance(count, extent, 0, quiet) >= _CHANCE:
+                followed |= {earlier, later}
+        return followed
 
     def revisions(self, owner: Owner) -> tuple[list[Verdict], Place]:
         """Return the verdicts on the owner's places that are new, and the GPUs whose verdict no longer holds."""
@@ -215,19 +259,24 @@ class Ledger:
 
     def may_work_now(self, owner: Owner, place: Place) -> bool:
         """Return whether another cell or server has started on a place since this owner's last try there has failed."""
-        tried_at = own.failures[-1].time if (own := self.records[owner].get(place)) and own.is_doubtful else math.inf
-        return any(other & place and (record.since or 0.0) > tried_at for other, record in self._all())
+        own = self.records[owner].get(place)
+        if own is None or not own.is_doubtful:
+            return False
+        return any(other & place and (record.since or 0.0) > own.failures[-1].time for other, record in self._all())
 
-    def rank(self, place: Place) -> tuple[bool, float]:
-        """Return whether an unknown place would be better, and the failures per second. The lowest rank is the best."""
+    def sort_key(self, place: Place) -> tuple[bool, float]:
+        """Order places, best first.
+
+        Those that are avoided, or whose last start or link has failed, come last. Then fewer failures per second win.
+        """
         records = [record for other, record in self._all() if other & place]
         doubtful = self.avoids(place) or any(record.is_doubtful for record in records)
         return doubtful, sum(len(one.failures) / (one.service_s(self.now) + 1.0) for one in records)
 
     def is_free(self, place: Place) -> bool:
-        """Return whether a place is not excluded, and nothing serves there."""
+        """Return whether nothing serves on a place, and none of its GPUs was proved faulty."""
         is_used = any(other & place and record.since is not None for other, record in self._all())
-        return self.excluded.isdisjoint(place) and not is_used
+        return self.proved.isdisjoint(place) and not is_used
 
     @property
     def unreachable(self) -> list[set[str]]:

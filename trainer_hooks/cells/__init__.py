@@ -5,7 +5,8 @@ In reading order:
     membership            heals and quorums
     connectivity          stalled exchanges and cells that are cut off
     train_group, quorum   optimizer steps; votes and commits
-    stragglers, integrity slow cells; diverged weights and non-finite gradients
+    retries               whether an error stays with a cell or follows its samples
+    stragglers, integrity slow cells; diverged weights
     refit                 weight updates in the built-in trainer
     ranks/                what runs inside a trainer cell; begin with `rank`
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.cells.supervision.health import PROBE
+from trainer_hooks.cells.supervision.health import HELD_UP, PROBE
 
 
 @dataclass(eq=False)
@@ -33,6 +33,25 @@ class StallWatch:
         elif now - self._since > limit_s:
             self._since = now
             self.abort(f"nothing was transferred for {limit_s:g} s, although all cells were ready")
+
+
+@dataclass(eq=False)
+class DeadlockWatch:
+    """Aborts the cross-cell groups if their members only hold each other up. Those that hang then show themselves."""
+
+    abort: Callable[[str], None]
+    _since: float | None = None
+
+    def check(self, members: Sequence[Cell], now: float, limit_s: float) -> None:
+        """Call this after each round of heartbeats."""
+        activities = {cell.heartbeat.activity for cell in members if cell.heartbeat is not None and cell.alive}
+        if HELD_UP not in activities or "working" in activities:
+            self._since = None
+        elif self._since is None:
+            self._since = now
+        elif now - self._since > limit_s:
+            self._since = None
+            self.abort(f"the cells have only waited for each other for {limit_s:g} s")
 
 
 def probe_limit_s(collective_s: float) -> float:

@@ -13,13 +13,13 @@ from typing import Any
 from weakref import WeakSet
 
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells.connectivity import StallWatch, largest_connected, probe_limit_s
+from trainer_hooks.cells.connectivity import DeadlockWatch, StallWatch, largest_connected, probe_limit_s
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
-from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collect, finished_calls, outcome
+from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collect
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
+from trainer_hooks.cells.supervision.errors import death_by, first_error, rank_of
 from trainer_hooks.cells.supervision.fleet import OF_LINKS, Cell, Fleet, State
 from trainer_hooks.cells.supervision.health import (
-    HELD_UP,
     DeathCause,
     DeathKind,
     death_of,
@@ -27,8 +27,8 @@ from trainer_hooks.cells.supervision.health import (
     is_interrupted,
     is_link_error,
 )
-from trainer_hooks.cells.supervision.restarts import SLOWEST
-from trainer_hooks.cells.supervision.writes import await_writes
+from trainer_hooks.cells.supervision.pace import Pace
+from trainer_hooks.cells.supervision.writes import Saves
 
 logger = logging.getLogger(__name__)
 
@@ -59,6 +59,7 @@ class Membership(Fleet):
         version: The weight version.
         members: The cells of the current quorum.
         quorum_id: Grows whenever the membership changes, also across restarts of the driver.
+        pace: Finds the cells that hang, sooner than `timeouts.progress_s` does.
         on_heal: Called with (cell, source) before each state transfer.
         on_up: Called when a cell has received the run's state.
         on_down: Called with (cell, reason) before a cell is killed.
@@ -90,16 +91,17 @@ class Membership(Fleet):
         self._link = 0  # The number of the latest cross-cell process group.
         self._linked = False
         self._relaying: WeakSet[Cell] = WeakSet()  # Cells whose first rank has the handles of the others.
-        self._deadlocked_at: float | None = None
+        self._deadlock = DeadlockWatch(self._abort)
         self._awaited: Sequence[Cell] = ()
         self._watches: list[StallWatch] = []
-        self._save_stalled_at = -math.inf
+        self.pace = Pace(fleet["timeouts"])
+        self._saves = Saves(self, fleet["timeouts"])
         self._heals = itertools.count(1)
-        self._slowest_heal_s = 0.0
         #: By cell, the sets of nodes from which it has failed to link since its last heal. The latest failure is last.
         self._cannot_link: dict[int, set[frozenset[str]]] = {}
         self._is_outage = False  # Whether no pair of several cells could connect, and no cell has healed since.
         self._served: Counter[int] = Counter()
+        self._last_loss: Cell | None = None
         super().__init__(
             "trainer",
             range(num_cells),
@@ -122,9 +124,15 @@ class Membership(Fleet):
         """Cells that hold the run's state, by index."""
         return self.those(State.READY)
 
+    def _empty(self) -> list[Cell]:
+        """Return the replacements that are up and may be healed now."""
+        return [cell for cell in self.those(State.EMPTY) if not self.stays_out(cell.index)]
+
     def leaving(self, cell: Cell, why: str) -> None:
         if cell.cause is not None and cell.cause.kind in OF_LINKS and cell.cause.may_be_gpu:
             self._cannot_link[cell.index] = self._cannot_link.pop(cell.index, set()) | {self._nodes_of(cell)}
+        if cell.ready_at and cell.cause is not None:
+            self._last_loss = cell
         if cell in self.members:
             self._abort(f"cell {cell.index} is dead: {why}")
         self.on_down(cell, why)
@@ -141,19 +149,14 @@ class Membership(Fleet):
         return () if len(responsive) > 1 else responsive or live
 
     def inspect(self) -> None:
-        """Abort the cross-cell groups if the members only hold each other up. Those that hang then show themselves."""
+        """Kill a cell that hangs, and abort the exchanges that have stalled."""
+        if hung := self.pace.check(self.live):
+            self.mark_dead(*hung)
         for cell in self._awaited:
             self._charge(cell, self.timeouts.heartbeat_s)
         for watch in list(self._watches):
             watch.check(self._clock(), self.timeouts.collective_s)
-        activities = {cell.heartbeat.activity for cell in self.members if cell.heartbeat is not None and cell.alive}
-        if HELD_UP not in activities or "working" in activities:
-            self._deadlocked_at = None
-        elif self._deadlocked_at is None:
-            self._deadlocked_at = self._clock()
-        elif self._clock() - self._deadlocked_at > self.timeouts.progress_s:
-            self._deadlocked_at = None
-            self._abort(f"the cells have only waited for each other for {self.timeouts.progress_s:g} s")
+        self._deadlock.check(self.members, self._clock(), self.timeouts.progress_s)
 
     @contextmanager
     def _waiting_for(self, cells: Sequence[Cell]) -> Iterator[None]:
@@ -177,7 +180,7 @@ class Membership(Fleet):
         A round in which every link fails is taken for an outage. It also counts for the waiting cells whose link has
         failed before, so that an outage costs one probe however many cells are out.
         """
-        while (waiting := self.those(State.EMPTY)) and (sources := self.live):
+        while (waiting := self._empty()) and (sources := self.live):
             sources.sort(key=lambda cell: self._served[cell.index])
             turns = {index: turn for turn, index in enumerate(tuple(self._cannot_link))}
             waiting.sort(key=lambda cell: turns.get(cell.index, -1))
@@ -185,7 +188,7 @@ class Membership(Fleet):
                 list(pool.map(self._heal, waiting, sources))
             if all(cell.cause and cell.cause.kind is DeathKind.FAILED_HEAL for cell in waiting[: len(sources)]):
                 cause = DeathCause(DeathKind.FAILED_HEAL, "other cells could not link", Diagnosis(may_be_gpu=False))
-                for cell in self.those(State.EMPTY):
+                for cell in self._empty():
                     if cell.index in turns:
                         self.mark_dead(cell, cause)
 
@@ -199,14 +202,13 @@ class Membership(Fleet):
             return (actor.receive_heal if receives else actor.send_heal).remote(self.store, number)
 
         assert cell.heartbeat is not None
-        if self._slowest_heal_s:  # The source holds the run's state, so only the replacement gets less time.
-            cell.heartbeat.patience_s = SLOWEST * self._slowest_heal_s + self.timeouts.collective_s
+        cell.heartbeat.patience_s = self.pace.heals.seconds()  # The source holds the run's state, so `pace` judges it.
         moved, errors = self._in_pair([source, cell], transfer)
         cell.heartbeat.patience_s = math.inf
         if not errors:
             nbytes = sum(moved[cell.index])
             seconds = time.monotonic() - began
-            self._slowest_heal_s = max(seconds, self._slowest_heal_s)
+            self.pace.heals.observe(seconds)
             logger.warning(
                 "%s cell %d healed from cell %d: %d bytes in %.1f s",
                 self._name, cell.index, source.index, nbytes, seconds,
@@ -223,7 +225,8 @@ class Membership(Fleet):
         if stalled or cell.misses >= _TRIES:
             own, other = (diagnose(errors.get(one.index)) for one in (cell, source))
             diagnosis = own._replace(may_be_gpu=own.may_be_gpu and other.may_be_gpu)
-            self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause, diagnosis))
+            rank = rank_of(errors[cell.index]) if own.proves_gpu_faulty else None
+            self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause, diagnosis, rank))
 
     def _in_pair(
         self, pair: Sequence[Cell], call: Callable[[int, Any, int], Any]
@@ -263,9 +266,9 @@ class Membership(Fleet):
             self.heal_replacements()
             self.settle()
             if not self.live:
-                raise NoLiveCells(f"no {self.role} cell holds the run's state any more (quorum {self.quorum_id})")
+                raise self._lost_state()
             with self.changed:
-                missing = self.coming(soon=soon) or self.those(State.EMPTY)  # One may have just started.
+                missing = self.coming(soon=soon) or self._empty()  # One may have just started.
                 awaited = [] if soon else self._recently_lost()
                 if not ((missing or awaited) and (self.wait if wait is None else wait)):
                     return
@@ -273,9 +276,18 @@ class Membership(Fleet):
                 with self._waiting_for([cell for cell in missing if cell not in awaited]):
                     self.changed.wait(0.5)
 
+    def _lost_state(self) -> NoLiveCells:
+        """Return the error for the loss of the last live cell, with the cause of its death."""
+        message = f"no {self.role} cell holds the run's state any more"
+        if self._last_loss is not None:
+            message += f" (cell {self._last_loss.index} was the last: {self._last_loss.cause})"
+        return NoLiveCells(message)
+
     def _recently_lost(self) -> list[Cell]:
-        cells = self.those(State.DEAD, State.STARTING, State.GIVEN_UP) if self.replaces else []
-        return [cell for cell in cells if self._is_recent(cell)]
+        if not self.replaces:
+            return []
+        cells = self.those(State.DEAD, State.STARTING, State.GIVEN_UP)
+        return [cell for cell in cells if self._is_recent(cell) and not self.stays_out(cell.index)]
 
     @property
     def quorum(self) -> dict[str, Any]:
@@ -308,7 +320,7 @@ class Membership(Fleet):
             if not own and len(live) > 1:
                 failures = self._isolate(failures, cause)
             elif failures >= _TRIES and all(cell.alive for cell in live) and not is_interrupted(errors[first]):
-                self.mark_dead(self.cells[first], DeathCause(DeathKind.EXCEPTION, cause, diagnose(errors[first])))
+                self.mark_dead(self.cells[first], death_by(DeathKind.EXCEPTION, errors[first], cause))
 
     def _log_quorum(self) -> None:
         inexact = self.wait and len(self.members) < len(self.cells)
@@ -410,13 +422,13 @@ class Membership(Fleet):
 
         results, errors = {}, {}
         for cell, answers in collect(cells, request, timeout_s, failed=failed, died=self.mark_dead).items():
-            if raised := [answer for answer in answers if isinstance(answer, Exception)]:
-                own = (error for error in dict.fromkeys(raised) if not (is_interrupted(error) or death_of(error)))
-                errors[cell.index] = next(own, raised[0])
-                if is_interrupted(errors[cell.index]):
-                    self.died(cell)
-            else:
+            error = first_error(answers)
+            if error is None:
                 results[cell.index] = answers
+            else:
+                errors[cell.index] = error
+            if is_interrupted(error):
+                self.died(cell)
         return results, errors
 
     def work(
@@ -425,8 +437,8 @@ class Membership(Fleet):
         """Run a call on all ranks of `cells`, and return the results of the cells that survived it.
 
         An error that is not a death is raised, because it would recur on every cell. A CUDA error or a lack of memory
-        counts as a death while another cell works. A cell whose connection breaks gets the call `again`, by default
-        the same one.
+        counts as a death, and raises NoLiveCells if it takes the last live cell. A cell whose connection breaks gets
+        the call `again`, by default the same one.
         """
         results, failed = self.by_cell(cells, call, timeout_s)
         for cell in cells:
@@ -436,8 +448,10 @@ class Membership(Fleet):
             if is_interrupted(error):
                 results |= self.work([cell], again or call, timeout_s) if cell.alive else {}
                 continue
-            if diagnose(error) != Diagnosis() and any(other.index not in failed for other in self.live):
-                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, first_line(error), diagnose(error)))
+            if diagnose(error) != Diagnosis():
+                self.mark_dead(cell, death_by(DeathKind.EXCEPTION, error))
+                if not self.live:
+                    raise self._lost_state() from error
                 continue
             if cell.cause and cell.cause.kind is DeathKind.EXCEPTION and death_of(error) is None:
                 raise error  # The cell was killed because its other ranks waited for this one.
@@ -468,7 +482,7 @@ class Membership(Fleet):
         while live := self.live:
             if found := self.work(live[:1], lambda _, actor: call(actor), timeout_s):
                 return live[0], found[live[0].index]
-        raise NoLiveCells(f"no {self.role} cell holds the run's state any more")
+        raise self._lost_state()
 
     def save_on_one(
         self,
@@ -480,10 +494,6 @@ class Membership(Fleet):
     ) -> tuple[Cell, list[Any]]:
         """Let one live cell write to `directories`, or the next if it dies. Return (cell, results by rank).
 
-        A save may take any time while its files grow. If they do not for `save_stall_s`, the cell may hang, so another
-        one takes over. A second stall would show that the storage is at fault, so that happens at most once within
-        `attempt_s`. That is also how long the last cell may write nothing.
-
         Args:
             begin: Starts the save on a cell, and returns one call per rank.
             prefer: The cell to use while it lives.
@@ -492,25 +502,4 @@ class Membership(Fleet):
         Raises:
             NoLiveCells: No cell is left.
         """
-
-        def limit_s() -> float:
-            if self._clock() - self._save_stalled_at < self.timeouts.attempt_s or cell in self.irreplaceable():
-                return max(self.timeouts.save_stall_s, self.timeouts.attempt_s)
-            return self.timeouts.save_stall_s
-
-        interrupted = None
-        while live := self.live:
-            cell = prefer if prefer is not None and prefer in live else live[0]
-            started = [settle(cell, actor) for actor in cell.actors] if cell is interrupted else begin(cell)
-            calls = dict(zip(cell.actors, started, strict=True))
-            if not await_writes(started, directories, limit_s):
-                self.mark_dead(cell, DeathCause(DeathKind.STALLED_SAVE, f"it wrote nothing for {limit_s():g} s"))
-                self._save_stalled_at = self._clock()
-            elif any(is_interrupted(outcome(call)) for call in finished_calls(list(started), 0.0)):
-                self.died(cell)
-                interrupted = prefer = cell
-            elif cell is interrupted:
-                interrupted = None
-            elif found := self.work([cell], lambda _, actor: calls[actor], self.timeouts.progress_s):  # noqa: B023
-                return cell, found[cell.index]
-        raise NoLiveCells(f"no {self.role} cell holds the run's state any more")
+        return self._saves.on_one(begin, directories, prefer, settle)

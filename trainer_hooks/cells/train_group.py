@@ -6,8 +6,8 @@ One attempt of `TrainGroup.train` works as follows:
        The first rank of each cell collects its cell's votes for the driver.
     3. If no rank objects or dies, the driver commits the step. It logs the decision before sending it.
     4. The next vote reports what each rank has applied. A cell that missed a committed step is killed and healed.
-    5. After a discarded step, a new attempt starts from that step. If an error repeats, the shares rotate. An error
-       that then stays with its cell gets that cell replaced, and one that follows the samples ends the run.
+    5. After a discarded step, a new attempt starts from that step. `retries.py` decides whether the shares
+       rotate, a cell is replaced, or the run restarts or ends.
 
 If a replacement comes up early in the first step, the driver may discard that step to share it among more cells.
 """
@@ -15,37 +15,38 @@ If a replacement comes up early in the first step, the driver may discard that s
 from __future__ import annotations
 
 import logging
-import re
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from megatron_rollout.ray_utils import ray
-from trainer_hooks.cells.integrity import NonFiniteGradients, diverged
+from trainer_hooks.cells.integrity import diverged
 from trainer_hooks.cells.membership import Membership, last_result
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
 from trainer_hooks.cells.rejoin import Rejoin
+from trainer_hooks.cells.retries import Outcome, Retries
 from trainer_hooks.cells.stragglers import Stragglers
 from trainer_hooks.cells.supervision.calls import Call as Call
 from trainer_hooks.cells.supervision.calls import Failed as Failed
 from trainer_hooks.cells.supervision.calls import Requests, blame, collect
-from trainer_hooks.cells.supervision.fleet import Cell, State
+from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 
 logger = logging.getLogger(__name__)
 
 
-#: The maximum number of attempts at one step.
+#: Discarded attempts at one batch after which the run restarts, whatever their causes.
 _ATTEMPTS = 30
-#: Identical failures of the same quorum after which a step is not retried.
-_SAME_CAUSE = 3
 
 
 class StepFailed(RuntimeError):
-    """A step was not committed within the allowed attempts; the message holds the last cause."""
+    """A step cannot be committed. The message holds the last cause, and names the samples if the error follows them."""
+
+
+class NoCellCanGoOn(StepFailed, NoLiveCells):
+    """The cells live, but the step fails on all of them. New processes that start from a checkpoint may take it."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +64,18 @@ class Share:
     samples: Sequence[Sequence[Any]]
     tokens: int = 0
     stop_points: int = 0
+
+
+class _Discard(NamedTuple):
+    """A discarded attempt: its first objection, and by cell the votes, the objections and the samples."""
+
+    cause: str
+    votes: Mapping[Cell, list[Vote]]
+    causes: Mapping[int, str]
+    samples: Mapping[int, Sequence[Any]]
+
+    def death_of(self, cell: Cell) -> DeathCause:
+        return blame(DeathKind.EXCEPTION, self.causes[cell.index], dict(enumerate(self.votes[cell])))
 
 
 #: Starts the training call, given (actor, reference to the cell's data, attempt number).
@@ -108,13 +121,10 @@ class TrainGroup(Membership):
         self._started_over = False
         #: Since when a batch could have used a replacement that has not come up yet.
         self._missed_since: float | None = None
-        self._nonfinite: NonFiniteGradients[Cell] = NonFiniteGradients()
-        self._rotation = 0
+        self._retries = Retries()
         self._attempts = 0
         self._turn = 0  # The number of questions for votes in this attempt.
         self._link_failures = 0
-        #: The cells that have raised an error of their own in the last attempt, each with its cause and its samples.
-        self._raised: dict[Cell, tuple[DeathCause, Sequence[Any]]] = {}
         super().__init__(role, make_actors, num_cells=num_cells, arbiter=arbiter, store=store, wait=wait, **fleet)
 
     def split(self, data: Any) -> dict[int, tuple[Share, Any]]:
@@ -124,9 +134,10 @@ class TrainGroup(Membership):
         """
         count = len(self.members)
         weights = self._stragglers.weights(self.members) if self._rebalance else None
-        shares = list(self._split(data, count) if weights is None else self._split(data, count, weights))
-        shares = shares[self._rotation % count :] + shares[: self._rotation % count]
-        return {cell.index: (share, [ray.put(share.data)]) for cell, share in zip(self.members, shares, strict=True)}
+        shares = self._split(data, count) if weights is None else self._split(data, count, weights)
+        self._retries.begin(self.quorum_id, [cell.index for cell in self.members])
+        own = {cell.index: shares[self._retries.share_of(cell.index)] for cell in self.members}
+        return {index: (share, [ray.put(share.data)]) for index, share in own.items()}
 
     def on_shares(self, data: Any, call: Callable[[Any, Any], Any]) -> list[tuple[Share, list[Any]]]:
         """Run `call(actor, shard)` on each member's share, and return (share, results by rank) per cell.
@@ -149,60 +160,87 @@ class TrainGroup(Membership):
         batch is split again and the ranks skip the steps that they have applied.
 
         Raises:
-            StepFailed: A step was discarded too often, or repeatedly for the same cause without any death.
-            NoLiveCells: No cell holds the run's state.
+            StepFailed: An error has followed the same samples to a second cell.
+            NoLiveCells: No cell holds the run's state, or none can go on (`NoCellCanGoOn`).
         """
+        try:
+            answers = self._train(steps, data, work)
+            self._replace_unreliable()
+            return answers
+        finally:
+            self._retries = Retries()
+
+    def _train(self, steps: Sequence[Step], data: Any, work: Work) -> dict[int, list[Any]]:
         left = list(steps)
-        seen: Counter[tuple[int, str]] = Counter()
-        cause, self._started_over = "", False
+        self._started_over = False
         waited = False
-        suspects: set[Cell] = set()
-        replaced: set[int] = set()
         attempts = 0
-        while attempts < _ATTEMPTS + len(steps):
+        while True:
             self.form_quorum()
             shares = self.split(data)
-            if len(left) == len(steps) and not waited and (waited := self._await_replacements(shares)):
+            if len(left) == len(steps) and not waited and self._await_replacements(shares):
+                waited = True
                 self.form_quorum()
                 shares = self.split(data)
             self.on_split()
             with self._waiting_for(self.members):
-                taken, answers, cause = self._attempt(left, shares, work, first=steps[0].step_index)
-            del left[:taken]
-            if taken:
-                seen.clear()
-                suspects.clear()
-            if not left:
-                self._rotation = 0
+                taken, answers, discard = self._attempt(left, shares, work, first=steps[0].step_index)
+            if discard is None:
                 return answers
-            attempts += not (self.wait and self._recently_lost())  # That wait has a limit of its own.
-            self._rotation += self._nonfinite.rotate_shares
+            del left[:taken]
             self.disconnect()
-            if self._link_failures:
-                self._link_failures = self._isolate(self._link_failures, cause)
-                continue
-            kind = (self.quorum_id, re.sub(r"\d+", "#", cause))  # Ignore attempt numbers in the message.
-            # After a death, or with rotated shares, the next attempt may still find the cell that is at fault.
-            seen[kind] += all(cell.alive for cell in self.members) and not self._nonfinite.rotate_shares
-            is_partial = set() < set(self._raised) < set(self.live)
-            if worn := [cell for cell in self._raised if cell in suspects and cell.index not in replaced]:
-                self._rotation = 0  # With `wait`, the replacement gets the share of a run without faults.
-                for cell in worn:
-                    replaced.add(cell.index)
-                    self.mark_dead(cell, self._raised[cell][0])
-            elif seen[kind] >= _SAME_CAUSE and (suspects or not is_partial):
-                samples = [sample for _, own in self._raised.values() for sample in own] if suspects else []
-                named = f" (the error follows the samples {', '.join(map(str, samples))})" if samples else ""
-                raise StepFailed(f"{left[0]} fails whenever it is tried: {cause}{named}")
-            # The first retry keeps the shares, because other ones would change the bits after a passing error.
-            suspects = set(self._raised) if seen[kind] > 1 and is_partial and not worn else set()
-            self._rotation += bool(suspects) and not self._nonfinite.rotate_shares  # Two moves could undo each other.
-        raise StepFailed(f"{left[0]} was discarded {_ATTEMPTS} times; last cause: {cause}")
+            self._judge(left[0], discard)
+            awaits_replacement = self.wait and self._recently_lost()
+            if not awaits_replacement:  # `gather` limits that wait.
+                attempts += 1
+            if attempts >= _ATTEMPTS + len(steps):
+                raise NoCellCanGoOn(f"{left[0]} was discarded {attempts} times; last cause: {discard.cause}")
+
+    def _judge(self, step: Step, discard: _Discard) -> None:
+        """Take out the cells that a discarded attempt has shown to be unfit. Raises StepFailed."""
+        for cell, cast in discard.votes.items():
+            if any(vote.diagnosis.needs_new_process for vote in cast):  # It would fail every attempt.
+                self.mark_dead(cell, discard.death_of(cell))
+        if self._link_failures:
+            self._link_failures = self._isolate(self._link_failures, discard.cause)
+        elif all(cell.alive for cell in self.members):  # Otherwise a death explains the errors.
+            self._follow_retries(step, discard)
+        for cell in self.members:
+            if cell.cause is not None and cell.cause.kind in (DeathKind.EXCEPTION, DeathKind.NON_FINITE):
+                self._retries.note_replacement(cell.index)
+
+    def _follow_retries(self, step: Step, discard: _Discard) -> None:
+        decision = self._retries.decide(_outcomes(step, discard.votes))
+        failure = f"{step} fails whenever it is tried: {discard.cause}"
+        if samples := [sample for index in decision.bad_shares for sample in discard.samples[index]]:
+            failure += f" (the error follows the samples {', '.join(map(str, samples))})"
+        if decision.needs_restart:
+            raise NoCellCanGoOn(failure)
+        if decision.bad_shares:
+            raise StepFailed(failure)
+        for cell in self.members:
+            if cell.index in decision.proved:
+                cell.faulty_ranks = [rank for rank, vote in enumerate(discard.votes[cell]) if vote.nonfinite]
+                detail = "other cells computed finite ones from the same samples"
+                self.mark_dead(cell, DeathCause(DeathKind.NON_FINITE, detail))
+            elif cell.index in decision.replace:
+                self.mark_dead(cell, discard.death_of(cell))
+
+    def _replace_unreliable(self) -> None:
+        """Count a non-finite gradient that did not repeat as an ordinary failure, so that the ledger weighs it."""
+        if not self.replaces:
+            return
+        for cell in self.members:
+            if cell.index in self._retries.unreliable and not self.needed_for(cell.index):
+                self.mark_dead(cell, DeathCause(DeathKind.NON_FINITE, "those of the retry were finite"))
+
+    def stays_out(self, index: int) -> bool:
+        return index in self._retries.left_out
 
     def _attempt(
         self, steps: Sequence[Step], shares: Mapping[int, tuple[Share, Any]], work: Work, *, first: int
-    ) -> tuple[int, dict[int, list[Any]], str]:
-        """Run one attempt. Return (number of committed steps, results if all were committed, cause of the discard)."""
+    ) -> tuple[int, dict[int, list[Any]], _Discard | None]:
+        """Run one attempt. Return the number of committed steps, and the results or else the discard."""
         self._attempts += 1
         self._turn = 0
         members = self.members
@@ -225,20 +263,23 @@ class TrainGroup(Membership):
                     self.log.append("trained", **attempt.to_dict(), cell=cell, samples=trained)
             # After any other failure, the driver aborts the links itself.
             only_links = {vote.link_failed for cast in votes.values() for vote in cast if vote.cause} == {True}
-            cut = only_links and len(members) > 1 and all(cell.alive for cell in members)
-            self._link_failures = self._link_failures + 1 if cut else 0
+            if only_links and len(members) > 1 and all(cell.alive for cell in members):
+                self._link_failures += 1
+            else:
+                self._link_failures = 0
             if cause := self.arbiter.decide(attempt, causes):
                 self._ask(members, False, None)
-                self._kill_on_gpu_faults(votes, causes)
-                self._note_errors(votes, causes, samples)
-                return taken, {}, cause
+                return taken, {}, _Discard(cause, votes, causes, samples)
+            self._retries.note_commit(_not_finite(votes))
             gradient = next((vote.gradient for vote in votes[members[0]] if vote.gradient is not None), None)
             following = steps[taken + 1] if taken + 1 < len(steps) else None
-            done, attempt = attempt, self.arbiter.begin(following, *quorum) if following else attempt
+            done = attempt
+            if following is not None:
+                attempt = self.arbiter.begin(following, *quorum)
             votes, causes = self._ask(members, True, following)
             finished = self._applied(done, votes, causes, last=following is None)
             extra: dict[str, Any] = {} if gradient is None else {"gradient": list(gradient)}
-            if self.wait and self._rotation % len(members):
+            if self.wait and self._retries.rotation % len(members):
                 extra["inexact"] = True
             everything = [sample for trained in samples.values() for sample in trained]
             self.log.append("committed", **done.to_dict(), samples=everything, **extra)
@@ -249,7 +290,7 @@ class TrainGroup(Membership):
             tokens = {cell: shares[cell.index][0].tokens for cell in members}
             self._rejoin.observe(sum(tokens.values()), sum(seconds.values()))
             self._report_stragglers(tokens, seconds)
-        return len(steps), answers, ""
+        return len(steps), answers, None
 
     def _await_replacements(self, shares: Mapping[int, tuple[Share, Any]]) -> bool:
         """Wait briefly for the replacements that are starting if the batch then ends sooner. Return whether it may."""
@@ -261,7 +302,7 @@ class TrainGroup(Membership):
             patience_s = self._rejoin.patience_s(
                 tokens=sum(share.tokens for share, _ in shares.values()),
                 cells=len(shares),
-                joining=len(coming) + len(self.those(State.EMPTY)),
+                joining=len(coming) + len(self._empty()),
             )
             if patience_s:
                 self.changed.wait_for(lambda: not self.coming(soon=True), patience_s)
@@ -289,7 +330,7 @@ class TrainGroup(Membership):
     def _start_over_if_faster(self) -> None:
         with self.changed:
             # A cell that was given up will probably fail again.
-            joining = [cell for cell in self.those(State.EMPTY) if not self.restarts[cell.index].retries]
+            joining = [cell for cell in self._empty() if not self.restarts[cell.index].retries]
             if self._may_start_over is None or not self._linked or not joining:
                 return
             began, shares = self._may_start_over
@@ -301,47 +342,24 @@ class TrainGroup(Membership):
                 stop_points=min(share.stop_points for share in shares),
             )
             if gain_s:
-                self._may_start_over, self._started_over = None, True
+                self._may_start_over = None
+                self._started_over = True
                 reason = f"starting over with cell {joining[0].index}, which has come up, saves about {gain_s:.0f} s"
                 logger.warning("%s: %s", self.role, reason)
                 self._abort(reason)
 
     def _check_integrity(self, step: Step, votes: Mapping[Cell, list[Vote]], causes: dict[int, str]) -> dict[int, str]:
-        """Kill cells with diverged weights or faulty GPUs, and return `causes` with the resulting objections."""
+        """Kill cells with diverged weights, and return `causes` with the objections to them and to doubtful gradients."""
         if any([vote.position for vote in cast] != [step.position] * len(cell.actors) for cell, cast in votes.items()):
-            self._nonfinite.observe((), ())  # The step is discarded anyway, so the search begins anew.
-            return causes
-        by_trust = sorted(votes, key=lambda cell: (any(vote.nonfinite for vote in votes[cell]), cell.ready_at))
-        wrong = diverged({cell: tuple(vote.fingerprint for vote in votes[cell]) for cell in by_trust})
-        deaths = dict.fromkeys(wrong, DeathCause(DeathKind.DIVERGED, f"its weights differ from the others' at {step}"))
-        flagged = [cell for cell, cast in votes.items() if any(vote.nonfinite for vote in cast)]
-        for cell in self._nonfinite.observe(flagged, () if wrong else votes):  # Wrong weights end any suspicion.
-            ranks = [rank for rank, vote in enumerate(votes[cell]) if vote.nonfinite]
-            cell.faulty_ranks = ranks or range(len(cell.actors))
-            deaths[cell] = DeathCause(DeathKind.NON_FINITE, "other cells computed finite ones from the same samples")
-        for cell, death in deaths.items():
+            return causes  # The step is discarded anyway.
+        not_finite = _not_finite(votes)
+        by_trust = sorted(votes, key=lambda cell: (cell.index in not_finite, cell.ready_at))
+        objections = {index: causes[index] or "a gradient is not finite" for index in self._retries.doubts(not_finite)}
+        for cell in diverged({cell: tuple(vote.fingerprint for vote in votes[cell]) for cell in by_trust}):
+            death = DeathCause(DeathKind.DIVERGED, f"its weights differ from the others' at {step}")
             self.mark_dead(cell, death)
-        suspects = [cell for cell in flagged if self._nonfinite.rotate_shares and not causes[cell.index]]
-        retry = {cell.index: "a gradient is not finite" for cell in suspects}
-        return causes | retry | {cell.index: str(death) for cell, death in deaths.items()}
-
-    def _kill_on_gpu_faults(self, votes: Mapping[Cell, list[Vote]], causes: Mapping[int, str]) -> None:
-        """Replace the cells that have lost their GPU, unless all have. Their processes would fail every attempt."""
-        broken = [cell for cell in votes if any(one.diagnosis.needs_new_process for one in votes[cell])]
-        if any(cell not in broken for cell in self.live):
-            for cell in broken:
-                self.mark_dead(cell, blame(DeathKind.EXCEPTION, causes[cell.index], dict(enumerate(votes[cell]))))
-
-    def _note_errors(
-        self, votes: Mapping[Cell, list[Vote]], causes: Mapping[int, str], samples: Mapping[int, Sequence[Any]]
-    ) -> None:
-        """Set `_raised`, unless a death explains the discarded step. Non-finite gradients spoil all votes on it."""
-        is_spoiled = any(one.nonfinite for cast in votes.values() for one in cast)
-        self._raised = {}
-        for cell, cast in votes.items() if all(cell.alive for cell in votes) else ():
-            if any(one.cause and not (one.link_failed or (is_spoiled and one.position)) for one in cast):
-                death = blame(DeathKind.EXCEPTION, causes[cell.index], dict(enumerate(cast)))
-                self._raised[cell] = death, samples[cell.index]
+            objections[cell.index] = str(death)
+        return causes | objections
 
     def _report_stragglers(self, tokens: Mapping[Cell, int], seconds: Mapping[Cell, float]) -> None:
         for cell in self._stragglers.observe(tokens, seconds):
@@ -410,3 +428,29 @@ class TrainGroup(Membership):
         if not finished:
             raise NoLiveCells(f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}")
         return finished
+
+
+def _not_finite(votes: Mapping[Cell, list[Vote]]) -> list[int]:
+    """Return the cells whose own gradients are not finite."""
+    return [cell.index for cell, cast in votes.items() if any(vote.nonfinite for vote in cast)]
+
+
+def _outcomes(step: Step, votes: Mapping[Cell, list[Vote]]) -> dict[int, Outcome]:
+    """Return how each cell's attempt has ended."""
+    not_finite = _not_finite(votes)
+    outcomes = {}
+    for cell, cast in votes.items():
+        errors = [vote for vote in cast if vote.objection(step.position) and not vote.link_failed]
+        if not_finite:  # The all-reduce has spread them, so every rank that got as far objects.
+            errors = [vote for vote in errors if vote.position != step.position]
+        if cell.index in not_finite:
+            outcomes[cell.index] = Outcome.NOT_FINITE
+        elif any(not vote.diagnosis.may_be_gpu for vote in errors):
+            outcomes[cell.index] = Outcome.OUT_OF_MEMORY
+        elif errors:
+            outcomes[cell.index] = Outcome.RAISED
+        elif all(vote.position == step.position for vote in cast):
+            outcomes[cell.index] = Outcome.FINISHED
+        else:
+            outcomes[cell.index] = Outcome.STOPPED
+    return outcomes

@@ -103,6 +103,7 @@ NAMES = moved_names(
     audit -> audit.rules: Problems Rules
     audit -> audit.steps: StepRules
     audit -> audit.weights: WeightRules
+    cells.integrity -> compat.frozen.non_finite: NonFiniteGradients
     cells.ranks.rank -> compat.frozen.tensors: T
     cells.ranks.state -> cells.ranks.snapshot: CheckpointDamaged Snapshot read_state
     cells.ranks.state -> cells.ranks.state_transfer: receive_state send_state

@@ -16,6 +16,9 @@ from ray import ObjectRef
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch, require
+from trainer_hooks.cells.supervision.calls import finished_calls, outcome
+from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.errors import note_rank
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
 from trainer_hooks.frameworks.settings import option
@@ -82,12 +85,26 @@ class RayWithThreads:
             except ray.exceptions.GetTimeoutError as error:
                 if isinstance(error, ray.exceptions.RayTaskError) or time.monotonic() > deadline:
                     raise
+            except Exception as error:
+                _note_faulty_rank(error, references)
+                raise
             _current_start().check()
 
     def remote(self, **options: object) -> Callable[[type], _ActorClass]:
         from trainer_hooks.cells.ranks.rank import CONCURRENCY  # Imported late because it loads torch.
 
         return lambda cls: _ActorClass(_create_rank, cls, {**options, "concurrency_groups": CONCURRENCY})
+
+
+def _note_faulty_rank(error: Exception, calls: ObjectRef | list[ObjectRef]) -> None:
+    """If a call to each rank of a starting cell has failed for a faulty GPU, record which rank has reported that."""
+    if not (isinstance(calls, list) and len(calls) == _current_start().size and diagnose(error).proves_gpu_faulty):
+        return
+    for call in finished_calls(calls, 0.0):
+        answer = outcome(call)
+        if isinstance(answer, Exception) and diagnose(answer).proves_gpu_faulty:
+            note_rank(error, calls.index(call))
+            return
 
 
 def require_rendezvous_port(framework: str) -> None:

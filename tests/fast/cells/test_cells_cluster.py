@@ -13,6 +13,7 @@ import ray
 import torch
 from cells_threads import batches, split
 from dist_utils import wait_for
+from fake_nodes import Nodes
 from train_groups import PATIENT, QUICK, after, group_of, train, weights, whole
 
 from megatron_rollout import ray_utils
@@ -20,30 +21,16 @@ from megatron_rollout.sharding import split_train_data_by_dp
 from trainer_hooks.audit import audit
 from trainer_hooks.audit.cli import main as audit_command
 from trainer_hooks.cells import train_group
-from trainer_hooks.cells.integrity import NonFiniteGradients
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
 from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.stragglers import Stragglers
 from trainer_hooks.cells.supervision import calls
 from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
-from trainer_hooks.cells.supervision.hardware import Hardware
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Pulse
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.saves import Saver
 from trainer_hooks.log import read_events
-
-
-class FakeHardware(Hardware):
-    def __init__(self):
-        self.missing = set()
-
-    def available(self, cell):
-        return cell not in self.missing
-
-    def exclude(self, cell):
-        self.missing.add(cell)
-        return True
 
 
 def fail_with(text):
@@ -269,18 +256,19 @@ def test_a_cell_with_diverged_weights_is_healed_before_the_step(cells, wrong, tm
         assert logged(log, "cell_dead", "cell", "cause") == [(wrong, "diverged")]
 
 
-def test_a_gpu_that_alone_produces_nan_is_excluded_and_its_cell_moves_to_a_spare(tmp_path):
-    hardware, data = FakeHardware(), batches(1, 6)
-    with group_of(2, tmp_path / "log", ranks=2, timeouts=PATIENT, hardware=hardware) as (group, log):
+def test_a_gpu_that_alone_produces_nan_is_excluded_and_its_cell_moves_to_a_spare(tmp_path, monkeypatch):
+    nodes, data = Nodes(monkeypatch, 2, 2), batches(1, 6)
+    with group_of(2, tmp_path / "log", ranks=2, nodes=nodes) as (group, log):
         amend_votes(group.cells[1].actors[1].worker, lambda _: {"nonfinite": True, "cause": "not finite"})
         train(group, log, 0, data)
         assert weights(group) == {0: after(data)}
         assert (group.cells[1].state, group.cells[1].cause.kind) == (State.GIVEN_UP, DeathKind.NON_FINITE)
-        assert logged(log, "gpus_excluded", "cell", "gpus") == [(1, "the devices of rank 1 on elsewhere")]
-        hardware.missing.remove(1)
+        assert logged(log, "gpus_excluded", "cell", "gpus") == [(1, "GPU 1 of b")]
+        wait_for(lambda: nodes.is_asked_for_one)
+        nodes.add("z")
         wait_for(lambda: group.cells[1].alive)
         whole(group)
-        assert weights(group) == dict.fromkeys(range(2), after(data))
+        assert weights(group) == dict.fromkeys(range(2), after(data)) and nodes.of_cell(1) == "z"
     assert audit(read_events(log.path), unfinished=True).problems == []
 
 
@@ -294,33 +282,41 @@ def test_a_sample_that_produces_nan_excludes_no_gpu(cells, tmp_path):
         assert len(group.live) == cells
 
 
-def test_sporadic_nan_excludes_a_gpu_the_third_time():
-    check = NonFiniteGradients()
-    assert [check.observe(flagged, "ab") for flagged in ("a", "") * 3] == [set()] * 5 + [{"a"}]
+def test_nan_that_does_not_repeat_is_an_ordinary_failure(tmp_path):
+    data = batches(4, 6)
+    with group_of(2, tmp_path / "log") as (group, log):
+        for rollout in range(4):
+            once = iter([{"nonfinite": True}])
+            amend_votes(group.cells[1].actors[0].worker, lambda _, once=once: next(once, {}))
+            train(group, log, rollout, data[rollout:][:1])
+            whole(group)
+        assert weights(group) == dict.fromkeys(range(2), after(data))
+        assert logged(log, "cell_dead", "cell", "cause") == [(1, "non_finite_gradients")] * 4
+        assert logged(log, "gpus_excluded") == []
 
 
-def test_a_cell_on_a_lost_node_spends_no_restarts_and_returns_with_a_new_node(tmp_path):
-    hardware, data = FakeHardware(), batches(1, 6)
-    with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, start_s=0.5), hardware=hardware) as (group, log):
-        hardware.missing.add(1)
+def test_a_cell_on_a_lost_node_spends_no_restarts_and_returns_with_a_new_node(tmp_path, monkeypatch):
+    nodes, data = Nodes(monkeypatch, 2, 1), batches(1, 6)
+    with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, start_s=0.5), nodes=nodes) as (group, log):
+        nodes.lose("b")
         group.cells[1].actors[0].worker.die()
         train(group, log, 0, data)
         assert group.coming(soon=True) == []
         whole(group)  # Even the policy "wait" gives up after start_s.
         assert logged(log, "cell_restarted") == []
-        hardware.missing.clear()
+        nodes.add("z")
         wait_for(lambda: group.cells[1].alive)
         whole(group)
         assert weights(group) == dict.fromkeys(range(2), after(data))
 
 
-def test_an_ecc_error_excludes_the_gpu_of_the_rank_that_reports_it_at_once(tmp_path):
-    hardware, data = FakeHardware(), batches(1, 4)
-    with group_of(2, tmp_path / "log", ranks=2, hardware=hardware) as (group, log):
+def test_an_ecc_error_excludes_the_gpu_of_the_rank_that_reports_it_at_once(tmp_path, monkeypatch):
+    data = batches(1, 4)
+    with group_of(2, tmp_path / "log", ranks=2, nodes=Nodes(monkeypatch, 2, 2)) as (group, log):
         group.cells[1].actors[1].worker._step = fail_with("CUDA error: uncorrectable ECC error encountered")
         train(group, log, 0, data)
         assert weights(group) == {0: after(data)} and group.cells[1].state is State.GIVEN_UP
-        assert logged(log, "gpus_excluded", "cell", "gpus") == [(1, "the devices of rank 1 on elsewhere")]
+        assert logged(log, "gpus_excluded", "cell", "gpus") == [(1, "GPU 1 of b")]
 
 
 @pytest.mark.parametrize("cells", [2, 3])
@@ -335,6 +331,76 @@ def test_an_error_that_stays_with_its_cell_gets_the_cell_replaced_and_the_shares
         assert weights(group) == dict.fromkeys(range(cells), after(data))
         assert logged(log, "cell_dead", "cell", "cause") == [(1, "exception")] and logged(log, "gpus_excluded") == []
         assert logged(log, "trained", "samples")[-cells:] == [(share.samples[0],) for share in split(data, cells)]
+
+
+@pytest.mark.parametrize("wait", [False, True])
+def test_a_cell_whose_replacement_fails_too_stays_out_of_that_batch(wait, tmp_path):
+    def occupy(cell):
+        cell.actors[0].worker._step = fail_with("CUDA out of memory. Process 4711 has 30.00 GiB memory in use.")
+
+    data = batches(2, 6)
+    with group_of(3, tmp_path / "log", wait=wait) as (group, log):
+        occupy(group.cells[1])
+        group.build = occupy
+        group.on_split = lambda: wait_for(lambda: group.cells[1].alive)
+        train(group, log, 0, data[:1])
+        assert logged(log, "attempt", "cells")[-1] == ([0, 2],) and len(logged(log, "cell_dead")) <= 2
+        wait_for(lambda: group.cells[1].alive)
+        del group.cells[1].actors[0].worker._step
+        train(group, log, 1, data[1:])
+        assert weights(group) == dict.fromkeys(range(3), after(data))
+
+
+def test_an_error_whose_message_varies_gets_its_cell_replaced(tmp_path):
+    names = iter("abcdefgh")
+    with group_of(2, tmp_path / "log") as (group, log):
+        group.cells[1].actors[0].worker._step = lambda *_: fail_with(f"too many open files: /tmp/{next(names)}")()
+        train(group, log, 0, batches(1, 4))
+        assert logged(log, "cell_dead", "cell") == [(1,)]
+
+
+@pytest.mark.parametrize("cells", [1, 2])
+def test_a_lack_of_memory_in_all_cells_restarts_the_run(cells, tmp_path):
+    with group_of(cells, tmp_path / "log") as (group, log):
+        for cell in group.live:
+            cell.actors[0].worker._step = fail_with("CUDA out of memory. Tried to allocate 290.00 MiB.")
+        with pytest.raises(NoLiveCells, match="fails whenever it is tried: .*out of memory"):
+            train(group, log, 0, batches(1, 4))
+
+
+@pytest.mark.parametrize("in_step", [True, False])
+def test_an_ecc_error_in_the_last_cell_names_its_gpu_and_restarts_the_run(in_step, tmp_path):
+    with group_of(1, tmp_path / "log", ranks=2) as (group, log):
+        first, second = (actor.worker for actor in group.cells[0].actors)
+        first.sleep = lambda: None
+        second.sleep = second._step = fail_with("CUDA error: uncorrectable ECC error encountered")
+        with pytest.raises(NoLiveCells, match="cell 0 was the last: .*uncorrectable ECC"):
+            train(group, log, 0, batches(1, 4)) if in_step else group.on_all(lambda actor: actor.sleep.remote(), 60)
+        assert logged(log, "gpus_excluded", "gpus") == [("the devices of rank 1 on elsewhere",)]
+
+
+def test_an_ecc_error_without_its_rank_is_an_ordinary_failure(tmp_path):
+    with group_of(2, tmp_path / "log", ranks=2) as (group, log):
+        group.build = fail_with("CUDA error: uncorrectable ECC error encountered")
+        group.cells[1].actors[0].worker.die()
+        wait_for(lambda: len(logged(log, "cell_dead")) > 2)
+        del group.build
+        whole(group)
+        assert len(group.live) == 2 and logged(log, "gpus_excluded") == []
+
+
+def test_a_cell_that_has_healed_gets_its_own_probe_in_the_next_outage(tmp_path):
+    with group_of(3, tmp_path / "log") as (group, _):
+        group.mark_dead(group.cells[2], DeathCause(DeathKind.CUT_OFF))
+        whole(group)
+        for index in (1, 2):
+            group.mark_dead(group.cells[index], DeathCause(DeathKind.EXIT))
+        wait_for(lambda: len(group.those(State.EMPTY)) == 2)
+        waiting = group.cells[2]
+        group.close()
+        group.on_heal = lambda cell, _: cell.index == 1 and group.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL))
+        group.heal_replacements()
+        assert waiting.state is State.READY
 
 
 def test_an_error_that_follows_its_samples_ends_the_run_and_names_them(tmp_path):
@@ -368,7 +434,7 @@ def test_wait_outlasts_the_restarts_and_the_audit_says_when_it_has_ended(tmp_pat
     assert "its bits do not repeat" in capsys.readouterr().out
 
 
-def test_a_process_that_survives_sigkill_does_not_block_the_run(tmp_path, monkeypatch):
+def test_a_process_that_survives_sigkill_blocks_neither_the_run_nor_its_gpus(tmp_path, monkeypatch):
     stuck = threading.Event()
 
     def fail(*_):
@@ -380,7 +446,9 @@ def test_a_process_that_survives_sigkill_does_not_block_the_run(tmp_path, monkey
         group.cells[1].actors[0].worker.die()
         assert stuck.wait(120)
         whole(group)
-        wait_for(lambda: logged(log, "gpus_excluded", "cell") == [(1,)])
+        wait_for(lambda: group.cells[1].alive)
+        monkeypatch.undo()
+        assert logged(log, "gpus_excluded") == []
 
 
 def test_a_fingerprint_tie_trusts_the_cell_with_finite_gradients(tmp_path):
@@ -420,30 +488,18 @@ def test_a_cell_whose_gpu_fails_in_a_step_is_replaced(tmp_path):
         assert logged(log, "cell_dead", "cell") == [(1,)]
 
 
-def test_an_outage_during_a_replacement_excludes_nothing_and_the_cell_is_retried(tmp_path):
-    hardware = FakeHardware()
+def test_an_outage_during_a_replacement_excludes_nothing_and_the_cell_is_retried(tmp_path, monkeypatch):
+    nodes = Nodes(monkeypatch, 2, 1)
     restarts = RestartPolicy(max_restarts=2, backoff_s=0.0, retry_s=0.05)
-    with group_of(2, tmp_path / "log", hardware=hardware, restarts=restarts) as (group, log):
+    with group_of(2, tmp_path / "log", nodes=nodes, restarts=restarts) as (group, log):
         group.build = fail_with("the model directory cannot be read")
         group.cells[1].actors[0].worker.die()
-        wait_for(lambda: len(logged(log, "cell_given_up")) >= 2 or hardware.missing)
-        assert not hardware.missing and logged(log, "gpus_excluded") == []
+        wait_for(lambda: len(logged(log, "cell_given_up")) >= 2)
+        assert nodes.of_cell(1) == "b" and logged(log, "gpus_excluded") == []
         del group.build
         wait_for(lambda: group.cells[1].alive)
         train(group, log, 0, batches(1, 4))
-        assert len(group.members) == 2 and group.restarts[1].at_steps == []
-
-
-def test_a_programs_own_hardware_still_hears_of_a_cell_that_keeps_crashing(tmp_path):
-    hardware, restarts = FakeHardware(), RestartPolicy(max_restarts=1, backoff_s=0.0)
-    hardware.readmit = hardware.missing.discard
-    with group_of(2, tmp_path / "log", hardware=hardware, restarts=restarts) as (group, log):
-        for _ in range(2):
-            whole(group)
-            group.mark_dead(group.cells[1], DeathCause(DeathKind.EXIT))
-        assert hardware.missing == {1} and logged(log, "gpus_excluded", "cell") == [(1,)]
-        group.resume(1)
-        assert not hardware.missing
+        assert len(group.members) == 2 and group.restarts[1].at_steps == [] and not nodes.is_asked_for_one
 
 
 def test_with_wait_a_commit_on_rotated_shares_is_logged_as_inexact(tmp_path):

@@ -9,6 +9,7 @@ from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
 from trainer_hooks.cells.supervision import hardware
+from trainer_hooks.cells.supervision import relocation as relocation_module
 from trainer_hooks.cells.supervision.hardware import SharedHardware, Slot, SlotTable, place_of
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.spares import ActorRequest
@@ -154,17 +155,25 @@ def test_a_place_that_was_left_is_a_spare_once_it_is_free_and_not_excluded(four_
     assert nodes_of(table) == "zz" and "".join(slot.node for slot in table.of_cell(1)) == nodes
 
 
-def test_the_released_methods_still_move_a_cell_and_put_it_back(four_nodes):
-    from trainer_hooks.compat.frozen.exclusions import Exclusions
-
-    table = SlotTable(four_nodes, 8, block_size=1)
-    exclusions = Exclusions(SharedHardware(table, {}))
-    with pytest.warns(DeprecationWarning):
-        assert table.exclude_nodes(0, [3])
-        assert [slot.node for slot in table.readmit(0)] == ["b", "b"] and nodes_of(table) == "aabbccdd"
-        exclusions.request_spare(0, [3])
-    assert exclusions.arrivals() == []
-    assert nodes_of(table) == "aayyccdd" and exclusions.arrivals() == [0]
+@pytest.mark.parametrize("loss", ["proof", "node"])
+def test_a_cell_without_gpus_takes_a_part_of_a_suspect_place(four_nodes, relocation, monkeypatch, loss):
+    table = SlotTable(four_nodes[:4], 4, relocation.ledger.proved, block_size=1)
+    table.release(suspect := hardware._locate(four_nodes[4:], hardware.live_nodes()))
+    relocation.exclude(CELL, place_of(suspect), "", "", chance=0.0)
+    monkeypatch.setattr(relocation_module, "PATIENCE_S", 0.0)
+    nodes = dict(enumerate("aabbccdd"))
+    monkeypatch.setattr(ray.util, "placement_group_table", lambda one: {"bundles_to_node_id": {} if one.id else nodes})
+    relocation.move(CELL, table, table.span(0), table.of_cell(0))
+    assert nodes_of(table) == "aabb", "a cell that has a place does not move to a worse one"
+    if loss == "proof":
+        relocation.exclude(CELL, place_of(table.of_cell(0)[3:]), "", "")
+        relocation.move(CELL, table, table.span(0), table.of_cell(0), [3])
+    else:
+        nodes |= {2: "", 3: ""}
+        monkeypatch.setattr(hardware, "live_nodes", lambda: {name: name for name in "acd"})
+        table.refresh(force=True)
+        relocation.replace_lost(CELL, table, table.span(0))
+    assert nodes_of(table) == "aacc"
 
 
 def test_the_frameworks_actors_are_created_in_the_groups_of_their_slots():

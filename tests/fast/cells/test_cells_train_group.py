@@ -267,8 +267,9 @@ def test_a_deterministic_failure_is_not_retried_forever(tmp_path: Path) -> None:
         for cell in group.cells.values():
             cell.actors[0].worker._step = broken
         data = batches(1, 5)
-        with pytest.raises(StepFailed, match="fails whenever it is tried: .*no column 'advantages'"):
+        with pytest.raises(StepFailed, match="fails whenever it is tried: .*no column 'advantages'") as caught:
             train(group, log, 0, data)
+        assert isinstance(caught.value, NoLiveCells), "new processes may not have the error"
         assert [c.index for c in group.live] == [0, 1]
     assert sum(e.kind == "attempt" for e in read_events(tmp_path / "log")) <= 6
 

@@ -44,12 +44,18 @@ def named_after_a_day(hours_between, rng, quiet_hours=0.0):
     ("hours_between", "quiet_hours", "shares"),
     [
         ([0.5, 100, 100], 0, [1, 0, 0]),
-        ([0.5, 0.5, 100], 0, [1, 1, 0]),
+        ([0.5, 0.5, 100], 0, [0, 0, 0]),
         ([0.5, 0.5, 0.5], 0, [0, 0, 0]),
         ([3, 3, 3], 0, [0, 0, 0]),
         ([0.5, 0.5, 0.5], 240, [0, 0, 0]),
     ],
-    ids=["one bad node", "two bad nodes", "software", "rare crashes", "software that begins to fail late"],
+    ids=[
+        "one bad node",
+        "failures that follow and then end",
+        "software",
+        "rare crashes",
+        "software that begins to fail late",
+    ],
 )
 def test_bad_nodes_are_named_and_software_gets_none_named(hours_between, quiet_hours, shares):
     days = [named_after_a_day(hours_between, random.Random(seed), quiet_hours) for seed in range(300)]
@@ -69,6 +75,50 @@ def test_a_verdict_is_withdrawn_when_the_failures_follow_the_cell():
     for event in crashes("b", range(11_000, 20_000, 300)):
         ledger.see(event)
     assert ledger.verdict(OWNER, place("a")) is None
+
+
+@pytest.mark.parametrize("on_third", [0, 1, 6])
+def test_failures_that_have_followed_a_cell_name_no_place_once_they_end(on_third):
+    ledger = Ledger()
+    for at, (node, count) in enumerate(zip("abc", (6, 6, on_third), strict=True)):
+        began = at * 1800
+        for event in (entry(began, node, "serving"), *crashes(node, range(began + 300, began + 2100, 300)[:count])):
+            ledger.see(event)
+        if node != "c":
+            ledger.see(entry(began + 1800, node, "abandoned"))
+    ledger.now = 1000 * HOUR
+    assert ledger.revisions(OWNER)[0] == []
+
+
+def test_a_burst_of_failures_that_ends_with_a_move_names_no_place():
+    ledger = Ledger([entry(0, "a", "serving"), *crashes("a", range(60, 420, 60)), entry(360, "a", "abandoned")])
+    ledger.see(entry(400, "b", "serving"))
+    ledger.now = 1000 * HOUR
+    assert ledger.verdict(OWNER, place("a")) is None and ledger.sort_key(place("a")) > ledger.sort_key(place("b"))
+
+
+def test_one_late_failure_on_the_next_place_leaves_a_verdict():
+    ledger = Ledger([entry(0, "a", "serving"), *crashes("a", range(300, 2100, 300)), entry(1800, "a", "abandoned")])
+    for event in (entry(1900, "b", "serving"), *crashes("b", [9 * HOUR])):
+        ledger.see(event)
+    assert [verdict.gpus for verdict in ledger.revisions(OWNER)[0]] == [place("a")]
+
+
+def test_a_verdict_by_chance_only_orders_the_places():
+    named = dict(side="trainer", cell=0, gpus="", cause="", chance=0.0, places=[["a", 0]])
+    ledger = Ledger([Event(0, 0.0, "gpus_excluded", named)])
+    assert ledger.proved == set() and ledger.is_free(place("a"))
+    assert ledger.sort_key(place("a")) > ledger.sort_key(place("unknown"))
+
+
+def test_cells_that_fail_together_on_one_node_are_no_outage():
+    def neighbor(event):
+        return Event(0, event.time, "place", event.fields | dict(cell=1, places=[["a", 1]]))
+
+    own = [entry(0, "a", "serving"), *crashes("a", range(300, 2100, 300)), entry(1800, "a", "abandoned")]
+    ledger = Ledger([*sorted([*own, *map(neighbor, own)], key=lambda event: event.time), entry(1900, "b", "serving")])
+    ledger.now = 100 * HOUR
+    assert ledger.verdict(OWNER, place("a")).gpus == place("a")
 
 
 def test_a_return_to_a_place_keeps_its_verdict():
@@ -108,7 +158,9 @@ def test_failed_starts_are_counted_in_tries_instead_of_time():
 @pytest.mark.parametrize(("on_spare", "is_doubtful"), [(["serving"], True), (["failed", "serving"], False)])
 def test_a_place_without_starts_ranks_last_unless_an_outage_explains_that(on_spare, is_doubtful):
     ledger = Ledger([entry(0, "a", "failed"), entry(1, "a", "abandoned"), *(entry(2, "b", one) for one in on_spare)])
-    assert ledger.rank(place("a"))[0] == is_doubtful and ledger.is_free(place("a")) and not ledger.is_free(place("b"))
+    assert (
+        ledger.sort_key(place("a"))[0] == is_doubtful and ledger.is_free(place("a")) and not ledger.is_free(place("b"))
+    )
 
 
 def test_the_time_between_two_drivers_is_no_service_and_earlier_exclusions_are_proofs():
@@ -120,8 +172,9 @@ def test_the_time_between_two_drivers_is_no_service_and_earlier_exclusions_are_p
 
 
 @pytest.mark.e2e
-def test_the_ledger_needs_neither_ray_nor_torch():
-    check = "import sys, trainer_hooks.ledger; assert not {'ray', 'torch', 'slime', 'miles'} & set(sys.modules)"
+def test_the_ledger_and_the_retries_need_neither_ray_nor_torch():
+    check = "import sys, trainer_hooks.ledger, trainer_hooks.cells.retries\n"
+    check += "assert not {'ray', 'torch', 'slime', 'miles'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", check], check=True)
 
 

@@ -30,6 +30,7 @@ def group_of(
     wait: bool = False,
     ranks: int = 1,
     timeouts: CellTimeouts = PATIENT,
+    nodes: Any = None,
     **options: Any,
 ) -> Iterator[tuple[TrainGroup, EventLog]]:
     with EventLog(path) as log, Threads() as threads:
@@ -40,6 +41,8 @@ def group_of(
             get([a.join_cells.remote("actor", cell, i, timeouts, host="nowhere") for i, a in enumerate(actors)], 120.0)
             return actors
 
+        if nodes is not None:
+            options |= nodes.options(log)
         group = TrainGroup(
             "actor",
             start,

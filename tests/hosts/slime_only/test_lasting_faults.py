@@ -65,3 +65,20 @@ def test_a_cell_whose_ranks_all_run_out_of_memory_is_replaced(dense, tmp_path):
     assert audit(events, unfinished=True).problems == []
     assert [(event["cell"], event["cause"]) for event in events if event.kind == "cell_dead"] == [(1, "exception")]
     assert [event["rollout_id"] for event in events if event.kind == "committed"][-1] == 1
+
+
+class Occupied(worlds.TrainActor):
+    def train(self, rollout_id, *given, **named):
+        if self.cell == 1:
+            raise torch.OutOfMemoryError("CUDA out of memory. Process 4711 has 30.00 GiB memory in use.")
+        return super().train(rollout_id, *given, **named)
+
+
+@pytest.mark.only("slime")
+def test_a_cell_whose_gpu_a_stray_process_holds_stays_out_of_the_batch(dense, tmp_path):
+    with cells.cells_of(dense, tmp_path, cells=2, wait=True, actor=Occupied) as (group,):
+        group.async_train(0, [SimpleNamespace(inner=cells.whole_batch(group, 0))])
+    events = read_events(tmp_path / "events.jsonl")
+    assert audit(events, unfinished=True).problems == []
+    assert [event["cell"] for event in events if event.kind == "cell_dead"] == [1, 1]
+    assert [event["cells"] for event in events if event.kind == "attempt"][-1] == [0]

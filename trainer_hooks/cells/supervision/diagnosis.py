@@ -11,7 +11,7 @@ class Diagnosis(NamedTuple):
 
     Attributes:
         needs_new_process: The CUDA context or a communicator is unusable from now on.
-        proves_gpu_faulty: Software cannot cause the error.
+        proves_gpu_faulty: Software cannot cause the error. It names a GPU only together with its rank.
         may_be_gpu: Other GPUs could help. They do not against a lack of memory or a bad index.
     """
 
@@ -40,9 +40,10 @@ def diagnose(error: BaseException | None) -> Diagnosis:
             return carried
         if kind.endswith("MemoryError"):
             return Diagnosis(may_be_gpu=False)
-        for pattern, diagnosis in _MESSAGES.items() if kind in _LIBRARY_ERRORS else ():
-            if re.search(pattern, str(error), re.IGNORECASE):
-                return diagnosis
+        if kind in _LIBRARY_ERRORS:
+            for pattern, diagnosis in _MESSAGES.items():
+                if re.search(pattern, str(error), re.IGNORECASE):
+                    return diagnosis
         if kind == "AcceleratorError":
             return Diagnosis(needs_new_process=True)
         error = error.__cause__

@@ -5,7 +5,7 @@
                    +----------+--> dead --> starting (the next incarnation), suspended or given up
 
 A cell that was given up moves to other GPUs if `relocation.py` finds any. Otherwise it is retried where it is, unless
-its GPUs were proved faulty.
+a GPU there was proved faulty (`places.py`).
 A cell is empty until a heal (trainer) or a refit (rollout) gives it the run's state. Each incarnation is a separate
 `Cell` object, so a late report about an old one has no effect. Any thread may report a death.
 """
@@ -16,23 +16,28 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NoReturn
 
 from megatron_rollout import ray_utils
 from megatron_rollout.compat._adapters import old_arguments, old_members
 from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
+from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.cell import Cell as Cell
 from trainer_hooks.cells.supervision.cell import State as State
 from trainer_hooks.cells.supervision.diagnosis import diagnose
-from trainer_hooks.cells.supervision.hardware import Hardware, Slot, has_lost_node, place_of
-from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, first_line
+from trainer_hooks.cells.supervision.errors import death_by
+from trainer_hooks.cells.supervision.hardware import Hardware, place_of
+from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Hung, first_line
+from trainer_hooks.cells.supervision.places import Places
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import PATIENCE_S, Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.restarts import RestartBudget
 from trainer_hooks.cells.supervision.restarts import RestartPolicy as RestartPolicy
+from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.compat._adapters import own_exclusions
 from trainer_hooks.log import EventLog
 
@@ -89,6 +94,7 @@ class Fleet:
         self.hardware = hardware or Hardware()
         self._lingering: list[Cell] = []
         self._relocation = relocation or Relocation(log)
+        self._places = Places(self.hardware, self._relocation, self._named)
         self._starts = RayThreads()
         self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name=f"watch-{self._name}", daemon=True)
@@ -106,6 +112,10 @@ class Fleet:
     def needed_for(self, index: int) -> str:
         """Return why the run cannot continue without this cell, or "" if it can."""
         return ""
+
+    def stays_out(self, index: int) -> bool:
+        """Return whether the run neither admits nor waits for this cell's replacements for now."""
+        return False
 
     def irreplaceable(self) -> Sequence[Cell]:
         """Return the cells whose state no responsive cell could restore. They get the longer `last_cell_s` timeout."""
@@ -128,7 +138,9 @@ class Fleet:
         A cell that has no hardware, or whose old processes survive SIGKILL, is included for `start_s` seconds at most.
         With `soon`, it is not included at all.
         """
-        cells = self.those(State.DEAD, State.STARTING) if self.replaces else []
+        if not self.replaces:
+            return []
+        cells = [cell for cell in self.those(State.DEAD, State.STARTING) if not self.stays_out(cell.index)]
         return [cell for cell in cells if not self._blocked(cell) or (not soon and self._is_recent(cell))]
 
     def _blocked(self, cell: Cell) -> bool:
@@ -140,11 +152,7 @@ class Fleet:
 
     def describe(self, cell: Cell, ranks: Sequence[int] = ()) -> str:
         """Name the hardware of some ranks of a cell (default: all) for an operator."""
-        if named := self.hardware.describe(cell.index, ranks):
-            return named
-        hosts = sorted({host for rank, (host, _) in enumerate(cell.identities) if not ranks or rank in ranks})
-        owner = f"rank {', '.join(map(str, ranks))}" if ranks else "all ranks"
-        return f"the devices of {owner}" + (f" on {', '.join(hosts)}" if hosts else "")
+        return self._places.describe(cell, ranks)
 
     def settle(self) -> None:
         """Wait until the processes of all dead cells have been killed."""
@@ -176,9 +184,12 @@ class Fleet:
             cell.ending = True
             self._set_dead(cell, cause)
         try:
-            self._report_death(cell, cause)
+            self._report_death(cell, cause, self._stacks_of(cell) if cause.has_stalled else "")
         finally:
             self._end(cell, str(cause))
+
+    def _stacks_of(self, cell: Cell) -> str:
+        return stacks_of(cell.identities, [slot.node for slot in self.hardware.slots_of(cell.index)])
 
     def _set_dead(self, cell: Cell, cause: DeathCause) -> None:
         cell.cause = cause
@@ -217,21 +228,18 @@ class Fleet:
                 raise ValueError("this run does not replace cells (--use-fault-tolerance)")
             if not cell.out:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: there is nothing to resume")
-            self._relocation.readmit(self._named(cell), self._place_for(index))
+            self._relocation.readmit(self._named(cell), self._places.next_slots(cell))
             self.restarts[index] = RestartBudget(self._policy)
             cell.down_since = self._clock()
             self._set(cell, State.DEAD, retry_at=self._clock())
 
-    def _place_for(self, index: int) -> Sequence[Slot]:
-        """Return the GPUs on which the cell would start now."""
-        return (self.hardware.table or self.hardware).slots_of(index)
-
     def _announce(self, cell: Cell, news: str) -> None:
         logger.warning("%s cell %d %s", self._name, cell.index, news)
 
-    def _report_death(self, cell: Cell, cause: DeathCause) -> None:
+    def _report_death(self, cell: Cell, cause: DeathCause, stacks: str = "") -> None:
         self._announce(cell, f"is dead: {cause}")
-        self._note("cell_dead", cell, cause=cause.kind.value, detail=cause.detail)
+        recorded = {"stacks": stacks} if stacks else {}
+        self._note("cell_dead", cell, cause=cause.kind.value, detail=cause.detail, **recorded)
 
     def _end(self, cell: Cell, why: str) -> None:
         """Kill a cell and decide its future, whatever fails on the way."""
@@ -264,16 +272,7 @@ class Fleet:
     def _decide(self, cell: Cell) -> None:
         """Schedule the next incarnation of a killed cell, or give it up."""
         index = cell.index
-        cell.failed_on = slots = self.hardware.slots_of(index)
-        cause = cell.cause if cell.state is State.DEAD else None  # Otherwise it was suspended.
-        # The heartbeats may have noticed a lost node before Ray did.
-        cell.suspect = cause is not None and cause.may_be_gpu and not has_lost_node(slots)
-        outcome = "cut_off" if cause and cause.kind is DeathKind.CUT_OFF else "failed" if cell.suspect else "stopped"
-        self._relocation.note(self._named(cell), slots, outcome)
-        if cause and cause.diagnosis.proves_gpu_faulty:
-            cell.faulty_ranks = range(max(1, len(slots))) if cause.rank is None else [cause.rank]
-        if cause and cell.faulty_ranks:
-            self._report_proof(cell, slots)
+        self._places.note_end(cell, cell.cause if cell.state is State.DEAD else None)  # Otherwise it was suspended.
         with self.changed:
             if self.cells[index] is not cell:
                 return
@@ -285,15 +284,12 @@ class Fleet:
                 self._give_up(cell, delay_s)
         self.gone(index)
 
-    def _report_proof(self, cell: Cell, slots: Sequence[Slot]) -> None:
-        named = place_of(slot for rank, slot in enumerate(slots) if rank in cell.faulty_ranks)
-        self._relocation.exclude(self._named(cell), named, self.describe(cell, cell.faulty_ranks), str(cell.cause))
-
     def _spend_restart(self, cell: Cell) -> tuple[bool, float]:
         """See `RestartBudget.note_failure`."""
         if cell.faulty_ranks or self.hardware.known_faulty(cell.index):
             return True, math.inf
-        if self.restarts[cell.index].place != (place := place_of(cell.failed_on)):
+        place = place_of(cell.failed_on)
+        if self.restarts[cell.index].place != place:
             self.restarts[cell.index] = RestartBudget(self._policy, place)
         hangs = cell.timed_out or (cell.cause is not None and cell.cause.kind in (DeathKind.HANG, *OF_LINKS))
         stalled = hangs or (not cell.ready_at and cell.cost_s >= self._policy.stall_s)
@@ -315,36 +311,46 @@ class Fleet:
         """Start all cells in parallel. Raises the first failure after all starts have ended.
 
         With `partial`, one cell is enough. Those that fail are restarted, and those on excluded GPUs look for spares.
+        If none starts and a GPU is at fault, this raises NoLiveCells, because a restarted run can use other GPUs.
         """
         cells = list(self.cells.values())
-        if partial and all(map(self._is_avoided, cells)):
+        if partial and all(map(self._places.is_avoided, cells)):
             self._await_spares(cells[0])
-        preferred = [cell for cell in cells if not self._is_avoided(cell)]
+        preferred = [cell for cell in cells if not self._places.is_avoided(cell)]
         sound = [cell for cell in cells if not self.hardware.known_faulty(cell.index)]
         starting = (preferred or sound or cells) if partial else cells  # The state has to be loaded somewhere.
         for cell in starting:
             if cell not in preferred:
-                self._relocation.note(self._named(cell), self._place_for(cell.index), "cleared")
+                self._relocation.note(self._named(cell), self._places.next_slots(cell), "cleared")
         with Threads(len(starting)) as pool:
             starts = [(cell, pool.submit(self._bring_up, cell)) for cell in starting]
         errors = {cell: error for cell, start in starts if (error := start.exception()) is not None}
-        if errors and (not partial or len(errors) == len(starting)):
+        if errors and not partial:
             raise next(iter(errors.values()))
+        if len(errors) == len(starting):
+            self._fail_to_start(errors)
         for cell, error in errors.items():
             self._start_failed(cell, error)
-        for cell in (cell for cell in cells if cell not in starting):
+        for cell in [cell for cell in cells if cell not in starting]:
             self._set_dead(cell, DeathCause(DeathKind.NEVER_STARTED, "its GPUs were taken out before the restart"))
-            cell.failed_on, cell.suspect = self._place_for(cell.index), True
+            cell.failed_on = self._places.next_slots(cell)
+            cell.suspect = True
             self._give_up(cell, self._policy.retry_s)
 
-    def _is_avoided(self, cell: Cell) -> bool:
-        return self._relocation.avoids(self._place_for(cell.index))
+    def _fail_to_start(self, errors: Mapping[Cell, BaseException]) -> NoReturn:
+        faulty = {cell: error for cell, error in errors.items() if diagnose(error).proves_gpu_faulty}
+        if not faulty:
+            raise next(iter(errors.values()))
+        for cell, error in faulty.items():
+            self._places.note_end(cell, death_by(DeathKind.NEVER_STARTED, error))
+        raise NoLiveCells(f"no {self._name} cell could start: {first_line(error)}") from error
 
     def _await_spares(self, cell: Cell) -> None:
         """Move a cell before its first start, if Ray has free GPUs."""
-        cell.failed_on, cell.suspect = self._place_for(cell.index), True
+        cell.failed_on = self._places.next_slots(cell)
+        cell.suspect = True
         began = self._clock()
-        while not self._has_moved(cell):
+        while not self._places.has_moved(cell):
             if self._clock() - began > (PATIENCE_S if self.hardware.available(cell.index) else self.timeouts.start_s):
                 return
             time.sleep(1.0)
@@ -357,14 +363,14 @@ class Fleet:
             self._start_failed(cell, error)
 
     def _start_failed(self, cell: Cell, error: BaseException) -> None:
-        cause = DeathCause(DeathKind.NEVER_STARTED, first_line(error), diagnose(error))
+        cause = death_by(DeathKind.NEVER_STARTED, error)
         with self.changed:
             if self._closed.is_set() or cell.state is not State.STARTING:
                 return
             cell.timed_out = isinstance(error, TimeoutError)
             self._set_dead(cell, cause)
         try:
-            self._report_death(cell, cause)
+            self._report_death(cell, cause, error.stacks if isinstance(error, Hung) else "")
         finally:
             self._decide(cell)
 
@@ -410,19 +416,9 @@ class Fleet:
 
     def launch_due(self) -> None:
         """Retry failed kills, and start the replacements that are due and have hardware."""
-        for cell in list(self._lingering):
-            if is_stuck := self._clock() - cell.died_at > self.timeouts.start_s:  # That is usually in the GPU's driver.
-                cell.faulty_ranks = range(len(cell.actors))
-                cell.cause = DeathCause(DeathKind.HANG, f"a process survives SIGKILL, after {cell.cause}")
-            if is_stuck or self._kill(cell, 0.0):
-                self._lingering.remove(cell)
-                self._decide(cell)
-        for cell in self.those(State.GIVEN_UP) if self.replaces else ():
-            if self._has_moved(cell) or (cell.retry_at <= self._clock() and not self.hardware.known_faulty(cell.index)):
-                with self.changed:
-                    if cell.state is State.GIVEN_UP:
-                        self._set(cell, State.DEAD, retry_at=self._clock())
-                        self._note("cell_resumed", cell)
+        self._retry_kills()
+        if self.replaces:
+            self._find_places()
         with self.changed:
             if self._closed.is_set():
                 return
@@ -434,19 +430,29 @@ class Fleet:
             for cell in launched:
                 cell.starter = self._starts.start(f"start-{self._name}-{cell.index}", self._replace, cell)
 
-    def _has_moved(self, cell: Cell) -> bool:
-        """Look for other GPUs for a cell that is given up, and return whether it has them."""
-        if (table := self.hardware.table) is None:
-            return False
-        span = table.span(cell.index)
-        if cell.suspect or table.known_faulty(cell.index):
-            ranks = [] if cell.cause is None or cell.cause.rank is None else [cell.cause.rank]
-            self._relocation.move(self._named(cell), table, span, cell.failed_on, ranks)
-        slots = table.get(span.start, len(span))
-        if slots is None or place_of(slots) != place_of(cell.failed_on):
-            return slots is not None
-        # An operator may have lifted the exclusion through another role's cell.
-        return cell.retry_at == math.inf and not self._relocation.avoids(slots)
+    def _retry_kills(self) -> None:
+        """A process that survives SIGKILL for `start_s` holds up its cell no longer. The next starts show if it matters."""
+        for cell in list(self._lingering):
+            is_stuck = self._clock() - cell.died_at > self.timeouts.start_s
+            if is_stuck and cell.cause is not None:  # It waits in the GPU's driver, or for storage.
+                detail = f"a process survives SIGKILL, after {cell.cause}"
+                cell.cause = replace(cell.cause, kind=DeathKind.HANG, detail=detail)
+                self._announce(cell, f"is restarted although {detail}")
+            if is_stuck or self._kill(cell, 0.0):
+                self._lingering.remove(cell)
+                self._decide(cell)
+
+    def _find_places(self) -> None:
+        """Move the cells that have lost a node or are given up, and resume those that have moved or are due."""
+        for cell in self.those(State.DEAD, State.GIVEN_UP):
+            self._places.replace_lost(cell)
+        for cell in self.those(State.GIVEN_UP):
+            is_due = cell.retry_at <= self._clock() and not self.hardware.known_faulty(cell.index)
+            if self._places.has_moved(cell) or is_due:
+                with self.changed:
+                    if cell.state is State.GIVEN_UP:
+                        self._set(cell, State.DEAD, retry_at=self._clock())
+                        self._note("cell_resumed", cell)
 
     def close(self) -> None:
         """Stop monitoring and replacing cells."""

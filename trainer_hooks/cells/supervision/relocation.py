@@ -46,6 +46,8 @@ class Relocation:
         self._requests: dict[Owner, _Request] = {}
         self._stuck: set[Owner] = set()
         self._slots: dict[Gpu, Slot] = {}
+        #: Since when a bundle has had no node although there are idle places, by its group, its index and its last node.
+        self._lost_at: dict[tuple[object, int, str], float] = {}
         self._movers: dict[tuple[SlotTable, range], set[Owner]] = {}  # Those who share slots share their tries.
 
     def _append(self, kind: str, named: Named, place: Place, **fields: Any) -> None:
@@ -116,7 +118,8 @@ class Relocation:
             if not (all(slots[index].node for index in span) and (may_leave or must_leave)):
                 return
             ledger.now = time.time()
-            (movers := self._movers.setdefault((table, span), set())).add(owner)
+            movers = self._movers.setdefault((table, span), set())
+            movers.add(owner)
             tried = [other for one in movers for other in ledger.tried_in_vain(one) if other != place_of(failed_on)]
             may_request = len(tried) < _OTHER_PLACES
             if not (may_request or must_leave or owner in self._stuck):
@@ -127,18 +130,42 @@ class Relocation:
                 self._stuck.add(owner)
             indices = span if ranks is None else table.suspect_part(span, () if tried else ranks)
             old = [slots[index] for index in indices]
+            if must_leave:
+                _divide_idle(table, old)
 
             def may_use(other: Place) -> bool:
-                if may_request:
-                    return must_leave or not any(other & one for one in tried)
-                return must_leave or ledger.may_return(owner, place_of(failed_on), other)
+                if must_leave:
+                    return True
+                if may_request and not (other & ledger.excluded or any(other & one for one in tried)):
+                    return True
+                return ledger.may_return(owner, place_of(failed_on), other)
 
             spare = self._next_place(owner, table, old, may_use, may_request)
             if spare is not None:
-                table.occupy(indices, spare)
-                table.release(old)
+                _swap(table, indices, spare)
                 logger.warning("%s cell %d leaves %s, and tries other GPUs.", *owner, _name(old))
                 self.note(named, failed_on if is_there else (), "abandoned")
+
+    def replace_lost(self, named: Named, table: SlotTable, span: range) -> None:
+        """Give a cell the best idle place, however suspect, if Ray has no node for it. Call this repeatedly."""
+        owner = owner_of(named)
+        with self._lock:
+            slots = table.slots
+            lost = [index for index in span if not slots[index].node]
+            if not (lost and table.idle) or is_placed([slots[index] for index in lost]):
+                return
+            first = slots[lost[0]]
+            lost_at = self._lost_at.setdefault((first.group.id, first.bundle, first.address), time.monotonic())
+            if time.monotonic() < lost_at + PATIENCE_S:
+                return
+            self.ledger.now = time.time()
+            indices = table.suspect_part(span, [index - span.start for index in lost])
+            old = [slots[index] for index in indices]
+            _divide_idle(table, old)
+            spare = self._next_place(owner, table, old, lambda place: True, may_request=False)
+            if spare is not None:
+                _swap(table, indices, spare)
+                logger.warning("%s cell %d has lost its GPUs, and takes %s.", *owner, _name(spare))
 
     def _next_place(
         self, owner: Owner, table: SlotTable, like: list[Slot], may_use: Callable[[Place], bool], may_request: bool
@@ -149,7 +176,7 @@ class Relocation:
             if len(slots) == len(like) and is_placed(slots):
                 place = frozenset() if has_lost_node(slots) else place_of(slots)  # Ray has given it other GPUs.
                 if self.ledger.is_free(place) and may_use(place):
-                    ranked.append((self.ledger.rank(place), slots))
+                    ranked.append((self.ledger.sort_key(place), slots))
         (is_doubtful, _), best = min(ranked, key=lambda entry: entry[0], default=((True, 0.0), None))
         if is_doubtful and may_request:
             request = next((one for one in self._requests.values() if one.instead_of == like), None)
@@ -172,6 +199,25 @@ class Relocation:
             request = self._requests.pop(owner, None)
             if request and all(one is not request for one in self._requests.values()):
                 request.table.release(request.slots)
+
+
+def _swap(table: SlotTable, indices: Sequence[int], spare: Sequence[Slot]) -> None:
+    """Move the ranks at `indices`, and keep their GPUs as an idle place."""
+    slots = table.slots
+    old = [slots[index] for index in indices]
+    table.occupy(indices, spare)
+    table.release(old)
+
+
+def _divide_idle(table: SlotTable, like: Sequence[Slot]) -> None:
+    """Cut the larger idle places into parts of this size, for a cell that would otherwise have none."""
+    size = len(like)
+    nodes = len({slot.address for slot in like})
+    for slots in [slots for slots in table.idle if len(slots) > size and len(slots) % size == 0]:
+        parts = [slots[at : at + size] for at in range(0, len(slots), size)]
+        if all(len({slot.address for slot in part}) <= nodes for part in parts):
+            table.idle.remove(slots)
+            table.idle += parts
 
 
 def _name(slots: Sequence[Slot]) -> str:

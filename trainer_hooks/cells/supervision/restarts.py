@@ -7,11 +7,11 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from megatron_rollout.compat._adapters import old_members
+from trainer_hooks.cells.supervision.limits import SLOWEST as SLOWEST
+from trainer_hooks.cells.supervision.limits import LearnedLimit
 
 #: Stalls without useful work in between, after which a cell cannot start, link or work on its place.
 _STALLS = 2
-#: A start, or the silence in a heal, may last this many times as long as the longest earlier start or heal.
-SLOWEST = 3.0
 
 
 @old_members("recovery:PolicyMembers", "retry_delay_s")
@@ -102,22 +102,20 @@ class StartLimit:
     """
 
     def __init__(self, margin_s: float, longest_s: float) -> None:
-        self._margin_s = margin_s
-        self._longest_s = longest_s
-        self._slowest_s: float | None = None
+        self._limit = LearnedLimit(margin_s, longest_s)
         self._timeouts: Counter[int] = Counter()
 
     def observe(self, seconds: float) -> None:
         """Record a start that has succeeded."""
-        self._slowest_s = max(seconds, self._slowest_s or 0.0)
+        self._limit.observe(seconds)
         self._timeouts.clear()
 
     def check(self, cell: int, seconds: float) -> str:
         """Return why a start that has taken `seconds` so far must be abandoned, or ""."""
-        if seconds > self._longest_s:
-            return f"it did not start within {self._longest_s:g} s (--cell-start-timeout)"
-        slowest_s = self._slowest_s
-        if slowest_s is None or seconds <= (SLOWEST * slowest_s + self._margin_s) * 2 ** self._timeouts[cell]:
+        limit = self._limit
+        if seconds > limit.longest_s:
+            return f"it did not start within {limit.longest_s:g} s (--cell-start-timeout)"
+        if seconds <= limit.seconds(timeouts=self._timeouts[cell]):
             return ""
         self._timeouts[cell] += 1
-        return f"it did not start within {seconds:.0f} s, although earlier starts took at most {slowest_s:.0f} s"
+        return f"it did not start within {seconds:.0f} s, although earlier starts took at most {limit.slowest_s:.0f} s"

@@ -12,8 +12,9 @@ from megatron_rollout.sharding import BATCH_WIDE, split_train_data_by_dp
 from megatron_rollout.types import RolloutSpec
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.fleet import Cell, State
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.supervision.writes import await_writes
-from trainer_hooks.cells.train_group import Share, TrainGroup
+from trainer_hooks.cells.train_group import NoCellCanGoOn, Share, TrainGroup
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
 
 
@@ -114,7 +115,12 @@ class ModelGroup(TrainGroup):
 
     def train_step(self, step: Step, data: Mapping[str, Any], *, objective: str = "policy") -> dict[str, Any]:
         """Take one optimizer step on the live cells and return its metrics, or raise StepFailed or NoLiveCells."""
-        answers = self.train([step], data, lambda a, shard, number: a.train.remote(number, step, shard, objective))
+        try:
+            answers = self.train([step], data, lambda a, shard, number: a.train.remote(number, step, shard, objective))
+        except NoCellCanGoOn as error:  # The checkpoint needs new processes, and their budgets limit the restarts.
+            for cell in self.live:
+                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, str(error)))
+            raise
         return dict(answers[min(answers)][0])
 
     def logprobs(self, data: Mapping[str, Any], *, reference: bool = False) -> list[Any]:

@@ -1,0 +1,100 @@
+"""The GPUs under the cells of one fleet: what a death says about them, and whether a cell has got others.
+
+Two things prove a GPU faulty, and keep cells off it even if there is no spare: an error of the GPU's driver together
+with its rank, and non-finite gradients that stay with a cell. Every other failure only enters the ledger.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+from trainer_hooks.cells.supervision.cell import Cell
+from trainer_hooks.cells.supervision.hardware import Hardware, Slot, has_lost_node, place_of
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
+from trainer_hooks.cells.supervision.relocation import Named, Relocation
+
+
+class Places:
+    """Connects a fleet's cells with the run's `Relocation`.
+
+    Args:
+        named: Returns the fields that name a cell in the event log.
+    """
+
+    def __init__(self, hardware: Hardware, relocation: Relocation, named: Callable[[Cell], Named]) -> None:
+        self._hardware = hardware
+        self._relocation = relocation
+        self._named = named
+
+    def next_slots(self, cell: Cell) -> Sequence[Slot]:
+        """Return the GPUs on which the cell would start now."""
+        return (self._hardware.table or self._hardware).slots_of(cell.index)
+
+    def is_avoided(self, cell: Cell) -> bool:
+        """Return whether a restarted run should load its state elsewhere."""
+        return self._relocation.avoids(self.next_slots(cell))
+
+    def describe(self, cell: Cell, ranks: Sequence[int] = ()) -> str:
+        """See `Fleet.describe`."""
+        if named := self._hardware.describe(cell.index, ranks):
+            return named
+        hosts = sorted({host for rank, (host, _) in enumerate(cell.identities) if not ranks or rank in ranks})
+        owner = f"rank {', '.join(map(str, ranks))}" if ranks else "all ranks"
+        return f"the devices of {owner}" + (f" on {', '.join(hosts)}" if hosts else "")
+
+    def note_end(self, cell: Cell, cause: DeathCause | None) -> None:
+        """Record what a death says about the cell's GPUs, in the cell and in the ledger. A suspension has no cause."""
+        cell.failed_on = self._hardware.slots_of(cell.index)
+        # The heartbeats may have noticed a lost node before Ray did.
+        cell.suspect = cause is not None and _may_be_place(cell, cause) and not has_lost_node(cell.failed_on)
+        if cause is not None and cause.kind is DeathKind.CUT_OFF:
+            outcome = "cut_off"
+        elif cell.suspect:
+            outcome = "failed"
+        else:  # This end says nothing about the GPUs.
+            outcome = "stopped"
+        self._relocation.note(self._named(cell), cell.failed_on, outcome)
+        if cause is not None:
+            self._note_proof(cell, cause)
+
+    def _note_proof(self, cell: Cell, cause: DeathCause) -> None:
+        if cause.diagnosis.proves_gpu_faulty:
+            if cause.rank is not None:
+                cell.faulty_ranks = [cause.rank]
+            elif len(cell.failed_on or cell.actors) == 1:
+                cell.faulty_ranks = [0]
+        if cell.faulty_ranks:
+            gpus = place_of(slot for rank, slot in enumerate(cell.failed_on) if rank in cell.faulty_ranks)
+            self._relocation.exclude(self._named(cell), gpus, self.describe(cell, cell.faulty_ranks), str(cause))
+
+    def replace_lost(self, cell: Cell) -> None:
+        """See `Relocation.replace_lost`."""
+        if (table := self._hardware.table) is not None:
+            self._relocation.replace_lost(self._named(cell), table, table.span(cell.index))
+
+    def has_moved(self, cell: Cell) -> bool:
+        """Look for other GPUs for a cell that is given up, and return whether it has them."""
+        table = self._hardware.table
+        if table is None:
+            return False
+        span = table.span(cell.index)
+        if cell.suspect or table.known_faulty(cell.index):
+            ranks = [] if cell.cause is None or cell.cause.rank is None else [cell.cause.rank]
+            self._relocation.move(self._named(cell), table, span, cell.failed_on, ranks)
+        slots = table.get(span.start, len(span))
+        if slots is None:
+            return False
+        if place_of(slots) != place_of(cell.failed_on):
+            return True
+        # An operator may have lifted the exclusion through another role's cell.
+        return cell.retry_at == math.inf and not self._relocation.avoids(slots)
+
+
+def _may_be_place(cell: Cell, cause: DeathCause) -> bool:
+    """Return whether other GPUs could help against a death."""
+    if cause.may_be_gpu:
+        return True
+    # No leak explains a lack of memory in processes that have not worked yet. A stray process may hold it.
+    has_not_worked = cell.down_since < cell.died_at
+    return has_not_worked and cause.kind in (DeathKind.EXCEPTION, DeathKind.NEVER_STARTED)
