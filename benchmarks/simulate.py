@@ -2,14 +2,19 @@
 
 The simulation is in tests/fast/support/simulation. It needs one core, and no GPU, Ray cluster or RL framework. Each mode
 updates only its own keys of --output, and --resume continues the schedules where that file ends, after
-running its failing seeds again.
+running its failing seeds again. Slices of consecutive seeds can run side by side, each with its own --output, and --merge
+adds them up.
 
-A seed chooses up to 64 cells, a synchronous or an asynchronous script, and up to nine overlapping faults, one of which
+A seed chooses up to 64 cells, a synchronous or an asynchronous script, and up to ten overlapping faults, one of which
 may last. The weights must equal those of a fault-free run, no request may reach stale weights, only what a fault
 explains may be killed or excluded, and the run must return to its full size. Over hours of a lasting fault, it must
-keep 0.8 of the throughput that its working hardware allows. One schedule in fifty has a fault that all nodes share,
-that follows a cell, or that slows all starts. The run must then be back at full size within 30 minutes, two rollouts or ten
-times the cost of a try, and no cell may take more than two extra places.
+keep 0.8 of the throughput that its working hardware allows. One schedule in forty has a fault that all nodes share,
+that follows a cell, or that is easily misjudged. The run must then be back at full size within 30 minutes, two
+rollouts or ten times the cost of a try, and no cell may take more than two extra places.
+
+Every schedule then goes on for a calm day, in which the clock skips the time between two rollouts. The run must still be at
+its full size, unless a GPU is broken and has no spare. Training may have ended only for bad samples, with its restarts used
+up, or without a checkpoint. A start, a first weight update or a write that fails may end the run, as it does without cells.
 
 The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s.
 
@@ -22,6 +27,7 @@ from __future__ import annotations
 import argparse
 import gc
 import importlib
+import itertools
 import json
 import sys
 import time
@@ -33,71 +39,137 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests/fast/support"))
 
 #: The results are written after this many schedules.
-PIECE = 250
+PIECE = 100
 PLANTED_SCHEDULES = 300
-#: Of the schedules whose fault follows a cell, this share may end with a healthy place named as faulty.
+#: Of the schedules with a spare, this share may end with a healthy place named as faulty.
 MAX_FALSE_VERDICTS = 0.01
+#: Of the nodes that crash every half hour, this share must be named within a day.
+MIN_NAMED = 0.9
 
 
-def run(seeds: Sequence[int], earlier: dict[str, Any], default_timeouts: bool) -> dict[str, Any]:
-    """Run the schedules of `seeds`, and add them to the summary of the `earlier` ones."""
+def run(seeds: Sequence[int], default_timeouts: bool) -> dict[str, Any]:
+    """Run the schedules of `seeds`, and return their summary."""
     from simulation.plan import draw
-    from simulation.recovery_rules import FALSE_VERDICTS, WITHOUT_FAULTY_PLACE
     from simulation.world import simulate
 
-    counts = Counter(earlier.get("counts"))
-    by_cells = Counter({int(cells): count for cells, count in earlier.get("schedules_by_cells", {}).items()})
-    violations = dict(earlier.get("failing_seeds", {}))
-    throughputs = [earlier.get("lowest_throughput")]
-    virtual_s = 3600 * earlier.get("virtual_hours", 0)
-    cpu_s = earlier.get("cpu_ms_per_schedule", 0) * by_cells.total() / 1000 - time.process_time()
+    parts = []
     for seed in seeds:
+        began = time.process_time()
         outcome = simulate(seed, plan=draw(seed, default_timeouts))
-        counts += outcome.counts
-        counts["lasting faults watched for hours"] += outcome.throughput is not None
-        by_cells[outcome.cells] += 1
-        throughputs.append(outcome.throughput)
-        virtual_s += outcome.virtual_s
+        outcome.counts["lasting faults watched for hours"] += outcome.throughput is not None
         if outcome.violation:
-            violations[str(seed)] = outcome.violation
             print(f"seed {seed}: {outcome.violation.strip().splitlines()[-1]}", file=sys.stderr, flush=True)
+        part = {
+            "schedules": 1,
+            "default_timeouts": default_timeouts,
+            "first_seed": seed,
+            "failing_seeds": {str(seed): outcome.violation} if outcome.violation else {},
+            "lowest_throughput": outcome.throughput,
+            "schedules_by_cells": {outcome.cells: 1},
+            "virtual_hours": outcome.virtual_s / 3600,
+            "cpu_ms_per_schedule": 1000 * (time.process_time() - began),
+            "counts": outcome.counts,
+        }
+        parts.append(part)
+    return total(parts)
+
+
+def total(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Add up summaries."""
+    from simulation import recovery_rules as rules
+
+    counts: Counter[str] = Counter()
+    by_cells: Counter[int] = Counter()
+    failing = {}
+    for part in parts:
+        counts += Counter(part["counts"])
+        by_cells += Counter({int(cells): count for cells, count in part["schedules_by_cells"].items()})
+        failing |= part["failing_seeds"]
+    throughputs = [part["lowest_throughput"] for part in parts if part["lowest_throughput"] is not None]
+    cpu_ms = sum(part["cpu_ms_per_schedule"] * part["schedules"] for part in parts)
+
+    def share(part: str, whole: str) -> float:
+        return round(counts[part] / max(1, counts[whole]), 4)
+
     return {
         "schedules": by_cells.total(),
-        "violations": len(violations),
-        "default_timeouts": default_timeouts,
-        "first_seed": earlier.get("first_seed", seeds[0]),
-        "failing_seeds": violations,
-        "false_verdict_share": round(counts[FALSE_VERDICTS] / max(1, counts[WITHOUT_FAULTY_PLACE]), 4),
-        "lowest_throughput": min((round(one, 3) for one in throughputs if one is not None), default=None),
+        "violations": len(failing),
+        "default_timeouts": parts[0]["default_timeouts"],
+        "first_seed": parts[0]["first_seed"],
+        "failing_seeds": failing,
+        "false_verdict_share": share(rules.FALSE_VERDICTS, rules.WITHOUT_FAULTY_PLACE),
+        "late_false_verdict_share": share(rules.LATE_FALSE_VERDICTS, rules.WITH_SPARE),
+        "late_false_verdict_share_of_following_faults": share(rules.FALSE_VERDICTS, rules.FOLLOWING_WITH_SPARE),
+        "lowest_throughput": round(min(throughputs), 3) if throughputs else None,
         "schedules_by_cells": dict(sorted(by_cells.items())),
-        "virtual_hours": round(virtual_s / 3600, 1),
-        "cpu_ms_per_schedule": round(1000 * (cpu_s + time.process_time()) / by_cells.total(), 1),
+        "virtual_hours": round(sum(part["virtual_hours"] for part in parts), 1),
+        "cpu_ms_per_schedule": round(cpu_ms / by_cells.total(), 1),
         "counts": dict(sorted(counts.items())),
     }
+
+
+def report(summary: dict[str, Any]) -> bool:
+    print(json.dumps(summary, indent=1))
+    return not summary["violations"] and summary["late_false_verdict_share"] <= MAX_FALSE_VERDICTS
 
 
 def update(path: Path | None, results: dict[str, Any]) -> None:
     if path is not None:
         earlier = json.loads(path.read_text()) if path.exists() else {}
-        path.write_text(json.dumps(earlier | results, indent=1) + "\n")
+        unfinished = path.with_suffix(".tmp")  # An interruption must not cost the earlier pieces.
+        unfinished.write_text(json.dumps(earlier | results, indent=1) + "\n")
+        unfinished.replace(path)
 
 
 def schedules(args: argparse.Namespace) -> bool:
     summary = json.loads(args.output.read_text()) if args.resume and args.output.exists() else {}
+    default_timeouts = summary.get("default_timeouts", not args.short_timeouts)
     if failing := summary.get("failing_seeds"):
-        again = run([int(seed) for seed in failing], {}, not args.short_timeouts)
+        again = run([int(seed) for seed in failing], default_timeouts)
         summary |= {key: again[key] for key in ("violations", "failing_seeds")}
         update(args.output, summary)
     first = summary.get("first_seed", args.first_seed)
     seeds = range(first + summary.get("schedules", 0), first + args.schedules)
     deadline = time.monotonic() + args.seconds
     for at in range(0, len(seeds), PIECE):
-        summary = run(seeds[at : at + PIECE], summary, not args.short_timeouts)
+        piece = run(seeds[at : at + PIECE], default_timeouts)
+        summary = total([summary, piece]) if "schedules" in summary else piece
         update(args.output, summary)
         if time.monotonic() > deadline:
             break
-    print(json.dumps(summary, indent=1))
-    return not summary["violations"] and summary["false_verdict_share"] <= MAX_FALSE_VERDICTS
+    return report(summary)
+
+
+def merge(args: argparse.Namespace) -> bool:
+    parts = sorted((json.loads(path.read_text()) for path in args.merge), key=lambda part: part["first_seed"])
+    for earlier, later in itertools.pairwise(parts):
+        end = earlier["first_seed"] + earlier["schedules"]
+        if end != later["first_seed"]:
+            sys.exit(
+                f"error: a slice ends before seed {end}, but the next begins at {later['first_seed']}. Slices must be "
+                "consecutive, so finish an incomplete one with --resume."
+            )
+        if earlier["default_timeouts"] != later["default_timeouts"]:
+            sys.exit("error: only some slices have run with --short-timeouts. Merge those of one kind.")
+    summary = total(parts)
+    update(args.output, summary)
+    return report(summary)
+
+
+def crashing_node(args: argparse.Namespace) -> bool:
+    from simulation.plan import with_crashing_node
+    from simulation.recovery_rules import NAMED_IN_A_DAY
+    from simulation.world import simulate
+
+    seeds = range(args.first_seed, args.first_seed + args.crashing_node)
+    outcomes = [simulate(seed, plan=with_crashing_node(seed)) for seed in seeds]
+    failing = {str(outcome.seed): outcome.violation for outcome in outcomes if outcome.violation}
+    share = sum(outcome.counts[NAMED_IN_A_DAY] for outcome in outcomes) / len(seeds)
+    details = {"schedules": len(seeds), "first_seed": seeds[0], "failing_seeds": failing}
+    results = {"crashing_node_named_share": round(share, 3), "crashing_node": details}
+    update(args.output, results)
+    print(json.dumps(results, indent=1))
+    return share >= MIN_NAMED and not failing
 
 
 def lasting(args: argparse.Namespace) -> bool:
@@ -143,6 +215,8 @@ def main() -> int:
     mode.add_argument("--replay", type=int, metavar="SEED", help="Print one schedule's plan, warnings and events")
     mode.add_argument("--lasting", nargs="*", metavar="CASE", help="Run these faults of twelve hours, or all")
     mode.add_argument("--planted", action="store_true", help="Plant one bug at a time, and find it")
+    mode.add_argument("--crashing-node", type=int, metavar="N", help="Let a node crash every half hour in N schedules")
+    mode.add_argument("--merge", nargs="+", type=Path, metavar="FILE", help="Add up these slices")
     mode.add_argument("--resume", action="store_true", help="Add to the schedules in --output")
     parser.add_argument("--schedules", type=int, default=20_000)
     parser.add_argument("--short-timeouts", action="store_true", help="Use those of the tests and of --planted")
@@ -154,12 +228,22 @@ def main() -> int:
         parser.error("--resume needs --output")
     if args.planted:
         return int(not planted(args))
+    if args.merge:
+        return int(not merge(args))
     from simulation.patching import simulated
 
     gc.freeze()  # Collections would otherwise scan all of torch.
     gc.set_threshold(50_000)
+    if args.replay is not None:
+        chosen = replay
+    elif args.lasting is not None:
+        chosen = lasting
+    elif args.crashing_node:
+        chosen = crashing_node
+    else:
+        chosen = schedules
     with simulated(verbose=args.replay is not None):
-        return int(not (replay if args.replay is not None else schedules if args.lasting is None else lasting)(args))
+        return int(not chosen(args))
 
 
 if __name__ == "__main__":

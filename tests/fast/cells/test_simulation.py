@@ -19,10 +19,10 @@ from simulation.world import simulate
 
 from trainer_hooks import ledger, run_base
 from trainer_hooks.cells.membership import Membership
+from trainer_hooks.cells.retries import Retries
 from trainer_hooks.cells.supervision import calls, health
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
-from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.driver import run
 from trainer_hooks.frameworks.servers import routing
@@ -78,6 +78,15 @@ EXPECTED = {
     "storage-down-with-wait": {"death by exit": 1, "quorums without the same bits": 0},
     "storage-down-beyond-the-wait": {"death by exit": 1, "quorums without the same bits": 1},
     "node-crashes": {"death by exit": 6, "gpus_excluded": 1},
+    "nan-in-turn": {"death by non_finite_gradients": 24},
+    "storage-hangs": {"death by stalled_save": 1},
+    "one-gpu-of-four-nodes": {"death by exit": 1, "gpus_excluded": 1},
+    "bad-hours": {"death by exit": 0},
+    "gpu-is-occupied": {"death by exception": 6, "gpus_excluded": 1},
+    "gpu-is-occupied-with-wait": {"death by exception": 6, "gpus_excluded": 1},
+    "message-varies": {"death by exception": 1},
+    "all-cells-leak": {"restarts": 1},
+    "ecc-in-the-last-cell": {"death by exception": 1, "gpus_excluded": 1, "restarts": 1},
 }
 
 
@@ -141,9 +150,9 @@ REVERTED = {
         "taken for a crash",
     ),
     "replace a cell whose error stays with it": (
-        (TrainGroup, "_note_errors", lambda *_: None),
+        (Retries, "_stays_with", lambda *_: False),
         {"worn"},
-        "fails whenever it is tried",
+        "a needless restart",
     ),
 }
 

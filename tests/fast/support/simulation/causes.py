@@ -1,5 +1,7 @@
 """Faults whose cause is not one broken node: those that all nodes share, that recur, or that a restart cures."""
 
+import itertools
+
 import torch
 
 from simulation import kernel
@@ -10,6 +12,7 @@ _WEAR = (
     lambda: torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.16 GiB"),
     lambda: torch.distributed.DistBackendError(f"{_NCCL}Cuda failure 2 'out of memory'"),
     lambda: torch.AcceleratorError("CUDA error: an illegal memory access was encountered"),
+    lambda: OSError(24, "Too many open files", "/tmp/tmp" + "".join(kernel.current.rng.choices("abcdefghij", k=8))),
 )
 
 
@@ -111,6 +114,51 @@ def _worn(world, fault):
         state.wear = _WEAR[int(1000 * fault.target) % len(_WEAR)]
 
 
+def _all_worn(world, fault):
+    """All cells run the same code, so they have leaked alike."""
+    for state in world.cell_states.values():
+        world.rules.harm(state)
+        state.wear = _WEAR[int(1000 * fault.target) % len(_WEAR)]
+
+
+def _occupied(world, fault):
+    """A stray process holds memory on one node, so every step there fails, also in new processes."""
+    if state := world.cell_states.get(_index(world, fault)):
+        state.workers[0].node.faults["occupied"] = kernel.now() + fault.duration_s
+
+
+def _nan_in_turn(world, fault):
+    """At regular times one gradient is not finite, and that of the retry is. It hits the cells in turn, on any GPUs."""
+    turns = itertools.cycle(range(world.plan.cells))
+
+    def strike():
+        if state := world.cell_states.get(next(turns)):
+            state.workers[0].actor.mishaps.add("nan_once")
+
+    for delay_s in range(0, int(fault.duration_s), int(fault.period_s)):
+        kernel.current.later(delay_s, strike)
+
+
+def _storage_hangs(world, fault):
+    """The checkpoints' storage hangs, and a process that writes to it cannot exit until it is back."""
+    world.storage.fail("stalled", fault.duration_s)
+    world.writers_stuck_until = kernel.now() + fault.duration_s
+
+
+def _spare_lost(world, fault):
+    """A node crashes for a while. Much later, its cell loses the node to which it has gone, and no other one joins."""
+    index = _index(world, fault)
+    first = world.cell_states[index].workers[0].node
+    _node_crashes(world, fault)
+
+    def lose():
+        node = world.cell_states[index].workers[0].node
+        if node is not first:
+            world.lose_node(node)
+
+    kernel.current.later(fault.duration_s, lose)
+
+
 def _drivers_crash(world, fault):
     """All cells crash in their next step, under this driver and under the next few."""
     world.doomed_drivers = world.counts["drivers"] + kernel.current.rng.randrange(6)
@@ -128,5 +176,10 @@ INJECT = {
     "node_crashes": _node_crashes,
     "crashes_twice": _crashes_twice,
     "worn": _worn,
+    "all_worn": _all_worn,
+    "occupied": _occupied,
+    "nan_in_turn": _nan_in_turn,
+    "storage_hangs": _storage_hangs,
+    "spare_lost": _spare_lost,
     "drivers_crash": _drivers_crash,
 }

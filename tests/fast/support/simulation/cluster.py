@@ -26,6 +26,22 @@ class Node:
         self.faults = {}
         #: The processes that have not exited, by pid.
         self.workers = {}
+        self._repaired_gpus = set()
+        self._repaired_faults = set()
+
+    def repair(self):
+        self._repaired_gpus.update(self.faulty)
+        self._repaired_faults.update(self.faults)
+        self.faulty.clear()
+        self.faults.clear()
+
+    def was_faulty(self, gpu):
+        return gpu in self.faulty or gpu in self._repaired_gpus
+
+    @property
+    def past_faults(self):
+        """The kinds of all faults that the whole node has ever had."""
+        return self._repaired_faults.union(self.faults)
 
     def has(self, *kinds, within_s=0.0):
         return bool(self.faults) and any(self.faults.get(kind, -1e9) > kernel.now() - within_s for kind in kinds)
@@ -46,6 +62,7 @@ class Worker(Process):
 
     Attributes:
         exit_s: How long the process keeps its GPU after it was killed.
+        stuck_until: It cannot exit before then.
         late_until: Replies are held back until then.
         resets: How many of the next calls end with a broken connection, although they run.
     """
@@ -58,6 +75,7 @@ class Worker(Process):
         self.pid = next(cluster.numbers)
         self.actor = None
         self.exit_s = 0.0
+        self.stuck_until = 0.0
         self.late_until = 0.0
         self.resets = 0
         self.was_unreachable = False
@@ -122,6 +140,7 @@ class Worker(Process):
     def kill(self):
         if not self.dead:
             self.dead = True
+            self.exit_s = max(self.exit_s, self.stuck_until - kernel.now())
             kernel.current.later(self.exit_s, self.exit)
         self.report_death()
 

@@ -113,6 +113,11 @@ def _bad_sample(world, state, worker, seconds):
         world.bad_row = kernel.current.rng.randrange(world.plan.samples_per_step)
 
 
+def _bad_input(world, state, worker, seconds):
+    if world.bad_input is None:
+        world.bad_input = kernel.current.rng.randrange(world.plan.samples_per_step)
+
+
 def _in_next_step(mishap):
     return lambda world, state, worker, seconds: worker.actor.mishaps.add(mishap)
 
@@ -124,13 +129,9 @@ def _slow_exit(world, state, worker, seconds):
 
 
 def _node_lost(world, state, worker, seconds):
-    if not worker.node.is_up:
-        return
-    for neighbor in worker.node.workers.values():
-        if neighbor.actor is not None:
-            neighbor.actor.cell_state.harmed = True
-    world.cluster.lose_node(worker.node, notice_s=kernel.current.rng.uniform(0, 30))
-    kernel.current.later(seconds, world.cluster.add_node)
+    if worker.node.is_up:
+        world.lose_node(worker.node)
+        kernel.current.later(seconds, world.cluster.add_node)
 
 
 def _faulty_gpu(kind):
@@ -138,6 +139,12 @@ def _faulty_gpu(kind):
         worker.node.faulty[worker.gpu] = kind
 
     return fail
+
+
+def _ecc_abort(world, state, worker, seconds):
+    """A GPU fails and takes its process along, so that only the replacement's start reports the error."""
+    worker.node.faulty[worker.gpu] = "cuda_error"
+    worker.actor.crash()
 
 
 def _suspend(world, state, worker, seconds):
@@ -214,14 +221,16 @@ _ON_CELLS = {
     "node_lost": _node_lost,
     "cuda_error": _faulty_gpu("cuda_error"),
     "nan": _faulty_gpu("nan"),
+    "ecc_abort": _ecc_abort,
     "suspend": _suspend,
     "out_of_memory": _out_of_memory,
     "connections_reset": _connections_reset,
     "link_outage": _link_outage,
     "failed_heal": _failed_heal,
     "bad_sample": _bad_sample,
+    "bad_input": _bad_input,
     **{
         kind: _in_next_step(kind)
-        for kind in ("failed_all_reduce", "raises", "missed_commit", "diverged", "wrong_times")
+        for kind in ("failed_all_reduce", "raises", "missed_commit", "diverged", "wrong_times", "nan_once")
     },
 }

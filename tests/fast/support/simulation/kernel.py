@@ -67,6 +67,10 @@ class Kernel:
         """Call a function that does not block, outside any thread."""
         heapq.heappush(self._timers, (self.now + delay_s, next(self._order), callback, None))
 
+    def skip(self, seconds):
+        """Let time pass in which nothing runs. Every wait that ends within it ends at once, and in order."""
+        self.now += seconds
+
     def block(self, waiters=(), timeout_s=None):
         """Suspend the running thread until `wake` is called on one of the lists `waiters`, or until the timeout."""
         if self.stopped:
@@ -114,7 +118,9 @@ class Kernel:
                 if switches > MAX_SWITCHES_PER_INSTANT:
                     self.error = AssertionError("threads spin without waiting")
             elif self._timers and self._timers[0][0] <= until_s:
-                self.now, _, target, wakeups = heapq.heappop(self._timers)
+                due, _, target, wakeups = heapq.heappop(self._timers)
+                if due > self.now:
+                    self.now = due
                 switches = 0
                 if wakeups is None:
                     target()

@@ -50,9 +50,9 @@ CASES = {
 }
 
 
-def _common(kind, hours, *, step_s=120.0, wait=False, period_s=0.0, **layout):
+def _common(kind, hours, *, step_s=120.0, wait=False, period_s=0.0, target=0.99, **layout):
     """A fault that begins in the fourth rollout. Rollouts generate for 300 s and train for `step_s` seconds."""
-    plan = _plan(Fault(kind, "generate", 3, 1.0, 3600.0 * hours, 0.99, period_s), **layout)
+    plan = _plan(Fault(kind, "generate", 3, 1.0, 3600.0 * hours, target, period_s), **layout)
     plan.options.update(on_cell_failure="wait" if wait else "continue", **RARE_HEARTBEATS)
     return replace(plan, step_s=step_s, samples_per_step=8 * plan.cells, watched_s=3600.0 * hours)
 
@@ -68,13 +68,22 @@ COMMON = {
     "fabric-errors-45-min-a-spare": _common("fabric_fails", 0.75, cells=4, spares=1),
     "fabric-errors-90-min-a-spare": _common("fabric_fails", 1.5, cells=4, spares=1),
     "fabric-3-hours-a-spare": _common("fabric_stalls", 3, spares=1),
-    "process-leaks": _common("worn", 0.5, cells=4),
+    "process-leaks": _common("worn", 0.5, cells=4, target=0.9925),
     "servers-crash": _common("servers_crash", 24, period_s=1800.0, spares=8, colocate=True),
     "crashes-twice": _common("crashes_twice", 1.5, spares=0, step_s=900.0),
     "crashes-twice-a-spare": _common("crashes_twice", 3, spares=1),
     "storage-down-with-wait": _common("storage_down", 1 / 6, spares=0, wait=True),
     "storage-down-beyond-the-wait": _common("storage_down", 1.5, spares=0, wait=True),
     "node-crashes": _common("node_crashes", 24, period_s=1800.0),
+    "nan-in-turn": _common("nan_in_turn", 24, period_s=3600.0, cells=4),
+    "storage-hangs": _common("storage_hangs", 2.5, spares=0),
+    "one-gpu-of-four-nodes": replace(_common("ecc_abort", 0), cell_size=8, replaces_gpus=False),
+    "bad-hours": _common("cell_crashes", 1.5, period_s=240.0),
+    "gpu-is-occupied": _common("occupied", 4, step_s=600.0),
+    "gpu-is-occupied-with-wait": _common("occupied", 4, cells=4, wait=True),
+    "message-varies": _common("worn", 0.5, cells=4, target=0.9915),  # The target also chooses the error.
+    "all-cells-leak": _common("all_worn", 0, target=0.0),
+    "ecc-in-the-last-cell": _common("cuda_error", 0, cells=1),
 }
 
 

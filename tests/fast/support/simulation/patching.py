@@ -17,7 +17,7 @@ from megatron_rollout.threads import Threads
 from simulation import cluster, kernel, ranks, servers
 from trainer_hooks import log, run_base
 from trainer_hooks.cells.ranks import rank
-from trainer_hooks.cells.supervision import health, remote_exits
+from trainer_hooks.cells.supervision import health, remote_exits, stacks, writes
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.frameworks import actor_start
 from trainer_hooks.frameworks.checkpoints import restart
@@ -80,8 +80,11 @@ def simulated(verbose=False):
         groups = ("placement_group", "placement_group_table", "remove_placement_group")
         replace(ray.util, get_node_ip_address=lambda: "driver", **{name: _of_cluster(name) for name in groups})
         replace(ray_utils, forbid_automatic_start=lambda: None, local_pids=lambda _: [])
+        stack.enter_context(mock.patch.object(type(ray_utils.ray), "__getattr__", ray.__getattribute__))  # For speed.
         replace(health, local_pids=lambda _: [])
         replace(remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_actors, local_pids=lambda _: []))
+        replace(stacks, _dump_here=lambda pids: dict.fromkeys(pids, '  File "ranks.py", line 1 in work'))
+        replace(writes, _storage_answers=lambda directories: world.storage.answers())
         replace(rank, CrossCellGroup=ranks.Link, send_state=ranks.send_state, receive_state=ranks.receive_state)
         replace(rank, synchronize=lambda: None, fault_point=lambda name: None, _PROBE_ELEMENTS=1)
         replace(restart, os=SimpleNamespace(environ=_Current("environment")))

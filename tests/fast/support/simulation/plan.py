@@ -1,5 +1,6 @@
 """What a seed decides: the layout, the options, the durations and the faults."""
 
+import itertools
 import math
 import random
 from dataclasses import dataclass, field, replace
@@ -23,6 +24,11 @@ FAULTS = {
     **dict(server_killed=5, all_servers_killed=4, server_hangs=2, replacement_server_hangs=2, server_loses_update=2),
     **dict(router_killed=1, router_paused=2, router_loses_changes=2),
 }
+#: Faults whose cause is easily misjudged. One of them joins this share of the schedules.
+MISLEADING = "all_worn", "occupied", "nan_once", "ecc_abort", "bad_input"
+_MISLEADING = 0.15
+#: The faults that break a GPU for good.
+BROKEN_GPU = "cuda_error", "nan", "ecc_abort"
 #: The faults of a node that last until an operator repairs it.
 LASTING = (
     *("link_stalls", "link_fails", "rendezvous_stalls", "heals_stall", "starts_hang", "starts_fail"),
@@ -30,17 +36,18 @@ LASTING = (
     *("server_starts_hang", "server_starts_fail", "server_rejects", "server_copies_hang"),
 )
 #: Faults that all nodes share for a while, and faults that follow a cell or a server to any node.
-SHARED = "fabric_stalls", "fabric_fails", "storage_down"
-FOLLOWING = "cell_crashes", "cell_hangs", "cell_cannot_start", "servers_crash"
+SHARED = "fabric_stalls", "fabric_fails", "storage_down", "storage_hangs"
+FOLLOWING = "cell_crashes", "cell_hangs", "cell_cannot_start", "servers_crash", "nan_in_turn"
 #: The faults that are watched with the default timeouts, and their weights.
 CAUSES = dict(fabric_stalls=2, fabric_fails=1, storage_down=2, slow_starts=1, node_crashes=1)
 CAUSES |= dict(cell_crashes=4, cell_hangs=1, cell_cannot_start=1, servers_crash=2)
+CAUSES |= dict(nan_in_turn=1, storage_hangs=1, occupied=1, spare_lost=1)
 _WITH_DEFAULTS = *CAUSES, "worn", "crashes_twice", "slow_cell"
 #: The shares of the schedules in which a lasting fault overlaps with others, in which it is watched alone for hours,
 #: and which have one of the causes.
 _OVERLAPPING = 0.05
 _WATCHED = 0.008
-_CAUSES = 0.02
+_CAUSES = 0.025
 #: The product's defaults. With `RARE_HEARTBEATS`, a silent cell is found after the same 60 s.
 DEFAULT_TIMEOUTS = dict(
     heartbeat_misses=12,
@@ -95,11 +102,19 @@ class Plan:
     watched_s: float = 0.0
     #: The factor by which the durations of its faults were stretched.
     stretch: float = 1.0
+    #: Whether spare nodes join after a GPU has broken.
+    replaces_gpus: bool = True
+    #: For how long the run goes on once it is back at its full size after the last fault.
+    calm_s: float = 24 * 3600.0
     _weights: list = field(default_factory=lambda: [INITIAL_WEIGHTS], init=False, repr=False)
 
     @property
     def gpus(self):
         return self.cells * self.cell_size + (0 if self.options["colocate"] else self.servers)
+
+    @property
+    def nodes_per_cell(self):
+        return math.ceil(self.cell_size / self.gpus_per_node)
 
     @property
     def cause(self):
@@ -234,7 +249,13 @@ def _draw(seed):
     )
     if 0.5 < mode < 0.5 + _CAUSES and 1 < cells <= 16:
         return _with_cause(plan, rng)
-    return _watched(plan, lasting, rng) if mode > 1 - _WATCHED and 1 < cells <= 8 else plan
+    if mode > 1 - _WATCHED and 1 < cells <= 8:
+        return _watched(plan, lasting, rng)
+    plan = replace(plan, replaces_gpus=rng.random() < 0.5)
+    if rng.random() < _MISLEADING:
+        added = replace(faults[0], kind=rng.choice(MISLEADING), delay_s=rng.uniform(0, 8), target=rng.random())
+        plan = replace(plan, faults=(*faults, added))
+    return plan
 
 
 def _watched(plan, fault, rng):
@@ -253,18 +274,26 @@ def _watched(plan, fault, rng):
 
 
 def _with_cause(plan, rng):
-    """Let one of the causes last for up to four hours, with the default timeouts and rollouts as long as real ones."""
+    """Let one of the causes last for up to six hours, with the default timeouts and rollouts as long as real ones."""
     (kind,) = rng.choices(list(CAUSES), list(CAUSES.values()))
     period_s = rng.uniform(1000, 2500) if kind == "cell_hangs" else rng.uniform(100, 900)
     duration_s = rng.uniform(300, rng.choice((1800, 7200)))
     if kind in ("cell_crashes", "servers_crash", "node_crashes", "cell_hangs"):
         duration_s = min(4 * 3600.0, rng.uniform(10, 30) * period_s)
+    elif kind == "nan_in_turn":
+        period_s = rng.uniform(900, 1800)
+        duration_s = 4 * 3600.0
+    elif kind == "storage_hangs":
+        duration_s = rng.uniform(1, 3.5) * 3600.0
+    elif kind == "spare_lost":
+        period_s = rng.uniform(300, 600)
+        duration_s = 6 * 3600.0
     return replace(
         plan,
         options=plan.options | DEFAULT_TIMEOUTS | RARE_HEARTBEATS | dict(max_cell_restarts=rng.choice((2, 5))),
         servers=2 if kind == "servers_crash" else rng.choice((0, 0, 2)),
         gpus_per_node=plan.cell_size,
-        spare_nodes=rng.choice((0, 1, 4, 8)),
+        spare_nodes=1 if kind == "spare_lost" else rng.choice((0, 1, 4, 8)),
         steps=1,
         samples_per_step=4 * plan.cells,
         start_s=rng.uniform(20, 100),
@@ -274,4 +303,20 @@ def _with_cause(plan, rng):
             Fault(kind, rng.choice(("generate", "train")), 2, rng.uniform(0, 20), duration_s, rng.random(), period_s),
         ),
         watched_s=duration_s,
+    )
+
+
+def with_crashing_node(seed):
+    """Return a plan in which whatever trains on one node crashes every half hour on average, for good."""
+    rng = random.Random(seed)
+    plan = next(one for one in map(_draw, itertools.count(1000 * seed)) if 1 < one.cells <= 4)
+    watched_s = 8 * 3600.0  # By then the cell has left the node, and the rest of the day is calm.
+    return replace(
+        _with_cause(plan, rng),
+        options=plan.options | DEFAULT_TIMEOUTS | RARE_HEARTBEATS | dict(max_cell_restarts=5),
+        servers=0,
+        spare_nodes=rng.choice((1, 2, 4)),
+        faults=(Fault("node_crashes", "generate", 2, 0.0, math.inf, rng.random(), 1800.0),),
+        watched_s=watched_s,
+        calm_s=15 * 3600.0,
     )

@@ -37,7 +37,7 @@ BUGS = {
         "        if not errors:\n            nbytes = sum(moved[cell.index])",
         "        if cell.index not in errors or source.index in errors:\n            nbytes = 0",
     ),
-    "shares are not rotated": ("cells/train_group.py", "self._rotation += self._nonfinite.rotate_shares", "pass"),
+    "shares are not rotated": ("cells/retries.py", "self.rotation += 1", "pass", "nan"),
     "the router gets servers before their weights": (
         "frameworks/servers/supervisor.py",
         "processes = [server.process for server in self._in(ServerState.SERVING)]",
@@ -65,8 +65,8 @@ BUGS = {
     ),
     "a place is named although the spare fails as often": (
         "ledger.py",
-        "_chance(count, extent, *tallies[best])",
-        "_chance(count, extent, 0, tallies[best][1])",
+        "if chance < _CHANCE:",
+        "if True:",
         "cell_crashes",
     ),
     "the smallest connected part goes on": (
@@ -104,6 +104,42 @@ BUGS = {
         "frameworks/checkpoints/resume.py",
         'self.version = max(self.version, event.get("version", 0))',
         "pass",
+    ),
+    "a retried update skips a cell that has a new server": (
+        "frameworks/driver/weight_update.py",
+        "self._done.difference_update(changed)",
+        "pass",
+        "server_killed",
+    ),
+    "a failed update is retried over the old connection": (
+        "frameworks/driver/weight_update.py",
+        "self._connections.update(dict.fromkeys(failed))",
+        "pass",
+        "server_pushes_fail",
+    ),
+    "a verdict by chance counts as a proof": (
+        "ledger.py",
+        'if "chance" not in event.fields:',
+        "if True:",
+        "spare_lost",
+    ),
+    "GPUs that a cell has left are never used again": (
+        "cells/supervision/relocation.py",
+        "table.release(old)",
+        "pass",
+        "spare_lost",
+    ),
+    "the failures of servers are not recorded": (
+        "frameworks/driver/pool.py",
+        '"failed" if slots == place else "stopped"',
+        '"stopped"',
+        "server_starts_fail",
+    ),
+    "the shares stay rotated after a batch": (
+        "cells/train_group.py",
+        "        finally:\n            self._retries = Retries()",
+        "        finally:\n            self._retries.left_out.clear()",
+        "raises",
     ),
 }
 

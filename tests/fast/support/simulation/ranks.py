@@ -6,6 +6,7 @@ import math
 from collections import Counter, defaultdict
 
 import ray
+import torch
 from ray.exceptions import ActorDiedError, RayTaskError
 
 from simulation import cluster, kernel
@@ -22,6 +23,7 @@ INITIAL_WEIGHTS = 1
 LINK_FAULTS = "link_stalls", "link_fails", "rendezvous_stalls"
 #: The longest micro-batch, in seconds.
 _MICRO_BATCH_S = 15.0
+_OCCUPIED = "CUDA out of memory. Tried to allocate 290.00 MiB. Process 4711 has 30.00 GiB memory in use."
 
 
 def gradient_of(rollout, rows):
@@ -162,6 +164,10 @@ class CellState:
         return any(worker.node.has(*faults, within_s=within_s) for worker in self.workers)
 
     @property
+    def has_faulty_gpu(self):
+        return any(worker.gpu in worker.node.faulty for worker in self.workers)
+
+    @property
     def holds_state(self):
         return all(not worker.dead and worker.actor.weights is not None for worker in self.workers)
 
@@ -183,6 +189,7 @@ class Rank(CellRank):
         self._collectives = Counter()
         self._unfinalized = None
         self._connected = []
+        self._has_failed_to_send = False
 
     @ray.method(concurrency_group="health")
     def identity(self):
@@ -225,6 +232,9 @@ class Rank(CellRank):
         if world.storage.has("outage") or world.storage.has("absent"):
             raise InjectedError("the model directory cannot be read")
         world.rules.check_gpu_is_free(self.worker)
+        neighbors = self.worker.node.workers.values()
+        if any(one.dead and one.gpu == self.worker.gpu and one.stuck_until > kernel.now() for one in neighbors):
+            raise torch.OutOfMemoryError(_OCCUPIED)
         if self.worker.node.has("starts_fail") or (
             place.index == world.cannot_start[0] and kernel.now() < world.cannot_start[1]
         ):
@@ -293,6 +303,11 @@ class Rank(CellRank):
             raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
         if self.cell_state.wear is not None:
             raise self.cell_state.wear()
+        if node.has("occupied"):
+            self.world.rules.harm(self.cell_state)
+            raise torch.OutOfMemoryError(_OCCUPIED)
+        if self.world.bad_input in rows:
+            raise ValueError("a sample has no response")
         if node.has("steps_hang"):
             self.world.rules.harm(self.cell_state)
             self.hangs = True
@@ -328,6 +343,9 @@ class Rank(CellRank):
         own = rows[self.rank :: plan.dp] if self.rank < plan.dp else ()
         gradient = [self.in_cell(number, gradient_of(position[0], own))]
         self._nonfinite = self._gpu_fault == "nan" or world.bad_row in own
+        if self.happens("nan_once"):
+            world.rules.harm(self.cell_state)
+            self._nonfinite = True
         if self.in_cell(number, self._nonfinite):
             self.fail(RuntimeError("a gradient is not finite"))
             with contextlib.suppress(GroupError):
@@ -354,10 +372,14 @@ class Rank(CellRank):
     def _connect(self, servers, may_connect):
         """Both ends must have left their earlier process group, because its name is reused."""
         if servers == self._connected:
+            self.world.violate_if(
+                servers and self._has_failed_to_send, "a cell sends over a connection that has failed"
+            )
             return
         self.world.violate_if(not may_connect, "a cell sends to servers that it is not connected to")
         self.world.violate_if(self._connected, "a cell connects to servers without leaving its earlier ones")
         self._connected = servers
+        self._has_failed_to_send = False
         for server in servers if self.rank == 0 else ():
             self.world.violate_if(server.is_connected and server.alive, "a server joins a second process group")
             server.is_connected = True
@@ -368,19 +390,38 @@ class Rank(CellRank):
             for server in servers:
                 server.is_paused = True
             self.work(1.0)
-            if any(server.hangs for server in servers):
-                kernel.sleep(20.0)
-            is_refused = not all(server.accepts_weights for server in servers)
+            is_refused = not self._await_servers(servers) or not all(server.accepts_weights for server in servers)
             if self.in_cell("refit", is_refused or bool(servers and self.worker.node.has("server_pushes_fail"))):
+                self._has_failed_to_send = True
                 # The broadcast fails, or the call to the server's actor. Ray then passes that actor's death on.
                 cause = kernel.current.rng.choice((ConnectionError("the broadcast failed"), ActorDiedError()))
                 raise RayTaskError("push", "", cause, "rank", 1, "").as_instanceof_cause()
             for server in servers if self.rank == 0 else ():
                 server.receive(version, self.weights)
 
+    def _await_servers(self, servers):
+        """Wait as `EngineGuard` does, and return whether the servers have answered."""
+        self._update_is_aborted = False
+        for server in servers:
+            server.begin_command("update")
+        deadline = kernel.now() + 0.8 * self.timeouts.last_cell_s
+        while any(server.hangs for server in servers) and all(server.alive for server in servers):
+            if self._update_is_aborted or kernel.now() > deadline:
+                return False
+            kernel.sleep(2.0)
+        return True
+
+    @ray.method(concurrency_group="health")
+    def abort_update(self, reason):
+        self._update_is_aborted = True
+
+    def _is_compiling(self):
+        return False
+
     def save_model(self, rollout_id, force_sync, keep_checkpoint=False):
         storage = self.world.storage
         weights = self.weights
+        self.worker.stuck_until = self.world.writers_stuck_until
         with self.phase("save"):
             self._finalize(blocking=True)
             if not keep_checkpoint:
@@ -455,6 +496,11 @@ class Cells(UpdatingCells):
 
     def _sender(self):
         return Pushes(self, self._world.plan.independent_senders)
+
+    def split(self, data, cells, weights=None):
+        shares = super().split(data, cells, weights)
+        self._world.rules.note_split(shares)
+        return shares
 
     def fetch(self, rollout_data_ref):
         return rollout_data_ref

@@ -1,7 +1,7 @@
 """What must hold of restarts, moves and verdicts. These rules count for themselves, and do not read the product's ledger."""
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 
 from simulation import kernel
@@ -12,6 +12,12 @@ RETURN_S = 1800.0
 #: The counts from which `benchmarks/simulate.py` takes the share of false verdicts.
 WITHOUT_FAULTY_PLACE = "schedules whose fault follows a cell"
 FALSE_VERDICTS = "of those, ended with a healthy place named"
+#: The same for the schedules with a spare node, because no other can name a place by chance.
+WITH_SPARE = "schedules with a spare"
+LATE_FALSE_VERDICTS = "schedules with a spare that name a healthy place after the calm day"
+FOLLOWING_WITH_SPARE = "schedules with a spare whose fault follows a cell"
+#: The count of the nodes that crash and are named within a day of their fault's beginning.
+NAMED_IN_A_DAY = "nodes that crash now and then, named within a day"
 
 
 @dataclass
@@ -37,6 +43,7 @@ class RecoveryRules:
         self._try_s = 0.0
         self._probes_at = []
         self._trained_at = None
+        self._fault_began = math.inf
         self.note_operator()
         self.note_driver(resumes=False)
 
@@ -47,6 +54,9 @@ class RecoveryRules:
         self._stays = defaultdict(list)
         self._started_at = {}
         self._down_since = {}
+        #: By cell, how often it was killed for an error in this batch.
+        self._errors = Counter()
+        self._failed_servers = set()
         self._versions_sent = self._earlier_versions = self._versions_sent if resumes else 0
 
     # The launcher restarts a run only so often.
@@ -99,6 +109,11 @@ class RecoveryRules:
             self._down_since.setdefault(event["cell"], kernel.now())
         if event.kind == "cell_dead" and event["side"] == "trainer":
             self.note_failure(owner)
+            self._errors[event["cell"]] += event["cause"] in ("exception", "non_finite_gradients")
+        elif event.kind == "place" and event["side"] == "rollout" and event["outcome"] == "failed":
+            self._failed_servers.add(event["cell"])
+        elif event.kind == "cell_given_up" and event["side"] == "rollout":
+            self._violate_if(event["cell"] not in self._failed_servers, "the log lacks the failures of a server")
         elif event.kind == "cell_given_up" and event["side"] == "trainer" and self.plan.cause:
             for stay in self._stays[owner][-1:]:
                 is_due = stay.failures > self.plan.options["max_cell_restarts"] or stay.in_a_row > 1
@@ -130,6 +145,7 @@ class RecoveryRules:
         if not any(fault.kind == "suspend" for fault in self.plan.faults):
             since = kernel.now() - self.plan.args(self.world.storage).cell_start_timeout
             early = [cell for cell in missing if self._down_since.get(cell, -math.inf) > since + 1.0]
+            early = [cell for cell in early if self._errors[cell] < 2]  # One that fails again stays out of the batch.
             self._violate_if(early, f"a step does not wait for the cells {early} for the documented time")
 
     def _check_control(self, owner, places):
@@ -142,28 +158,45 @@ class RecoveryRules:
         self._violate_if(named and not has_control, "GPUs are named as faulty although the spare fails as often")
 
     def count_verdicts(self, events):
-        named = set()
+        """Count what the log names as faulty at the end of the calm day."""
+        named_at = {}
         for event in events:
             places = set(map(tuple, event.get("places", ())))
             if event.kind == "gpus_excluded":
-                named |= places
+                named_at |= dict.fromkeys(places, event)
             elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
-                named -= places
+                named_at = {gpu: why for gpu, why in named_at.items() if gpu not in places}
         counts = self.world.counts
+        if self.plan.spare_nodes:
+            counts[WITH_SPARE] += 1
+            counts[FOLLOWING_WITH_SPARE] += self.plan.cause in FOLLOWING
+            counts[LATE_FALSE_VERDICTS] += any(map(self._is_healthy, named_at.values()))
         if self.plan.cause in FOLLOWING:
             counts[WITHOUT_FAULTY_PLACE] += 1
-            counts[FALSE_VERDICTS] += bool(named)
+            counts[FALSE_VERDICTS] += bool(named_at)
         elif self.plan.cause == "node_crashes":
-            counts["nodes that crash now and then, named"] += bool(named)
-        self._violate_if(self.plan.cause in SHARED and named, "GPUs are named as faulty after a fault that all share")
+            counts["nodes that crash now and then, named"] += bool(named_at)
+            in_time = [event for event in named_at.values() if event.time <= self._fault_began + 24 * 3600.0]
+            counts[NAMED_IN_A_DAY] += not all(map(self._is_healthy, in_time))
+        self._violate_if(
+            self.plan.cause in SHARED and named_at, "GPUs are named as faulty after a fault that all share"
+        )
+
+    def _is_healthy(self, exclusion):
+        """Return whether no fault has ever belonged to the GPUs that an event names, or to their nodes."""
+        nodes = {node.id: node for node in self.world.cluster.machines}
+        has_fault = any(nodes[node].was_faulty(gpu) or nodes[node].past_faults for node, gpu in exclusion["places"])
+        return self.plan.cause in SHARED or not has_fault
 
     # The run returns to its full size.
 
     def watch(self, fault):
-        if fault.kind in (*SHARED, "cell_cannot_start"):
+        self._fault_began = kernel.now() + fault.delay_s
+        if fault.kind in (*SHARED, "cell_cannot_start", "occupied"):
             self._fault_ends = kernel.now() + fault.delay_s + fault.duration_s
 
     def note_training(self, seconds):
+        self._errors.clear()
         if self._trained_at is not None:
             self._period_s = max(self._period_s, kernel.now() - self._trained_at)
         self._trained_at = kernel.now()

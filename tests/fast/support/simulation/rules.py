@@ -4,6 +4,7 @@ from collections import Counter
 
 from simulation import kernel
 from simulation.ranks import LINK_FAULTS
+from trainer_hooks.cells.train_group import NoCellCanGoOn
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver import run
 
@@ -32,6 +33,7 @@ class Rules:
         self._excluded = set()
         #: When the training of each rollout ended, and how long it took.
         self._trained = []
+        self._shares = ()
         self.note_driver()
 
     def _violate_if(self, broken, text):
@@ -57,6 +59,9 @@ class Rules:
     def note_start(self, owner, places):
         self.world.recovery.note_start(owner, places)
 
+    def note_split(self, shares):
+        self._shares = shares
+
     def note_state_check(self):
         self._state_checks.add(self.world.phase)
 
@@ -71,7 +76,7 @@ class Rules:
         if self._diverged_in == rank._attempt or len(cells.members) < 2:
             return False
         youngest = max(cells.members, key=lambda cell: (cell.ready_at, cell.index))
-        is_finite = {"nan", "bad_sample"}.isdisjoint(fault.kind for fault in self.plan.faults)
+        is_finite = {"nan", "nan_once", "bad_sample"}.isdisjoint(fault.kind for fault in self.plan.faults)
         if len(cells.members) == 2 and not (youngest.index == rank.cell and is_finite):
             return False
         self._diverged_in = rank._attempt
@@ -158,7 +163,12 @@ class Rules:
         return refuse or all(state.lies_on("server_pushes_fail") for state in senders)
 
     def check_loss(self, error):
-        """Lost servers cause a restart only if no replacement could start or get weights."""
+        """Live cells cause a restart only if none can take the step, and lost servers only if none can be replaced."""
+        world = self.world
+        if isinstance(error, NoCellCanGoOn) and world.bad_row is None and world.bad_input is None:
+            states = [cell.actors[0].actor.cell_state for cell in world.group.cells.members]
+            is_unfit = all(state.harmed for state in states) or "InjectedError" in str(error)
+            self._violate_if(not is_unfit, f"a needless restart: {error}")
         if isinstance(error, NoLiveEngines):
             excuses = ("used up their restarts", "has had GPUs", "came back within", "NoLiveCells")
             is_rejected = "accept" in str(error) and self.explains_rejection()
@@ -180,6 +190,9 @@ class Rules:
             )
         elif event.kind == "heal" and event["side"] == "trainer" and event["source"] is None:
             self._first_start_s = max(self._first_start_s, event["start_seconds"])
+        elif event.kind == "committed" and (event["step_index"], event["attempt"]) == (0, 0):
+            in_order = [sample for share in self._shares for sample in share.samples[0]]
+            self._violate_if(event["samples"] != in_order, "the shares are rotated although no attempt has failed")
         elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
             self._excluded -= places
         elif event.kind == "gpus_excluded":
@@ -190,19 +203,17 @@ class Rules:
     def _check_exclusion(self, event, places):
         world = self.world
         nodes = {node.id: node for node in world.cluster.machines}
-        faulty = [gpu in nodes[node].faulty for node, gpu in places]
-        if event["cause"].startswith("non finite"):
-            # A bad sample can implicate another rank of a cell that does have a faulty GPU.
-            self._violate_if(not (all if world.bad_row is None else any)(faulty), "a sound GPU is blamed for NaN")
-        is_broken = any(faulty) or any(
-            nodes[node].has(*nodes[node].faults, within_s=self._link_memory_s) for node, _ in places
-        )
+        faulty = [nodes[node].was_faulty(gpu) for node, gpu in places]
         if "chance" in event.fields:
-            is_harmed = any(self._harms[place] for place in places)
-            self._violate_if(not (is_broken or is_harmed), f"sound GPUs are excluded: {event['cause']}")
-        elif not any(faulty):
-            stuck = any(worker.exit_s > self._stuck_s for worker in world.cell_states[event["cell"]].workers)
-            self._violate_if(not stuck, f"sound GPUs are excluded without a proof: {event['cause']}")
+            is_broken = any(
+                nodes[node].was_faulty(gpu) or nodes[node].past_faults or self._harms[node, gpu] for node, gpu in places
+            )
+            self._violate_if(not is_broken, f"sound GPUs are excluded: {event['cause']}")
+        elif event["cause"].startswith("non finite") and (world.bad_row is not None or world.counts["nan_once"]):
+            # That can implicate another rank of a cell that does have a faulty GPU.
+            self._violate_if(not any(faulty), "a sound GPU is blamed for NaN")
+        else:
+            self._violate_if(not all(faulty), f"sound GPUs are excluded without a proof: {event['cause']}")
 
     # Each GPU has one user.
 
@@ -262,7 +273,8 @@ class Rules:
         world = self.world
         cells = world.group.cells
         has_no_spare = self.plan.watched_s and not (self.plan.spare_nodes or self.plan.cause)
-        missing = set(cells.cells).difference(cell.index for cell in cells.members)
+        members = {cell.index for cell in cells.members if cell.alive}
+        missing = [index for index in cells.cells if index not in members and not self._is_stranded(index)]
         if len(missing) > bool(has_no_spare):
             return False
         if world.servers is None:
@@ -270,8 +282,22 @@ class Rules:
         serving = {
             one.url for one in world.servers.processes if one.joined and one.accepts_weights and not one.is_stale
         }
-        is_complete = len(serving) == self.plan.servers or (has_no_spare and serving)
+        stranded = 0
+        if self.plan.options["colocate"]:  # Server i lies on the first GPU of cell i.
+            stranded = sum(self._is_stranded(number) for number in range(self.plan.servers))
+        is_complete = len(serving) >= self.plan.servers - stranded or (has_no_spare and serving)
         return is_complete and world.servers.router.workers == serving
+
+    def _is_stranded(self, index):
+        """Return whether a cell lies on a broken GPU, and too few sound nodes are without a cell or a server."""
+        table = self.world.group.run.slots
+        nodes = {node.id: node for node in self.world.cluster.machines}
+        if not any(slot.node and nodes[slot.node].was_faulty(slot.gpu) for slot in table.of_cell(index)):
+            return False
+        used = {slot.node for slot in table.slots}
+        spares = [node for node in nodes.values() if node.is_up and node.id not in used and not node.past_faults]
+        sound = [node for node in spares if not any(map(node.was_faulty, range(node.gpus)))]
+        return len(sound) < self.plan.nodes_per_cell
 
     def watch(self, fault):
         """Compare the rollouts of the next hours with the ones before, slowed down by the hardware that is missing."""

@@ -4,6 +4,7 @@ import hashlib
 import math
 import os
 import random
+import re
 import tempfile
 import traceback
 from collections import Counter
@@ -14,7 +15,7 @@ from unittest import mock
 from megatron_rollout.config import ConfigError
 from simulation import cluster, faults, kernel, patching, ranks, servers
 from simulation.patching import Restart
-from simulation.plan import LASTING, draw
+from simulation.plan import BROKEN_GPU, LASTING, draw
 from simulation.recovery_rules import RecoveryRules
 from simulation.rules import Rules
 from simulation.storage import InjectedError, Storage
@@ -33,6 +34,8 @@ RECOVERY_S = 2500.0
 LASTING_RECOVERY_S = 20_000.0
 #: How long the operator takes to run the command again.
 OPERATOR_S = 30.0
+#: The rollouts of the calm day. The clock skips the time between them, in which the supervision would only poll.
+CALM_ROLLOUTS = 2
 
 Manager = with_mixin(BlockingManager, servers.Manager)
 
@@ -80,8 +83,11 @@ class World:
         self.doomed_drivers = 0
         #: What the launcher passes on when it replaces its process.
         self.environment = {}
-        #: The row that gives non-finite gradients in every batch.
+        #: The row that gives non-finite gradients in every batch, and the one that raises an error.
         self.bad_row = None
+        self.bad_input = None
+        #: A process that saves cannot exit before then.
+        self.writers_stuck_until = 0.0
         self.counts = Counter()
         self.calm_at = 0.0
         self.finished = False
@@ -89,6 +95,7 @@ class World:
         self._phases = Counter()
         self._phase = ""
         self._batches = {}
+        self._calm_rollouts = 0
         self._log_was_behind = False
         self._has_lasting_fault = bool(plan.cause) or any(fault.kind in LASTING for fault in plan.faults)
 
@@ -115,6 +122,12 @@ class World:
         self.storage.close_all()
         self.cluster.end_job()
         self.kernel.later(delay_s, self.launch)
+
+    def lose_node(self, node):
+        for worker in node.workers.values():
+            if worker.actor is not None:
+                worker.actor.cell_state.harmed = True
+        self.cluster.lose_node(node, notice_s=self.kernel.rng.uniform(0, 30))
 
     def _launcher(self):
         self.counts["drivers"] += 1
@@ -158,10 +171,20 @@ class World:
         self.kernel.stopped = self.finished
 
     def _may_end_with(self, error):
-        """Return whether the error would end a run without cells too."""
+        """Return whether the error may end the run.
+
+        Training ends only for bad samples, with its restarts used up, or without a checkpoint to restart from. A start,
+        a first weight update and a failed write end the run as they would without cells.
+        """
         if isinstance(error, SystemExit) and "--max-run-restarts" in str(error):
             self.counts["runs that used up their restarts"] += 1
             return self.recovery.run_restarts >= self.plan.args(self.storage).max_run_restarts and self._repair()
+        if isinstance(
+            error, SystemExit
+        ):  # The launcher has said why, and the operator removes a cause that would recur.
+            self.bad_row = self.bad_input = None
+            if all(state.has_faulty_gpu for state in self.cell_states.values()):
+                self._repair()
         if isinstance(error, ConfigError | SystemExit):
             return self.storage.newest is None or self.storage.has("absent") or self._log_was_behind
         if isinstance(error, OSError) and self._phase == "launch":  # The log cannot be opened.
@@ -169,25 +192,23 @@ class World:
         if self._phase == "start" and not any(
             state.holds_state and not state.harmed for state in self.cell_states.values()
         ):
-            return self._repair()
+            return "ECC" not in str(error) and self._repair()
         if isinstance(error, StepFailed):
-            states = [cell.actors[0].actor.cell_state for cell in self.group.cells.members]
-            faulty = all(state.wear or any(one.gpu in one.node.faulty for one in state.workers) for state in states)
-            return (faulty or self.bad_row is not None or "InjectedError" in str(error)) and self._repair()
+            named = re.findall(r"\d+\.(\d+)", str(error).partition("follows the samples")[2])
+            return not {self.bad_row, self.bad_input}.isdisjoint(map(int, named)) and self._repair()
         if "did not accept" in str(error):
             return self.rules.explains_rejection() and self._repair()
         return isinstance(error, InjectedError)
 
     def _repair(self):
         """Do what an operator does after a run has ended."""
-        self.bad_row = None
+        self.bad_row = self.bad_input = None
         for node in self.cluster.machines:
-            node.faulty.clear()
-            node.faults.clear()
+            node.repair()
         return True
 
     def _script(self, args):
-        """Do what slime's train.py or train_async.py does, until a rollout is trained at full size after the last fault."""
+        """Do what slime's train.py or train_async.py does, until a calm day has passed at full size."""
         plan = self.plan
         group, manager, rollout = self._start(args)
         generation = None
@@ -205,7 +226,8 @@ class World:
             group.async_train(rollout, self.batch(rollout))
             self.rules.check_training(rollout, kernel.now() - began)
             self.recovery.note_training(kernel.now() - began)
-            is_last = is_calm and rollout + 1 >= plan.rollouts and self.rules.is_at_full_size()
+            has_recovered = is_calm and rollout + 1 >= plan.rollouts and self.rules.is_at_full_size()
+            is_last = has_recovered and self._calm_rollouts == CALM_ROLLOUTS
             if is_last or (rollout + 1) % args.save_interval == 0:
                 self._enter("save")
                 try:
@@ -216,6 +238,8 @@ class World:
                 generation.result()
             if is_last:
                 break
+            if has_recovered:
+                self._pass_calm_hours()
             rollout += 1
         self.violate_if(self.storage.read_checkpoint(rollout, plan.cell_size) is None, "the last checkpoint is missing")
         self._phase = "exit"
@@ -223,10 +247,18 @@ class World:
         group._end()
         self.finished = True
 
+    def _pass_calm_hours(self):
+        self._calm_rollouts += 1
+        self.kernel.skip(self.plan.calm_s / CALM_ROLLOUTS)
+        self.calm_at = kernel.now()
+        kernel.sleep(1.0)  # Everything that polls sees the new time.
+
     def _generate(self, manager, rollout):
         plan = self.plan
         self.generate_s = plan.generate_s
-        if rollout >= plan.rollouts and not plan.watched_s:  # A run that only waits would otherwise take many steps.
+        if self._calm_rollouts and kernel.now() < self.calm_at + plan.generate_s:
+            self.generate_s = 1.0
+        elif rollout >= plan.rollouts and not plan.watched_s:  # A run that only waits would otherwise take many steps.
             self.generate_s = max(30.0, self.calm_at - kernel.now(), min(300.0, (kernel.now() - self.calm_at) / 2))
         if manager is None:
             kernel.sleep(self.generate_s)
@@ -300,12 +332,17 @@ class World:
             end_s = fault.delay_s + (fault.duration_s if fault.duration_s < math.inf else 0.0)
             self.calm_at = max(self.calm_at, kernel.now() + max(end_s, self.plan.watched_s))
             self.kernel.later(fault.delay_s, lambda fault=fault: faults.inject(self, fault))
-            if (
-                not self.plan.watched_s and "router" not in fault.kind and not fault.kind.startswith("log")
-            ):  # It may cost a cell its GPUs.
-                nodes = math.ceil(self.plan.cell_size / self.plan.gpus_per_node)
-                for _ in range(nodes * (2 * self.plan.cells + self.plan.servers if fault.kind in LASTING else 1)):
-                    self.kernel.later(end_s, self.cluster.add_node)
+            for _ in range(self._spares_after(fault)):
+                self.kernel.later(end_s, self.cluster.add_node)
+
+    def _spares_after(self, fault):
+        """Return how many nodes join after a fault. Unless it breaks hardware, the run must do with those it has."""
+        plan = self.plan
+        if fault.kind in LASTING and not plan.watched_s:
+            return plan.nodes_per_cell * (2 * plan.cells + plan.servers)
+        if fault.kind in BROKEN_GPU and plan.replaces_gpus:
+            return plan.nodes_per_cell
+        return 0
 
     def violate_if(self, broken, text):
         if broken and self.kernel.error is None:
@@ -326,7 +363,8 @@ class World:
             return str(error) if type(error) is AssertionError else "".join(traceback.format_exception(error))
         if not self.finished:
             states = [cell.state.value for cell in self.group.cells.cells.values()] if self.group else []
-            return f"the run is not back at full size: it is in the phase {self._phase!r}, and its cells are {states}"
+            when = "after calm hours" if self._calm_rollouts else "after its faults"
+            return f"the run is not back at full size {when}: it is in the phase {self._phase!r}, and its cells are {states}"
         return ""
 
 
