@@ -172,6 +172,20 @@ def _server_hangs(servers, fault):
     _server(servers, fault).hang()
 
 
+def _server_stopped(servers, fault):
+    _server(servers, fault).freeze()
+
+
+def _server_computes_nan(servers, fault):
+    if not servers.had_nan:  # A second one could show that the trainer's own weights are broken.
+        servers.had_nan = True
+        _server(servers, fault).computes_nan = True
+
+
+def _server_hangs_in_a_command(servers, fault):
+    servers.hangs_in = kernel.current.rng.choice(("update", "update", "resume", "offload", "onload"))
+
+
 def _replacement_server_hangs(servers, fault):
     """Kill a server, and let the next one hang in its start or in a later step."""
     _server_killed(servers, fault)
@@ -203,6 +217,9 @@ _ON_SERVERS = {
     "server_killed": _server_killed,
     "all_servers_killed": _all_servers_killed,
     "server_hangs": _server_hangs,
+    "server_stopped": _server_stopped,
+    "server_computes_nan": _server_computes_nan,
+    "server_hangs_in_a_command": _server_hangs_in_a_command,
     "replacement_server_hangs": _replacement_server_hangs,
     "server_loses_update": _server_loses_update,
     "router_killed": _router_killed,

@@ -22,6 +22,7 @@ FAULTS = {
     **dict(node_lost=3, cuda_error=1, nan=1, suspend=1, driver_killed=2),
     **dict(log_full=3, log_unsynced=1, save_full=1, stalled=2, slow=1, absent=1, outage=3),
     **dict(server_killed=5, all_servers_killed=4, server_hangs=2, replacement_server_hangs=2, server_loses_update=2),
+    **dict(server_stopped=2, server_computes_nan=1, server_hangs_in_a_command=2),
     **dict(router_killed=1, router_paused=2, router_loses_changes=2),
 }
 #: Faults whose cause is easily misjudged. One of them joins this share of the schedules.
@@ -52,9 +53,10 @@ _CAUSES = 0.025
 DEFAULT_TIMEOUTS = dict(
     heartbeat_misses=12,
     cross_cell_timeout=120.0,
+    rollout_silence_timeout=120.0,
     cell_start_timeout=3600.0,
-    cell_progress_timeout=1200.0,
-    cell_save_timeout=3600.0,
+    cell_progress_timeout=None,
+    cell_save_timeout=None,
     distributed_timeout_minutes=10,
 )
 RARE_HEARTBEATS = dict(heartbeat_interval=20.0, heartbeat_misses=3)
@@ -162,6 +164,7 @@ class Plan:
             heartbeat_interval=HEARTBEAT_S,
             heartbeat_misses=3,
             cross_cell_timeout=30.0,
+            rollout_silence_timeout=30.0,
             cell_start_timeout=120.0,
             cell_progress_timeout=PROGRESS_S,
             cell_save_timeout=40.0,
