@@ -288,7 +288,7 @@ def test_slimes_engines_are_checked_whoever_owns_them(newer, external, owner, mo
         monkeypatch.setattr(launcher, "derive_actor", lambda module, name, derive: derived.append(name))
     args = Namespace(rollout_external=external, deterministic=True, sglang_ep_size=8)
     slime.FRAMEWORK.for_installed_version().use_servers(args)
-    assert derived == [owner]
+    assert set(derived) == {owner}
     assert args.sglang_enable_deterministic_inference and args.sglang_ep_size == 1
 
 

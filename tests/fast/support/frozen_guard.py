@@ -4,6 +4,7 @@ When code is replaced, its old import paths lead to the frozen copy. Its tests w
 The plugin sees calls in pytest's process, in its forks and in the ranks of a `RankPool`, but not in other programs.
 """
 
+import atexit
 import inspect
 import os
 import sys
@@ -24,6 +25,7 @@ def watch():
         sys.monitoring.use_tool_id(_TOOL, "frozen_guard")
         sys.monitoring.register_callback(_TOOL, sys.monitoring.events.PY_START, _on_start)
         sys.monitoring.set_events(_TOOL, sys.monitoring.events.PY_START)
+        atexit.register(sys.monitoring.set_events, _TOOL, 0)  # Later, the callback's globals are gone.
 
 
 def _on_start(code, offset):

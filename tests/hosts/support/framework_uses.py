@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import ast
 import functools
 import runpy
@@ -10,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from trainer_hooks.doctor.framework_names import read_record
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.launcher.rules import BOTH, RULES
 
 ROOT = Path(__file__).parents[3]
@@ -57,7 +59,9 @@ def option_uses(version: str) -> Uses:
                 found.optional.add(name)
             case ast.Attribute(ast.Name("args") | ast.Attribute(_, "args" | "_args"), name, context):
                 (found.required if isinstance(context, ast.Load) else assigned).add(name)
-    found.required -= assigned
+    ours = vars(add_launcher_arguments(argparse.ArgumentParser()).parse_args([])).keys()
+    found.optional -= ours
+    found.required -= assigned | ours
     return found
 
 

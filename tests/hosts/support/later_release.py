@@ -13,7 +13,7 @@ import json
 import sys
 import traceback
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 from environment import use_testbed
 
@@ -21,7 +21,6 @@ use_testbed()
 
 import ray  # noqa: E402
 from framework_uses import attribute_of  # noqa: E402
-from scripts import alone  # noqa: E402
 
 from megatron_rollout.config import ConfigError  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
@@ -47,10 +46,17 @@ def _remove(removed):
             assert holders, f"the tested {FRAMEWORK} has no {name} in {file}"
             for owner in holders:
                 delattr(owner, member)
-    for name in map(_module_name, removed["files"]):
+    modules = [_module_name(file) for file in removed["files"]]
+    for name in modules:
         parent, _, child = name.rpartition(".")
         vars(importlib.import_module(parent)).pop(child, None)
-        sys.modules[name] = None  # An import then fails.
+        sys.modules.pop(name, None)
+
+    def find_spec(name, *_):
+        if name in modules:
+            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+
+    sys.meta_path.insert(0, SimpleNamespace(find_spec=find_spec))
 
 
 def _module(name):
@@ -96,7 +102,7 @@ def _change_options(record):
 def become(version):
     record = read_record(version)
     adapters = [name for name in sys.modules if name.startswith(f"trainer_hooks.frameworks.{FRAMEWORK}.")]
-    assert adapters == [], "they would have been imported before the removals"
+    assert adapters == [], f"{adapters} were imported before the removals"
     for file in recorded_names(record["like"]).keys() - {"*"}:  # The framework's own imports need what is removed.
         importlib.import_module(_module_name(file))
     _add(record["added"])
@@ -124,5 +130,7 @@ def _error_of(name, argv):
 
 if __name__ == "__main__":
     become(sys.argv[1])
+    from scripts import alone  # It imports the launcher.
+
     cases = json.loads(Path(sys.argv[2]).read_text())
     print("\n" + json.dumps({name: alone(_error_of, name, argv) for name, argv in cases.items()}))
