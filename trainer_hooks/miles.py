@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from megatron_rollout.patches import Original, patch, patched, wrapper_of
+from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.launcher.launch import Framework, launch, submit_by_shell
 from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
@@ -66,12 +67,17 @@ def _use_servers_as_workers(command: list[str]) -> None:
 def use_trainer_cells(args: Namespace) -> None:
     """Make the installed version of Miles train in cells. Raise ConfigError for unsupported options."""
     check_trainer_cells(args)
+    extend_retries(args)
     if is_package():
         adapter = "rollout_manager.pypi"
     elif has_rollout_manager():
         adapter = "rollout_manager.v0_1"
     else:
         adapter = "worker_manager.cells"
+        if not wants_megatron(args):
+            controller = "trainer_hooks.frameworks.miles.worker_manager.controller.WatchingController"
+            reason = "Find SGLang servers that are dead or stopped."
+            patch("miles.ray.specs.inference", "INFERENCE_CONTROLLER_WORKER_CLASS", controller, reason=reason)
     importlib.import_module(f"trainer_hooks.frameworks.miles.{adapter}").use_trainer_cells(args)
 
 

@@ -110,8 +110,23 @@ def test_an_update_skips_dead_servers(lives: str, monkeypatch: pytest.MonkeyPatc
         servers = Servers(monkeypatch, dead, "rollout")
         threading.Timer(0.5, servers.cells.update, [{"new": replacement}]).start()
         assert (servers.start(), servers.happened) == ([lives], [f"{i} stopped" for i in range(len(dead))])
-    with pytest.raises(NoLiveEngines, match="all rollout servers have died; with --use-fault-tolerance"):
-        Servers(monkeypatch, [DEAD]).start()
+    for dead in ([DEAD], []):
+        with pytest.raises(NoLiveEngines, match="all rollout servers have died; with --use-fault-tolerance"):
+            Servers(monkeypatch, dead).start()
+
+
+def test_servers_that_have_exited_or_answer_nothing_are_stopped(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def watch(servers: Servers) -> None:
+        watched: dict[Any, Any] = {}
+        while len(servers.cells) > 1:
+            await servers.controller._stop_unresponsive(watched)
+            await asyncio.sleep(0.1)
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        servers = Servers(monkeypatch, [f"http://127.0.0.1:{silent.getsockname()[1]}", DEAD, lives])
+        servers.controller.args.rollout_silence_timeout = 3.0
+        asyncio.run(asyncio.wait_for(watch(servers), 60))
+    assert servers.happened == ["1 stopped", "0 stopped"]
 
 
 def test_an_update_is_retried_if_a_server_dies(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from scripts import alone
 from trainer_hooks.chaos.testbed import no_gpu
 from trainer_hooks.frameworks.launcher import launch as launcher
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.servers.manager import WatchingManager
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime.rollouts import with_megatron_servers
 
@@ -122,6 +123,8 @@ def launch(save, **options):
     sys.modules["slime.data"] = mock.Mock()
     sys.modules["slime.ray.training_recovery"] = journal = ModuleType("training_recovery")
     journal.training_recovery_enabled = lambda args: args.replays
+    sys.modules["slime.ray.serving"] = serving = ModuleType("serving")
+    serving.ServingCluster = ray.remote(type("ServingCluster", (), {}))
     ray.actor.ActorClass.options = actor_options
     rollout.RolloutManager = ray.remote(KeptManager)
     placement_group.RolloutStartup = mock.Mock()
@@ -130,7 +133,9 @@ def launch(save, **options):
     args.rollout_function_path = "slime.rollout.sglang_rollout.generate_rollout"
     args.data_source_path = "slime.data.data_source.RolloutDataSourceWithBuffer"
     vars(args).update({"load": None, "load_debug_rollout_data": None, "replays": False} | options)
+    args.rollout_external = False
     importlib.import_module("trainer_hooks.frameworks.slime.v0_4_cells").use_trainer_cells(args)
+    assert issubclass(serving.ServingCluster.__ray_actor_class__, WatchingManager), "also with SGLang's servers"
     kept = dict(name="session", namespace="recovery", lifetime="detached", get_if_exists=True)
     return lambda **changed: rollout.RolloutManager.options(**kept).remote(Namespace(**vars(args) | changed))
 

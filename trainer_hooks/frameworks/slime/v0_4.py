@@ -12,8 +12,8 @@ from dataclasses import replace
 
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor
+from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
-from trainer_hooks.frameworks.slime.watching import with_cluster_watch
 
 
 def adapt(tested: Framework) -> Framework:
@@ -46,6 +46,20 @@ def _use_servers(args: Namespace) -> None:
 def watch_servers() -> None:
     """Make the servers' owner take those that are dead or stopped out of the router."""
     derive_actor("slime.ray.serving", "ServingCluster", with_cluster_watch)
+
+
+def with_cluster_watch(cluster: type) -> type:
+    """Derive a class from `ServingCluster` that finds dead servers within seconds. slime checks every ten minutes."""
+    return with_mixin(_WatchingCluster, cluster)
+
+
+class _WatchingCluster(WatchingManager):
+    def _get_updatable_server(self) -> object:
+        return self._updatable_server()  # type: ignore[attr-defined]
+
+    def recover_updatable_engines(self) -> object:
+        self._service.check()  # A server may have died since the last round.
+        return super().recover_updatable_engines()  # type: ignore[misc]
 
 
 def _problems(args: Namespace) -> list[str]:

@@ -23,11 +23,13 @@ from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
+from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.servers.states import Place, ServerEvent
 from trainer_hooks.frameworks.settings import SETTINGS
 from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.batches import Splitter
 from trainer_hooks.frameworks.slime.cells import SlimeCells, install_cells
+from trainer_hooks.frameworks.slime.v0_4 import watch_servers
 
 _SPLITTER = Splitter(batch_builder, batch_builder.BatchBuilder.split_by_dp)
 
@@ -237,6 +239,9 @@ def _withhold(args: Namespace) -> dict[str, object]:
 def use_trainer_cells(args: Namespace) -> None:
     """Patch slime in the driver, so that its training scripts create trainer cells."""
     install_cells(_Cells, _with_borrowed_engines)
+    extend_retries(args)
+    if not args.rollout_external:
+        watch_servers()
     _Cells.withheld = _withhold(args)
     args.rollout_global_dataset = True  # This version always saves the dataset position, and has dropped the option.
     _end_cells_first()

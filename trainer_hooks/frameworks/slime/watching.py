@@ -1,4 +1,4 @@
-"""The server supervisor in the actor that owns slime's servers, with or without trainer cells.
+"""The server supervisor in slime's rollout manager, with or without trainer cells.
 
 slime disables its router's health checks, and its own check is optional and runs only during generation.
 """
@@ -19,20 +19,6 @@ from trainer_hooks.frameworks.servers.states import EXIT_S
 def with_watch(manager: type) -> type:
     """Derive a class from slime's rollout manager that takes dead servers out of service within seconds."""
     return with_mixin(_SlimeWatchingManager, manager)
-
-
-def with_cluster_watch(cluster: type) -> type:
-    """Do the same for `ServingCluster`, which owns the servers in slime 0.4.0. Its own check runs every ten minutes."""
-    return with_mixin(_WatchingCluster, cluster)
-
-
-class _WatchingCluster(WatchingManager):
-    def _get_updatable_server(self) -> object:
-        return self._updatable_server()  # type: ignore[attr-defined]
-
-    def recover_updatable_engines(self) -> object:
-        self._service.check()  # A server may have died since the last round.
-        return super().recover_updatable_engines()  # type: ignore[misc]
 
 
 class _SlimeWatchingManager(WatchingManager):

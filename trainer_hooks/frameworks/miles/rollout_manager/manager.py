@@ -1,6 +1,6 @@
-"""The rollout manager of Miles v0.1.0 and miles-rl for trainer cells, whose servers `ServerSupervisor` restarts.
+"""The rollout manager of Miles v0.1.0 and miles-rl, whose servers `ServerSupervisor` watches.
 
-Miles' own manager waits until every server is back on the GPUs that it started on.
+With trainer cells it also restarts them. Miles' own manager waits until every server is back on the GPUs that it started on.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ from collections.abc import Sequence
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import require
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.miles.version import is_package
-from trainer_hooks.frameworks.server_protocols import ServerGroup
+from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServerGroup
 from trainer_hooks.frameworks.servers.actors import GroupLayout
-from trainer_hooks.frameworks.servers.manager import AsyncManager, BlockingManager, with_mixin
+from trainer_hooks.frameworks.servers.manager import AsyncManager, BlockingManager, WatchingManager, with_mixin
 
 
 class _ReleaseLayout(GroupLayout):
@@ -44,6 +45,24 @@ class _ReleaseLayout(GroupLayout):
 
 class _ReleaseManager(AsyncManager):
     _layout = _ReleaseLayout()
+
+
+class _ReleaseWatchingManager(WatchingManager):
+    _layout = _ReleaseLayout()
+    _health_monitors: Sequence[HealthMonitor]
+
+    async def get_updatable_engines_and_lock(self) -> object:
+        """Fail at once if a dead server will not come back. Miles would wait ten minutes for it."""
+        policy = self._service.policy
+        will_restart = self._restarts_servers or self._health_monitors
+        if policy is not None and not will_restart and not all(server.joined for server in policy.servers):
+            raise NoLiveEngines("a rollout server has died; with --use-fault-tolerance Miles starts a new one")
+        return await super().get_updatable_engines_and_lock()  # type: ignore[misc]
+
+
+def with_watch(manager: type) -> type:
+    """Derive a class from Miles' rollout manager that takes dead servers out of service within seconds."""
+    return with_mixin(WatchingManager if is_package() else _ReleaseWatchingManager, manager)
 
 
 def with_replaceable_engines(manager: type) -> type:

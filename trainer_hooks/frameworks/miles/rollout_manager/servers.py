@@ -14,6 +14,7 @@ from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
 from trainer_hooks.frameworks.launcher.launch import derive_actor
+from trainer_hooks.frameworks.miles.rollout_manager.manager import with_watch
 from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.server_protocols import RolloutManager
 from trainer_hooks.frameworks.servers.actors import probe_generation
@@ -85,7 +86,7 @@ def stop_dead_engines(manager: RolloutManager) -> None:
 
 
 def _with_megatron_servers(base: type) -> type:
-    class Manager(base):
+    class Manager(with_watch(base)):  # type: ignore[misc]
         def __init__(self, args: Namespace, pg: Placement) -> None:
             prepare_manager(args)
             super().__init__(args, pg)

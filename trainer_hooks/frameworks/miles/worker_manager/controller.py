@@ -1,8 +1,9 @@
-"""Inference controllers that check the servers around each weight update. Miles imports them by name."""
+"""Inference controllers that check the servers, also around each weight update. Miles imports them by name."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -12,9 +13,18 @@ from miles.ray import placement_group
 from miles.ray.rollout.inference_controller import InferenceController
 
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
-from trainer_hooks.frameworks.servers.process import check_backend, listens, one_ends
+from trainer_hooks.frameworks.servers.pinger import Pinger
+from trainer_hooks.frameworks.servers.process import check_backend, listens, one_ends, refuses
 from trainer_hooks.frameworks.servers.router_fields import check_router
+from trainer_hooks.frameworks.servers.states import Silence
 
+logger = logging.getLogger(__name__)
+
+#: What is known about each server, by its ID and incarnation.
+type _Watched = dict[tuple[str, str], tuple[Pinger, Silence]]
+
+#: Seconds between two looks at the servers.
+_WATCH_S = 1.0
 #: Seconds that Miles itself waits for its servers.
 _RESTART_S = 3600.0
 
@@ -40,8 +50,71 @@ class CheckingController(InferenceController):
         await self.abort_update_weights()
 
 
-class Controller(CheckingController):
-    """Also removes dead servers. Miles polls only every ten seconds, and its trainer fails on an unresponsive one."""
+class WatchingController(InferenceController):
+    """Stops the servers that have exited or answer nothing, and goes on without them. Miles' own check is optional."""
+
+    _watcher: asyncio.Task[None] | None = None
+
+    async def init(self) -> None:
+        await super().init()
+        self._watcher = asyncio.create_task(self._watch())
+
+    async def dispose(self) -> None:
+        if self._watcher is not None:
+            self._watcher.cancel()
+        await super().dispose()
+
+    async def wait_expected_num_cells(self, **options: object) -> None:
+        """Wait only at startup. Later the run continues with the surviving servers."""
+        if not await self.is_initialized():
+            await super().wait_expected_num_cells(**options)
+
+    async def _watch(self) -> None:
+        watched: _Watched = {}
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            try:
+                await self._stop_unresponsive(watched)
+            except Exception:
+                logger.exception("A look at the rollout servers failed and will be repeated")
+
+    async def _stop_unresponsive(self, watched: _Watched) -> None:
+        cells = {(cell_id, cell.meta.workers_hash): cell for cell_id, cell in self._cells().items()}
+        for key in watched.keys() - cells.keys():
+            del watched[key]
+        closed = await asyncio.gather(*(asyncio.to_thread(refuses, cell.server_url) for cell in cells.values()))
+        dead = {}
+        for (key, cell), has_exited in zip(cells.items(), closed, strict=True):
+            if key not in watched:
+                watched[key] = Pinger(cell.server_url, self.args), Silence()
+            pinger, silence = watched[key]
+            cause = silence.check(pinger.owes_reply(), time.monotonic(), self.args.rollout_silence_timeout)
+            if has_exited or cause:
+                logger.warning("The rollout server at %s is out of service: %s", cell.server_url, cause or "it exited")
+                dead[key[0]] = cell
+        await self._stop(dead)
+
+    def _cells(self) -> dict[str, Any]:
+        """Return Miles' cells whose servers have started, by id."""
+        return {
+            cell_id: cell
+            for server in self.servers.values()
+            for cell_id, cell in server.server_cells.items()
+            if cell.is_pending_weights_or_serving
+        }
+
+    async def _stop(self, cells: dict[str, Any]) -> None:
+        """Stop only these incarnations, because Miles may have replaced one meanwhile."""
+        if not cells:
+            return
+        incarnations = {cell_id: cell.meta.workers_hash for cell_id, cell in cells.items()}
+        await self._engine_provider.stop_cells(cell_ids=list(cells), expected_workers_hashes=incarnations)
+        for cell_id in cells:
+            await self._reconcile(cell_id, None)
+
+
+class Controller(CheckingController, WatchingController):
+    """Also removes dead servers before each call to all of them, since Miles' trainer fails on an unresponsive one."""
 
     _router_checked = False
 
@@ -63,11 +136,6 @@ class Controller(CheckingController):
             self._router_checked = True
             await asyncio.to_thread(check_router, self.args, next(iter(self.servers.values())))
 
-    async def wait_expected_num_cells(self, **options: object) -> None:
-        """Wait only at startup. Later the run continues with the surviving servers."""
-        if not await self.is_initialized():
-            await super().wait_expected_num_cells(**options)
-
     async def offload(self, tags: list[str] | None = None) -> None:
         await self._call_survivors(super().offload, tags)
 
@@ -87,15 +155,6 @@ class Controller(CheckingController):
                 raise
             await self._call_survivors(call, *arguments)
 
-    def _cells(self) -> dict[str, Any]:
-        """Return Miles' cells whose servers have started, by id."""
-        return {
-            cell_id: cell
-            for server in self.servers.values()
-            for cell_id, cell in server.server_cells.items()
-            if cell.is_pending_weights_or_serving
-        }
-
     async def _dead(self) -> tuple[dict[str, Any], bool]:
         """Return the cells whose servers have exited, and whether any server is still alive."""
         cells = self._cells()
@@ -104,21 +163,19 @@ class Controller(CheckingController):
 
     async def _remove_dead(self) -> None:
         dead, others = await self._dead()
-        if dead:
-            # Stop only these incarnations, because Miles may have replaced one meanwhile.
-            incarnations = {cell_id: cell.meta.workers_hash for cell_id, cell in dead.items()}
-            await self._engine_provider.stop_cells(cell_ids=list(dead), expected_workers_hashes=incarnations)
-            for cell_id in dead:
-                await self._reconcile(cell_id, None)
+        await self._stop(dead)
         if "rollout" in self.args.ft_components:
             await self._await_any_server()
-        elif dead and not others:
+        elif (dead and not others) or self._has_lost_all():
             raise NoLiveEngines("all rollout servers have died; with --use-fault-tolerance Miles starts new ones")
+
+    def _has_lost_all(self) -> bool:
+        return bool(self.servers) and not any(server.server_cells for server in self.servers.values())
 
     async def _await_any_server(self) -> None:
         """Wait until Miles has begun to restart a server. Others may never return, because their node is lost."""
         deadline = time.monotonic() + _RESTART_S
-        while self.servers and not any(server.server_cells for server in self.servers.values()):
+        while self._has_lost_all():
             if time.monotonic() > deadline:
                 raise NoLiveEngines(f"all rollout servers have died, and none restarted within {_RESTART_S:g} s")
             await asyncio.sleep(1.0)
