@@ -5,7 +5,10 @@ As a program, it runs in slime's environment: paced_job.py TRAIN_SCRIPT --output
 
 from __future__ import annotations
 
+import json
 import os
+import random
+import string
 import sys
 import time
 from pathlib import Path
@@ -14,6 +17,8 @@ from typing import Any
 CELLS, SERVERS, SAMPLES = 3, 2, 96
 #: The response lengths repeat in this order. A prompt has 6 tokens on average.
 LENGTHS = (24, 10, 18, 14, 22, 8, 20, 12)
+#: The dataset has this many prompts of each length, which lasts for an hour.
+_PROMPT_ROUNDS = 600
 _GENERATED = SAMPLES * sum(LENGTHS) / len(LENGTHS)
 #: Seconds per token in one server and in one cell, for 14 s of generation and 6 s of training per rollout.
 GENERATE_TOKEN_S, TRAIN_TOKEN_S = 14.0 * SERVERS / _GENERATED, 6.0 * CELLS / (_GENERATED + 6 * SAMPLES)
@@ -64,6 +69,17 @@ def pace_training(args: Any, rollout_id: int, step_id: int, model: Any, *_: Any)
     model[0].due = time.monotonic()
 
 
+def write_prompts(path: Path, lengths: list[int]) -> None:
+    """Write random prompts whose lengths repeat in this order.
+
+    The prompts themselves must not repeat. The router would remember the survivor of a kill for all of them, and give it
+    a fifth more requests than the replacement for the rest of the run.
+    """
+    rng = random.Random(0)
+    prompts = ["".join(rng.choices(string.ascii_lowercase, k=length)) for length in lengths * _PROMPT_ROUNDS]
+    path.write_text("".join(json.dumps({"prompt": prompt, "answer": ""}) + "\n" for prompt in prompts))
+
+
 def main(script: str, *given: str) -> None:
     from trainer_hooks.chaos.testbed import job, on_ray, train_host
 
@@ -72,13 +88,12 @@ def main(script: str, *given: str) -> None:
         job.make_job(directory, rollouts=0)
     gpus = CELLS if "--colocate" in given else CELLS + SERVERS
     live = train_host.live_options(directory, SERVERS)
-    prompts = directory / "prompts.jsonl"
-    prompts.write_text(prompts.read_text() * SAMPLES)
+    write_prompts(directory / "prompts.jsonl", [len(word) for word in train_host.WORDS])
     ours = f"""--rollout-backend megatron --num-gpus-per-node {gpus} --num-rollout 10000
         --rollout-batch-size {SAMPLES // job.ANSWERS} --global-batch-size {SAMPLES} --rollout-max-requests {SAMPLES}
         --rollout-kv-cache-gb 0.05 --update-weight-buffer-size 536870912
         --use-dynamic-batch-size --max-tokens-per-gpu 96 --data-pad-size-multiplier 1
-        --router-balance-abs-threshold 0 --router-prometheus-host 127.0.0.1
+        --router-balance-abs-threshold 0
         --rollout-function-path paced_job.generate_rollout --custom-generate-function-path paced_job.generate
         --custom-megatron-init-path paced_job.announce_trainer
         --custom-megatron-before-train-step-hook-path paced_job.pace_training"""

@@ -100,7 +100,7 @@ def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
     }[FRAMEWORK]
     saved, python = tmp_path / "rollouts", breakable(tmp_path) if moment == "update" else PYTHON
     options = f"""--num-rollout {ROLLOUTS} --rollout-python {python} --use-fault-tolerance {own}
-        --rollout-health-check-interval 1 --save-debug-rollout-data {saved}/{{rollout_id}}.pt"""
+        --save-debug-rollout-data {saved}/{{rollout_id}}.pt"""
     log, deadline = tmp_path / "log", time.monotonic() + LIMIT_S
     with running(tmp_path / "job", log, *options.split()) as run:
         _kill_one(run, log, saved, deadline, moment)

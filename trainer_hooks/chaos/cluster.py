@@ -1,9 +1,8 @@
-"""Chaos trials of whole-cluster failures in slime: slow and lost nodes, and the loss of all cells or of the driver."""
+"""Chaos trials of whole-cluster failures in slime: slow and lost nodes, hangs, and the loss of all cells or the driver."""
 
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -19,9 +18,13 @@ _RUNS = (
     {"node-lost": 2, "node-joins": 2},
     {"all-cells-lost": 2, "manager-killed": 2, "driver-killed": 2},
     {"restart-shrinks": 2, "restart-grows": 3},
+    {"server-nan": 2, "server-stopped": 2, "server-hangs": 2, "server-rank-hangs": 2},
+    {"trainer-hangs": 4, "manager-stopped": 2},
 )
 #: The scenarios that continue from another one.
 _FOLLOWS = {"node-joins": "node-lost", "restart-grows": "restart-shrinks"}
+#: After these scenarios, the run also trains the rollout that they have interrupted.
+_INTERRUPT = {*_RUNS[2], *_RUNS[3], "restart-shrinks", "manager-stopped"}
 _ROLLOUTS = {name: rollouts for run in _RUNS for name, rollouts in run.items()}
 
 
@@ -75,8 +78,9 @@ class ClusterChaos(SlimeChaos):
         """Raise SessionFailed unless the run ends with a clean audit and the fault-free baseline's weights."""
         baseline = self.baseline()
         last = sum(_ROLLOUTS[name] for name in names)
-        last += names[-1] in (*_RUNS[2], *_RUNS[3], "restart-shrinks")  # Also train the interrupted rollout.
-        options = ["--scenarios", *names, "--num-rollout", str(last + 1), "--rollout-python", sys.executable]
+        last += names[-1] in _INTERRUPT
+        python = self.slime.write_rollout_python(self.directory)
+        options = ["--scenarios", *names, "--num-rollout", str(last + 1), "--rollout-python", str(python)]
         output = self._run([*options, *setup.options], "scenarios", save_interval=2)
         if problems := audit(read_events(output / "events.jsonl")).problems:
             raise SessionFailed(f"audit: {problems[0]} ({len(problems)} in all)")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -94,10 +93,7 @@ def forking(slime: Slime) -> Iterator[ForkingSlime]:
             servers = stack.enter_context(fork_servers(imports, variables))
         except RuntimeError as error:
             raise SystemExit(f"error: {error}") from error
-        wrapper = servers.directory / "python"  # The launcher removes PYTHONPATH for --rollout-python.
-        command = shlex.join(["env", f"PYTHONPATH={variables['PYTHONPATH']}", sys.executable])
-        wrapper.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
-        wrapper.chmod(0o755)
+        wrapper = slime.write_rollout_python(servers.directory)
         yield ForkingSlime(slime.root, slime.python, variables | servers.variables, wrapper, servers)
 
 

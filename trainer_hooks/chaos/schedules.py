@@ -20,13 +20,17 @@ _IN_CELL = {
     "tp": "--tensor-model-parallel-size 2 --make-vocab-size-divisible-by 4",  # Padding would change the softmax.
     "pp": "--pipeline-model-parallel-size 2",
 }
-#: The kinds of fault with their weights. A frozen rank is rare, because the run waits a minute for it.
+#: The kinds of fault with their weights. What is frozen or hangs is rare, because the run waits a minute for it.
 _FIRST = {
     "rank-killed": 8,
     "rank-paused": 2,
     "rank-frozen": 1,
     "node-lost": 3,
     "server-killed": 3,
+    "server-nan": 2,
+    "server-stopped": 2,
+    "server-hangs": 1,
+    "server-rank-hangs": 1,
     "all-servers-killed": 2,
     "router-killed": 1,
     "router-paused": 1,
@@ -97,6 +101,11 @@ class Schedule:
         return {cell for cell in cells if cell < CELLS}
 
     @property
+    def breaks_a_server(self) -> bool:
+        """Whether a server hangs, is stopped or computes NaN."""
+        return any(fault.kind.startswith("server-") and fault.kind != "server-killed" for fault in self.faults)
+
+    @property
     def dying_cells(self) -> set[int]:
         return self.cells_hit("rank-killed", "rank-frozen", "node-lost")
 
@@ -143,7 +152,7 @@ def _has_two_faults(schedule: Schedule) -> bool:
     if schedule.cells_hit("rank-frozen") and schedule.may_restart:  # The last cell may be silent for ten minutes.
         return False
     if "server" in first.kind and "server" in second.kind:
-        return first.kind == second.kind == "server-killed" and first != second
+        return "all-servers-killed" not in (first.kind, second.kind) and first.target != second.target
     if first.kind == "node-lost" and "server" in second.kind and not schedule.colocated:
         return first.target < CELLS
     on_cells = [schedule.cells_hit(fault.kind) for fault in schedule.faults]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -26,10 +27,6 @@ from trainer_hooks.log import Event, read_events
 
 #: The tolerated difference from the baseline's weights, and how far the baseline must move a weight to be meaningful.
 DISTANCE, MOVED = 1e-5, 2e-3
-
-_RUN = """--use-fault-tolerance --rollout-health-check-interval 1
-    --rollout-health-check-first-wait 0 --rollout-health-check-timeout 20
-    --enable-fault-injection --max-cell-restarts 20"""
 
 #: The faults that a soak test cycles through.
 _SOAK = (
@@ -72,6 +69,14 @@ class Slime:
     def start(self, job: Path, output: Path, options: Sequence[str], runner: str = "train_host") -> TrainerRun:
         """Start the testbed's program `runner` with these options."""
         return TrainerRun(output, options, self._program(job, runner), self._variables())
+
+    def write_rollout_python(self, directory: Path) -> Path:
+        """Write a wrapper of this interpreter, with which the servers find the testbed. The launcher removes PYTHONPATH."""
+        wrapper = directory / "python"
+        command = shlex.join(["env", f"PYTHONPATH={self._variables()['PYTHONPATH']}", sys.executable])
+        wrapper.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        wrapper.chmod(0o755)
+        return wrapper
 
     def _program(self, job: Path, runner: str) -> list[str]:
         return [self.python, "-m", f"trainer_hooks.chaos.testbed.{runner}", str(job), str(self.root)]
@@ -119,7 +124,7 @@ class SlimeChaos(Chaos):
         return kept
 
     def run(self, setup: Setup, rollouts: int, faults: Sequence[str]) -> list[Event]:
-        options = [*_RUN.split(), *setup.options, "--rollout-python", sys.executable]
+        options = ["--enable-fault-injection", *setup.options, "--rollout-python", sys.executable]
         options += ["--rollout-function-path", "trainer_hooks.chaos.testbed.replayed.generate_rollout"]
         options += [word for fault in faults for word in ("--inject-fault", fault)]
         return read_events(self._run([*options, "--num-rollout", str(rollouts)]) / "events.jsonl")
@@ -149,8 +154,15 @@ class SlimeChaos(Chaos):
     def soak(self, rollouts: int) -> SoakResult:
         """Train on real rollouts with a kill in every third. Raises SessionFailed."""
         kills = [f"{_SOAK[n % len(_SOAK)]}@{r}" for n, r in enumerate(range(1, rollouts - 1, _SOAK_EVERY))]
-        options = [*_RUN.split(), *Setup(2, "continue", "slime").options, "--rollout-python", sys.executable]
-        options += ["--num-rollout", str(rollouts), *self.extra]
+        options = [*Setup(2, "continue", "slime").options, "--rollout-python", sys.executable]
+        options += [
+            "--enable-fault-injection",
+            "--max-cell-restarts",
+            "20",
+            "--num-rollout",
+            str(rollouts),
+            *self.extra,
+        ]
         options += [word for kill in kills for word in ("--inject-fault", kill)]
         output, began = self.directory / "soak", time.monotonic()
         log = output / "events.jsonl"
@@ -185,13 +197,14 @@ SERVER_TRIALS = [
 def framework_trials(trials: Iterable[Trial], policy: str | None = None) -> list[Trial]:
     """Convert the trials that apply to slime, optionally overriding their policy.
 
-    Exceptions and pauses in slime's checkpointing or in a server are left out, because slime handles them itself.
+    A server may be killed or stopped, and a cell that saves only killed. Their errors are raised to slime.
     """
     return [
         replace(trial, setup=Setup(trial.setup.cells, policy or trial.setup.policy, "slime"))
         for trial in trials
         if trial.setup.kind == "plain"
-        and all(one.how == "SIGKILL" for one in trial.breaks if one.moment == "checkpoint" or one.side == "rollout")
+        and all(one.how == "SIGKILL" for one in trial.breaks if one.moment == "checkpoint")
+        and all(one.how != "exception" for one in trial.breaks if one.side == "rollout")
     ]
 
 

@@ -16,6 +16,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -29,6 +30,7 @@ from megatron_rollout.process import end_with_parent
 from megatron_rollout.ray_utils import proc_file, process_stat, send_signal
 from megatron_rollout.threads import wait_until
 from trainer_hooks.audit import audit
+from trainer_hooks.cells.supervision.restarts import RestartPolicy
 from trainer_hooks.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault, relative_distance
 from trainer_hooks.log import Event, read_events
 
@@ -173,10 +175,22 @@ def pairs_of(trial: Trial) -> set[tuple[Any, Any]]:
 
 
 def sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
-    """Group trials by setup into sessions of at most `SESSION` trials."""
-    by_setup = attrgetter("setup")
-    groups = itertools.groupby(sorted(trials, key=by_setup), by_setup)
-    return [(setup, run) for setup, group in groups for run in itertools.batched(group, SESSION)]
+    """Group trials by setup into sessions of at most `SESSION` trials, within the default budget of restarts."""
+    found: list[tuple[Setup, Sequence[Trial]]] = []
+    for trial in sorted(trials, key=attrgetter("setup")):
+        if found and found[-1][0] == trial.setup and _fit_one_session(longer := (*found[-1][1], trial)):
+            found[-1] = trial.setup, longer
+        else:
+            found.append((trial.setup, (trial,)))
+    return found
+
+
+def _fit_one_session(trials: Sequence[Trial]) -> bool:
+    """A fault in a heal can cost its destination a restart, and one in its source any other cell of that side too."""
+    faults = [fault for trial in trials for fault in trial.breaks]
+    deaths = Counter((one.side, one.cell) for one in faults if one.kills or one.moment.startswith("heal"))
+    in_sources = sum(one.moment == "heal_source" for one in faults)
+    return len(trials) <= SESSION and max(deaths.values(), default=0) + in_sources <= RestartPolicy().max_restarts
 
 
 @dataclass(frozen=True)

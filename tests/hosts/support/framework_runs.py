@@ -94,8 +94,7 @@ def breakable(directory: Path) -> Path:
     """Write an interpreter wrapper for the servers, through which `break_in_update` injects a fault."""
     os.mkfifo(directory / "fault")
     python = directory / "python"
-    router = f'[ "$2" = sglang_router ] && exec {PYTHON} "$@"'
-    python.write_text(f'#!/bin/sh\n{router}\nexec {PYTHON} "$@" --faults-from-stdin <>{directory}/fault\n')
+    python.write_text(f'#!/bin/sh\nexec {PYTHON} "$@" --faults-from-stdin <>{directory}/fault\n')
     python.chmod(0o755)
     return python
 

@@ -23,6 +23,8 @@ import sys
 import zlib
 from typing import NoReturn, TypedDict
 
+from trainer_hooks.chaos.testbed.server_faults import SIGNALS
+
 VARIABLE = "TESTBED_FORKS"
 _PR_SET_NAME = 15
 _MOST_FILES = 250
@@ -68,7 +70,7 @@ def hand_over() -> None:
     socket.send_fds(link, [json.dumps(request).encode()], descriptors)
     for descriptor in descriptors:
         os.close(descriptor)
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in (signal.SIGTERM, signal.SIGINT, *SIGNALS.values()):
         signal.signal(number, lambda number, _: link.send(bytes([number])))
     status = int(link.recv(16) or -signal.SIGKILL)
     if status < 0:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import signal
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,7 @@ def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: b
 
 
 def before_step(args: Any, *_: Any) -> None:
-    """Delay cell 1 while the file `slow` exists, and stop it once if `pause` does.
+    """Delay cell 1 while the file `slow` exists, and stop it once if `pause` does, or block it if `hang` does.
 
     If the file `stop-at-RANK` names an injection point, that rank of cell 0 stops there once.
     """
@@ -44,3 +45,6 @@ def before_step(args: Any, *_: Any) -> None:
     if (pause := Path(args.output_dir, "pause")).exists():
         pause.unlink()
         os.kill(os.getpid(), signal.SIGSTOP)
+    if (hang := Path(args.output_dir, "hang")).exists():
+        hang.unlink()
+        threading.Event().wait()

@@ -18,9 +18,8 @@ from typing import Any
 
 import wrapt
 
-from megatron_rollout.distributed.ports import answers
 from megatron_rollout.patches import patch, patched
-from megatron_rollout.threads import wait_until
+from trainer_hooks.chaos.testbed.timing import wait_for_the_router  # noqa: F401  The import installs its hooks.
 from trainer_hooks.frameworks.miles.version import is_package
 
 _slime = importlib.util.find_spec("slime")
@@ -155,21 +154,6 @@ def _sort_gpus_by_node(module: Any) -> None:
         return group, [bundle for bundle, _ in places], [gpu for _, gpu in places]
 
     _stand_in(module, "_create_placement_group", create_sorted)
-
-
-@wrapt.when_imported("slime.backends.sglang_utils.deployment")  # slime 0.4.0 starts it there.
-@wrapt.when_imported("slime.ray.rollout")
-def wait_for_the_router(module: Any) -> None:
-    """Wait until slime's router listens. slime allows it 3 s, which is too short on a busy machine."""
-    if (start := getattr(module, "_start_router", None)) is None:
-        return
-
-    def start_router(*args: Any, **kwargs: Any) -> Any:
-        address = start(*args, **kwargs)
-        wait_until(lambda: answers(address), 120.0, 0.2)
-        return address
-
-    _stand_in(module, "_start_router", start_router)
 
 
 @wrapt.when_imported("megatron.core.optimizer.distrib_optimizer")

@@ -1,11 +1,14 @@
 """Run slime's `train.py` on several Ray nodes, and inflict the two faults of a seed on it from outside.
 
-`chaos/random_trials.py` starts this program and judges the run's output. The run has the default timeouts.
+`chaos/random_trials.py` starts this program and judges the run's output. The run has the default timeouts, which are
+shortened by one factor if a server breaks without dying.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import os
 import signal
 import subprocess
 import sys
@@ -15,10 +18,13 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
+import httpx
 import psutil
 
 from megatron_rollout.ray_utils import process_stat, send_signal
 from trainer_hooks.chaos.schedules import CELL_SIZE, CELLS, FAULTY_ROLLOUT, SETTLED_ROLLOUT, Mishap, Schedule, draw
+from trainer_hooks.chaos.testbed import server_faults
+from trainer_hooks.chaos.testbed.differences import TIME_FACTOR, TIME_VARIABLE
 from trainer_hooks.chaos.testbed.job import options
 from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes, session_commands
 from trainer_hooks.chaos.testbed.scenarios import GATED, GatedRun, ScenarioFailed, expect, is_healthy_server, port_of
@@ -47,6 +53,8 @@ class Trial(GatedRun):
         self._ranks: list[int] = []
         self._servers: list[psutil.Process] = []
         self._stopped: set[int] = set()
+        #: The port of each server that was broken, and must end.
+        self._broken: dict[psutil.Process, int] = {}
         self._has_ended = False
         self._killed_driver: subprocess.Popen[bytes] | None = None
         super().__init__(nodes, command, output)
@@ -129,7 +137,8 @@ class Trial(GatedRun):
 
     def _rank_paused(self, rank: int) -> None:
         self._rank_frozen(rank)
-        self._later(lambda: send_signal(self._ranks[rank], signal.SIGCONT))
+        factor = TIME_FACTOR if self._schedule.breaks_a_server else 1
+        self._later(lambda: send_signal(self._ranks[rank], signal.SIGCONT), _AWAY_S / factor)
 
     def _replacement_killed(self, _: int) -> None:
         """Kill the next incarnation as soon as it has processes, which is while it starts or heals."""
@@ -147,6 +156,32 @@ class Trial(GatedRun):
 
     def _server_killed(self, number: int) -> None:
         send_signal(self._servers[number].pid, signal.SIGKILL)
+
+    def _server_hangs(self, number: int) -> None:
+        self._break(number, "hangs")
+
+    def _server_rank_hangs(self, number: int) -> None:
+        self._break(number, "rank-hangs")
+
+    def _server_stopped(self, number: int) -> None:
+        self._break(number, "stopped")
+
+    def _server_nan(self, number: int) -> None:
+        self._break(number, "nan")
+
+    def _break(self, number: int, fault: str) -> None:
+        server = self._servers[number]
+        with contextlib.suppress(psutil.NoSuchProcess, ValueError):  # It was lost with its node.
+            self._broken[server] = port_of(server.cmdline())
+            server_faults.inflict(server, fault)
+
+    def _await_broken_servers(self) -> None:
+        """Give each a request, since the router may have sent it none, and wait until it has ended."""
+        for server, port in self._broken.items():
+            if process_stat(server.pid):
+                with contextlib.suppress(httpx.HTTPError):
+                    httpx.post(f"http://127.0.0.1:{port}/generate", json={"input_ids": [3]}, trust_env=False)
+        self._until(lambda: not any(process_stat(server.pid) for server in self._broken), "the broken servers to end")
 
     def _all_servers_killed(self, _: int) -> None:
         for number in range(len(self._servers)):
@@ -167,9 +202,9 @@ class Trial(GatedRun):
         self._killed_driver = self.driver
         self.driver.kill()
 
-    def _later(self, undo: Callable[[], object]) -> None:
+    def _later(self, undo: Callable[[], object], delay_s: float = _AWAY_S) -> None:
         """Leave this to the main thread, because a Ray node ends with the thread that has started it."""
-        self._due.append((time.monotonic() + _AWAY_S, undo))
+        self._due.append((time.monotonic() + delay_s, undo))
 
     def _settle(self) -> None:
         """Wait until the faults are over, and the replacements that can start between two rollouts have."""
@@ -178,6 +213,7 @@ class Trial(GatedRun):
         self._until(lambda: all(task.done() for task in self._tasks) and not self._due, "the end of the faults")
         if self.driver is self._killed_driver or not process_stat(self._manager):
             return
+        self._await_broken_servers()
         self._until(lambda: {cell["state"] for cell in self._cells()} <= started, "the trainer cells")
         self._until(lambda: sum(map(is_healthy_server, _servers())) == self._schedule.servers, "the servers")
         time.sleep(_NOTICE_S)
@@ -219,6 +255,8 @@ def main() -> int:
     command = [sys.executable, "-m", "trainer_hooks.slime", str(args.checkout / "train.py")]
     command += options(args.job, *given, gpus=CELLS * CELL_SIZE, generates=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if schedule.breaks_a_server:
+        os.environ[TIME_VARIABLE] = str(TIME_FACTOR)
     with local_nodes(CELL_SIZE) as nodes:
         try:
             Trial(schedule, nodes, command, args.output_dir).run()

@@ -1,6 +1,7 @@
 """Run slime's or Miles' `train.py` on two Ray nodes and inflict cluster failures on it from outside.
 
-Each node holds one trainer cell and one engine. The run uses the framework's router and the default timeouts.
+Each node holds one trainer cell and one engine. The run uses the framework's router and the default timeouts, which are
+shortened by one factor if something hangs. If one rank of a server hangs, there is one node, whose servers have two ranks.
 `chaos/cluster.py` starts this program and reads its results from OUTPUT_DIR/scenarios.json.
 """
 
@@ -9,6 +10,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -22,7 +24,8 @@ import psutil
 
 from megatron_rollout.ray_utils import proc_file, process_stat, send_signal
 from megatron_rollout.threads import wait_until
-from trainer_hooks.chaos.testbed import gates
+from trainer_hooks.chaos.testbed import gates, server_faults
+from trainer_hooks.chaos.testbed.differences import TIME_FACTOR, TIME_VARIABLE
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes
@@ -30,12 +33,16 @@ from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.log import Event, read_events
 
 _WAIT_S = 600.0
+#: Seconds for a job's processes to end, which includes noticing that one of them is stopped.
+_GONE_S = 240.0
 #: Seconds within which a framework notices that a new server is healthy.
 _POLL_S = 5.0
 #: Longer than a request to the router may take.
 _ROUTER_PAUSE_S = 8.0
+#: The scenarios in which the run waits for one of its limits, or its clients use up attempts.
+_HANGS = {"server-hangs", "server-rank-hangs", "server-stopped", "server-nan", "trainer-hangs", "manager-stopped"}
 #: The options that let a `GatedRun` hold and inspect the run.
-GATED = f"""--rollout-backend megatron --control-port 0 --router-prometheus-host 127.0.0.1
+GATED = f"""--rollout-backend megatron --control-port 0
     --rollout-function-path {gates.__name__}.generate_rollout
     --custom-megatron-before-train-step-hook-path {gates.__name__}.before_step""".split()
 
@@ -91,8 +98,8 @@ class GatedRun:
 class Scenarios(GatedRun):
     """One method per scenario. Each starts and ends with the run held before the generation of `rollout`."""
 
-    def __init__(self, nodes: Nodes, command: list[str], output: Path) -> None:
-        self._worker = nodes.add()
+    def __init__(self, nodes: Nodes, command: list[str], output: Path, *, one_node: bool = False) -> None:
+        self._worker = None if one_node else nodes.add()
         self._first_event = 0
         super().__init__(nodes, command, output)
 
@@ -137,6 +144,42 @@ class Scenarios(GatedRun):
         expect("deaths", self._deaths(), ["rollout"])
         expect("stalled for a minute", self._events("accepted")[0].time - killed >= 60, False)
         self._expect_engine_back()
+
+    def server_hangs(self) -> None:
+        self._break_a_server("hangs")
+
+    def server_rank_hangs(self) -> None:
+        self._break_a_server("rank-hangs")
+
+    def server_stopped(self) -> None:
+        self._break_a_server("stopped")
+
+    def server_nan(self) -> None:
+        self._break_a_server("nan")
+
+    def _break_a_server(self, fault: str) -> None:
+        """Break the oldest server, which the router prefers. The rollout must end without it, and it must come back."""
+        victim = min(self._servers(), key=psutil.Process.create_time)
+        processes = [victim, *victim.children()]
+        server_faults.inflict(victim, fault)
+        self._advance()
+        expect("deaths", self._deaths(), ["rollout"])
+        self._expect_gone(processes)
+        self._expect_engine_back()
+        self._expect_no_harm()
+
+    def trainer_hangs(self) -> None:
+        """The limit on a micro-batch is short only after a rollout."""
+        self._advance()
+        (self._output / "hang").touch()
+        self._advance()
+        expect("deaths", [(one["side"], one["cause"]) for one in self._events("cell_dead")], [("trainer", "hang")])
+        self._until(lambda: {cell["state"] for cell in self._cells()} <= {"ready", "empty"})
+        self._advance(2)
+        expect("cells and engines", self._in_service(), (2, 2))
+
+    def manager_stopped(self) -> None:
+        self._lose_everything(lambda: [self._manager], signal.SIGSTOP)
 
     def node_lost(self) -> None:
         self._nodes.kill(self._worker)
@@ -218,12 +261,12 @@ class Scenarios(GatedRun):
         expect("cells and engines", self._in_service(), (2, 2))
         expect("rolled back", [event["lost_rollouts"] for event in self._events("restored")], [[]])
 
-    def _lose_everything(self, victims: Callable[[], list[int]]) -> None:
-        """Kill processes one rollout after a checkpoint, so that this rollout has to be trained again."""
+    def _lose_everything(self, victims: Callable[[], list[int]], how: int = signal.SIGKILL) -> None:
+        """Kill or stop processes one rollout after a checkpoint, so that this rollout has to be trained again."""
         self._advance(3)
         lost, processes, pids = self.rollout - 1, self._nodes.job_processes(), victims()
         for pid in pids:
-            send_signal(pid, signal.SIGKILL)
+            send_signal(pid, how)
         self._gate.unlink()
         self._expect_gone(processes)
         if self.driver.pid in pids:
@@ -234,7 +277,7 @@ class Scenarios(GatedRun):
         expect("rolled back", [event["lost_rollouts"][0] for event in self._events("restored")], [lost])
 
     def _expect_gone(self, processes: list[Any]) -> None:
-        wait_until(lambda: not any(process_stat(one.pid) for one in processes), 120.0, 0.5)
+        wait_until(lambda: not any(process_stat(one.pid) for one in processes), _GONE_S, 0.5)
         expect("leftover processes", [one for one in processes if process_stat(one.pid)], [])
 
     def _advance(self, rollouts: int = 1) -> None:
@@ -272,16 +315,22 @@ def main() -> int:
     parser.add_argument("--scenarios", nargs="+", required=True)
     parser.add_argument("--script", default="train.py")
     args, more = parser.parse_known_args()
-    gpus_per_node = 1 if "--colocate" in more else 2
+    one_node = "server-rank-hangs" in args.scenarios
+    server_gpus = 4 if one_node else 2
+    gpus = server_gpus if "--colocate" in more else 2 + server_gpus
+    trainer_gpus = gpus if "--colocate" in more else 2
+    more += ["--rollout-num-gpus-per-engine", str(server_gpus // 2)]
     # The nodes share one address, so the framework must allocate ports as if they were one node.
-    more += [*GATED, "--num-trainer-cells", "2", "--num-gpus-per-node", str(2 * gpus_per_node)]
+    more += [*GATED, "--num-trainer-cells", "2", "--num-gpus-per-node", str(gpus)]
     more += ["--restart-gpu-wait", "10"] if "restart-shrinks" in args.scenarios else []
     command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", str(args.checkout / args.script)]
-    command += options(args.job, *live_options(args.job), *more, gpus=2, generates=True)
+    command += options(args.job, *live_options(args.job, server_gpus), *more, gpus=trainer_gpus, generates=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     passed: dict[str, float] = {}
-    with local_nodes(gpus_per_node) as nodes:
-        run = Scenarios(nodes, [*command, "--output-dir", str(args.output_dir)], args.output_dir)
+    if _HANGS.intersection(args.scenarios):
+        os.environ[TIME_VARIABLE] = str(TIME_FACTOR)
+    with local_nodes(gpus if one_node else gpus // 2) as nodes:
+        run = Scenarios(nodes, [*command, "--output-dir", str(args.output_dir)], args.output_dir, one_node=one_node)
         try:
             for name in args.scenarios:
                 began = time.monotonic()

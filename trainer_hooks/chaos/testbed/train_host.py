@@ -3,8 +3,8 @@
 python -m trainer_hooks.chaos.testbed.train_host DIRECTORY CHECKOUT --num-rollout N [framework options]
 
 By default, one rank trains the synthetic job in DIRECTORY, which is created if needed. --num-trainer-cells trains in
-cells. --rollout-python generates with Megatron rollout servers behind a real router, and --servers starts them
-externally.
+cells. --rollout-python generates with Megatron rollout servers behind the framework's own router, and --servers
+starts them externally.
 """
 
 from __future__ import annotations
@@ -17,11 +17,9 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from megatron_rollout.distributed.ports import answers, bind_socket
-from megatron_rollout.threads import wait_until
 from trainer_hooks.chaos.testbed import on_ray
 from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 WORDS = ["abc", "hello", "good day", "what", "where", "tree house", "lake", "mountain"]
 ROLLOUT_CELLS = 2
@@ -51,9 +49,6 @@ def main() -> None:
         on_ray.main(str(gpus), f"trainer_hooks.{FRAMEWORK}", script, *options(job, *more, gpus=gpus))
         return
     with contextlib.ExitStack() as stack:
-        if FRAMEWORK == "slime" or PACKAGED:  # These give their own router too little time to start on a busy machine.
-            port = stack.enter_context(router(args.rollout_python))
-            more += ["--sglang-router-ip", "127.0.0.1", "--sglang-router-port", str(port)]
         if args.servers:
             flags = ["--enable-return-routed-experts"] if "--use-rollout-routing-replay" in more else []
             urls = stack.enter_context(servers(args.rollout_python, job / "hf", *flags))
@@ -73,30 +68,11 @@ def live_options(job: Path, gpus: int = ROLLOUT_CELLS) -> list[str]:
     prompts = job / "prompts.jsonl"
     prompts.write_text("".join(json.dumps({"prompt": word, "answer": word[::-1]}) + "\n" for word in WORDS))
     return f"""
-        --rollout-kv-cache-gb 0.01 --rollout-max-requests 16
+        --rollout-kv-cache-gb 0.01 --rollout-max-requests 16 --router-prometheus-host 127.0.0.1
         --prompt-data {prompts} --input-key prompt --label-key answer --rm-type random
         --rollout-max-response-len 24 --rollout-temperature 1.0
         --rollout-num-gpus {gpus} --rollout-num-gpus-per-engine 1 --update-weight-buffer-size 20000
     """.split()
-
-
-@contextlib.contextmanager
-def router(python: str) -> Iterator[int]:
-    """Start a real sglang-router and yield its port."""
-    with bind_socket("127.0.0.1") as one, bind_socket("127.0.0.1") as other:
-        port, metrics = one.getsockname()[1], other.getsockname()[1]
-    options = f"""--host 127.0.0.1 --port {port} --prometheus-port {metrics} --log-level warn --policy round_robin
-        --health-check-interval-secs 1 --worker-startup-check-interval 1
-        --health-failure-threshold 2 --health-success-threshold 1"""
-    process = subprocess.Popen([python, "-m", "sglang_router", "launch", *options.split()], env=outside())
-    try:
-        wait_until(lambda: process.poll() is not None or answers(("127.0.0.1", port)), 600.0, 0.5)
-        if not answers(("127.0.0.1", port)):
-            raise RuntimeError(f"the router does not listen, and its exit status is {process.returncode}")
-        yield port
-    finally:
-        process.kill()
-        process.wait()
 
 
 @contextlib.contextmanager

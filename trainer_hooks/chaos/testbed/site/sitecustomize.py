@@ -4,6 +4,10 @@ import gc
 import importlib.util
 import os
 
+from trainer_hooks.chaos.testbed.server_faults import obey_signals
+
+obey_signals()
+
 if "TESTBED_FORKS" in os.environ:
     from trainer_hooks.chaos.testbed.forks import hand_over
 
