@@ -122,6 +122,17 @@ def test_without_restarts_the_loss_of_all_servers_restarts_the_run(start, method
     assert "--max-cell-restarts" in fatal_loss(lost.value)
 
 
+def test_the_rollout_ends_with_the_verdict_on_broken_weights(start):
+    manager = start()
+    with ThreadPoolExecutor(1) as pool:
+        reply = pool.submit(manager.generate, 0)
+        wait_for(lambda: manager._service.report(0).needs_trainer)
+        manager._service.policy.broken_weights = "the trainer's weights are not finite"
+        with pytest.raises(NoLiveEngines) as lost:
+            reply.result(60)
+    assert fatal_loss(lost.value) == "the trainer's weights are not finite"
+
+
 def test_a_rescue_that_fails_ends_the_wait(start):
     manager = start()
     with ThreadPoolExecutor(1) as pool:

@@ -140,6 +140,29 @@ def test_servers_that_never_come_back_end_the_wait(max_restarts, mishap):
     assert "--max-cell-restarts" in world.supervisor.failure and not world.supervisor.holds_requests
 
 
+@pytest.mark.parametrize("count", [1, 2, 5])
+def test_weights_with_which_every_server_computes_nan_are_named(count):
+    world = started(count=count)
+    supervisor = world.supervisor
+    world.computes_nan = lambda server: server.version == 2
+    assert world.update()
+    world.until(lambda: supervisor.needs_trainer, 60.0)
+    assert not supervisor.failure and world.update(same_version=True)
+    world.until(lambda: supervisor.failure, 10.0)
+    assert "weight version 2" in supervisor.failure and "trainer's weights are not finite" in supervisor.failure
+    world.run(30.0)
+    starts = len(world.by_url)
+    world.run(600.0)
+    assert len(world.by_url) == starts and not supervisor.needs_trainer and not supervisor.holds_requests
+
+
+def test_a_server_that_keeps_computing_nan_beside_a_sound_one_does_not_discredit_the_weights():
+    world = started()
+    world.computes_nan = lambda server: server.number == 0
+    world.until(lambda: ("cell_given_up", 0) in world.events())
+    assert not world.supervisor.failure and versions(world)[-1:] == [1]
+
+
 def test_servers_without_gpus_end_the_wait():
     world = started()
     world.supervisor.follow_hardware({0: None, 1: None})

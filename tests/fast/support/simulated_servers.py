@@ -26,6 +26,9 @@ class SimulatedServer:
         world.by_url[self.url] = self
 
     def probe(self, with_version):
+        if self.alive and self.joined and self.world.computes_nan(self):
+            self.alive = False
+            return self.world.later(0.3, lambda: Probe("its logits are not finite", non_finite=True))
         silent = self.world.now < self.silent_until
         seen = Probe("" if self.alive else "it has exited", str(self.version) if with_version else None, silent)
         return self.world.later(0.3, lambda: seen)
@@ -102,6 +105,7 @@ class ServerWorld:
         self.colocated = colocated
         self.copies = copies
         self.odds = {}
+        self.computes_nan = lambda server: False
         self.violations = []
         self.by_url = {}
         self.version = 0

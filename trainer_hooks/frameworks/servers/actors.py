@@ -36,6 +36,9 @@ _COMMAND_S = 30.0
 _COPY_S = 120.0
 #: Seconds for an actor to stop its server before it is killed. Our servers exit with their actor anyway.
 _GRACE_S = {True: 0.25, False: 2.0}
+#: Seconds for a server whose port has closed to say why.
+_ENDING_S = 1.0
+_EXITED = "its server has exited"
 #: The frameworks' first port, and the last one below the kernel's ephemeral ports.
 _FIRST_PORT = 15000
 _LAST_PORT = 32000
@@ -177,13 +180,23 @@ class ActorServer:
         return self._launcher.background(lambda: self._probe(with_version))
 
     def _probe(self, with_version: bool) -> Probe:
-        if failure := self.look(wait_s=0.2):
+        failure = self.look(wait_s=0.2)
+        if failure == _EXITED and self._is_megatron:
+            return self._ask_for_ending()
+        if failure:
             return Probe(failure)
         if not self._address:
             return Probe()
         self._pinger = self._pinger or Pinger(self._address, self._group.args)
         silent = self._pinger.owes_reply()
         return Probe(version=self._read_version() if with_version else None, silent=silent)
+
+    def _ask_for_ending(self) -> Probe:
+        with contextlib.suppress(ray.exceptions.RayError):  # The actor may be busy or dead too.
+            ending: Probe | None = ray.get(self.leader.__ray_call__.remote(_ending), timeout=2 * _ENDING_S)
+            if ending is not None:
+                return ending._replace(failure=f"{_EXITED}: {ending.failure}")
+        return Probe(_EXITED)
 
     def look(self, wait_s: float) -> str:
         """Learn the server's address, and return why it is dead, or "". A slow or paused server is not dead."""
@@ -205,7 +218,7 @@ class ActorServer:
             addresses, self._identities, self._nodes = zip(*found, strict=True)
             self._launcher.worker_types[addresses[0]] = self._group.worker_type
             self._address = addresses[0]
-        return "its server has exited" if self._address and refuses(self._address) else ""
+        return _EXITED if self._address and refuses(self._address) else ""
 
     def _read_version(self) -> str | None:
         """Ask a Megatron server. SGLang's route for this differs between its versions."""
@@ -302,6 +315,11 @@ def failures[K](calls: Mapping[K, object], timeout_s: float) -> Iterator[tuple[K
 def _whereabouts(actor: Any) -> tuple[str, Identity, str]:
     address = f"http://{actor.server_host}:{actor.server_port}"
     return address, (ray_utils.own_host(), os.getpid()), ray.get_runtime_context().get_node_id()
+
+
+def _ending(actor: Any) -> Probe | None:
+    ending: Probe | None = actor.process.ending(_ENDING_S)
+    return ending
 
 
 def _set_router(actor: Any, router_ip: str) -> None:

@@ -40,6 +40,8 @@ def entry_of(event: ServerEvent) -> LogEntry:
     fields: dict[str, object] = {"side": "rollout", "cell": event.number, "incarnation": event.incarnation}
     if event.cause:
         fields["cause"] = event.cause
+    if event.stacks:
+        fields["stacks"] = event.stacks
     return LogEntry(event.kind, fields)
 
 

@@ -27,6 +27,16 @@ def with_mixin(mixin: type, manager: type) -> type:
     return manager if issubclass(manager, mixin) else type(manager.__name__, (mixin, manager), {})
 
 
+async def while_servers_can_return(service: ServerService, generation: Awaitable[object]) -> object:
+    """Await `generation`, or raise NoLiveEngines. Miles would draw new prompts for its failed requests forever."""
+    task = asyncio.ensure_future(generation)
+    while not task.done():
+        await asyncio.wait([task], timeout=_POLL_S)
+        if not task.done() and service.failure:
+            raise NoLiveEngines(service.failure)
+    return task.result()
+
+
 class WatchingManager:
     """Takes dead servers out of service and keeps the routers right. The framework restarts the servers, if at all."""
 
@@ -128,15 +138,9 @@ class AsyncManager(SupervisingManager):
         return result
 
     async def _generating(self, generation: Awaitable[object]) -> object:
-        """Give up once no server can come back. Miles would draw new prompts for its failed requests forever."""
         self._service.begin_generation()
-        task = asyncio.ensure_future(generation)
         try:
-            while not task.done():
-                await asyncio.wait([task], timeout=_POLL_S)
-                if not task.done() and (failure := self._service.failure):
-                    raise NoLiveEngines(failure)
-            return task.result()
+            return await while_servers_can_return(self._service, generation)
         except Exception as error:
             self._service.explain(error)
             raise

@@ -25,11 +25,12 @@ from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.flags import server_words
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.patches import patch, require
+from megatron_rollout.serve.exits import NOT_FINITE
 from trainer_hooks.frameworks.auth import authorize_engine_actor, token_of
 from trainer_hooks.frameworks.launcher.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
 from trainer_hooks.frameworks.launcher.versions import compare_version
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
-from trainer_hooks.frameworks.servers.states import EXIT_S
+from trainer_hooks.frameworks.servers.states import EXIT_S, Probe
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -211,6 +212,7 @@ class Server:
         self._process, self._channel = (standby.process, standby.channel) if standby and warm else _spawn(words)
         self._answers = self._channel.makefile()
         self.pid = self._process.pid
+        self._ending: Probe | None = None
 
     def is_alive(self) -> bool:
         return self._process.poll() is None
@@ -242,11 +244,27 @@ class Server:
         """
         self._channel.settimeout(deadline_s + _CONNECT_S)
         self._channel.sendall(json.dumps({"command": command, "deadline_s": deadline_s, **arguments}).encode() + b"\n")
-        if not (line := self._answers.readline()):
-            raise ConnectionError(f"the rollout server exited during {command}")
-        if "error" in (answer := json.loads(line)):
+        answer = self._read_answer(f"during {command}")
+        if "error" in answer:
             raise RuntimeError(answer["error"])
         return answer["result"]
+
+    def ending(self, wait_s: float) -> Probe | None:
+        """Return what the server has said about its end, or None if it says nothing within `wait_s`."""
+        self._channel.settimeout(wait_s)
+        with contextlib.suppress(OSError, ValueError):
+            while self._ending is None:
+                self._read_answer("without a word")
+        return self._ending
+
+    def _read_answer(self, moment: str) -> dict[str, Any]:
+        line = self._answers.readline()
+        if not line:
+            raise ConnectionError(f"the rollout server exited {moment}")
+        answer: dict[str, Any] = json.loads(line)
+        if "status" in answer:
+            self._ending = Probe(answer["error"], non_finite=answer["status"] == NOT_FINITE, stacks=answer["stacks"])
+        return answer
 
 
 class ServerActor:

@@ -15,6 +15,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 
+from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.restarts import RestartBudget, RestartPolicy, StartLimit
 from trainer_hooks.frameworks.servers.routing import RouterControl, Routing
@@ -68,6 +69,7 @@ class ServerSupervisor:
         events: Deaths and restarts, for the caller to take.
         reports_versions: Whether a server was ever seen to report `version`. Until then, none is judged by its own.
         has_restarted: Whether a replacement was ever started.
+        broken_weights: Why no server can generate with the trainer's weights, or "". None is restarted then.
         start_limit: Bounds the starts of replacements. The caller may report the framework's own start to it.
     """
 
@@ -89,6 +91,7 @@ class ServerSupervisor:
         self.events: list[ServerEvent] = []
         self.reports_versions = False
         self.has_restarted = False
+        self.broken_weights = ""
         self.start_limit = StartLimit(_START_MARGIN_S, start_timeout_s)
         self.memory = ALL_MEMORY
         self.offloaded = False
@@ -97,6 +100,8 @@ class ServerSupervisor:
         self._start_timeout_s = start_timeout_s
         self._silence_s = silence_s
         self._clock = clock
+        self._non_finite = BrokenWeights()
+        self._last_cause = ""
         self._updating = False
         #: Since when the trainer has been waiting, for the GPUs or for the end of an update.
         self._awaited_since = 0.0
@@ -196,18 +201,20 @@ class ServerSupervisor:
     def needs_trainer(self) -> bool:
         """Whether a replacement waits for weights that only a trainer still has."""
         waits = any(server.step is None for server in self._in(ServerState.WAITING))
-        return waits and not (self.serves or self._updating or self.offloaded)
+        return waits and not (self.serves or self._updating or self.offloaded or self.broken_weights)
 
     @property
     def failure(self) -> str:
         """Why no server will come back, or ""."""
+        if self.broken_weights:
+            return self.broken_weights
         if not self.servers or any(server.joined or server.state is ServerState.WAITING for server in self.servers):
             return ""
         if self._restarts is None:
-            return "all rollout servers have died"
+            return f"all rollout servers have died{self._last_cause}"
         placed = [server for server in self.servers if server.place is not None]
         if placed and all(server.restarts.retries > 1 or server.start_at == math.inf for server in placed):
-            return "all rollout servers have died, and have used up their restarts (--max-cell-restarts)"
+            return f"all rollout servers have died and used up their restarts (--max-cell-restarts){self._last_cause}"
         if self._clock() > self._had_gpus_at + self._start_timeout_s:
             return f"no rollout server has had GPUs for {self._start_timeout_s:g} s (--cell-start-timeout)"
         return ""
@@ -277,8 +284,17 @@ class ServerSupervisor:
     def _judge(self, server: SupervisedServer, probe: Probe) -> None:
         if cause := probe.failure or self._wrong_version(server, probe.version):
             self._stop(server, cause, stacks=probe.stacks)
+            if probe.non_finite and self._restarts is not None:
+                self._suspect_weights(server)
         elif cause := server.silence.check(probe.silent, self._clock(), self._silence_s):
             self._stop(server, cause, timed_out=True)
+
+    def _suspect_weights(self, server: SupervisedServer) -> None:
+        others = [one.number for one in self.servers if one.joined or self._is_coming(one)]
+        verdict = self._non_finite.note_exit(server.number, self.version, others)
+        if verdict and not self.broken_weights:
+            logger.error("No rollout server is restarted, because %s.", verdict)
+            self.broken_weights = verdict
 
     def _must_be_current(self, server: SupervisedServer) -> bool:
         at_rest = self.version is not None and not self._updating
@@ -298,7 +314,7 @@ class ServerSupervisor:
             if server.process is None and server.step is None:
                 self._adopt(server)
         elif server.process is None:
-            if server.step is None:
+            if server.step is None and not self.broken_weights:
                 self._restart(server)
         elif server.started_on != server.place and (self._updating or not server.joined):
             self._stop(server, "its GPUs were lost or excluded")  # A server that still works finishes its rollout.
@@ -380,6 +396,7 @@ class ServerSupervisor:
             logger.warning("Rollout server %d at %s is out of service: %s", server.number, server.process.url, cause)
             self._report("cell_dead", server, cause, stacks)
             server.incarnation += 1
+            self._last_cause = f"; the last because {cause}"
         else:
             logger.warning("Rollout server %d did not restart: %s", server.number, cause)
         now = self._clock()

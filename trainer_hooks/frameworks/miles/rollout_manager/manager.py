@@ -14,7 +14,13 @@ from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServerGroup
 from trainer_hooks.frameworks.servers.actors import GroupLayout
-from trainer_hooks.frameworks.servers.manager import AsyncManager, BlockingManager, WatchingManager, with_mixin
+from trainer_hooks.frameworks.servers.manager import (
+    AsyncManager,
+    BlockingManager,
+    WatchingManager,
+    while_servers_can_return,
+    with_mixin,
+)
 
 
 class _ReleaseLayout(GroupLayout):
@@ -50,6 +56,9 @@ class _ReleaseManager(AsyncManager):
 class _ReleaseWatchingManager(WatchingManager):
     _layout = _ReleaseLayout()
     _health_monitors: Sequence[HealthMonitor]
+
+    async def generate(self, rollout_id: int) -> object:
+        return await while_servers_can_return(self._service, super().generate(rollout_id))  # type: ignore[misc]
 
     async def get_updatable_engines_and_lock(self) -> object:
         """Fail at once if a dead server will not come back. Miles would wait ten minutes for it."""
