@@ -36,7 +36,6 @@ def main() -> None:
     device.setup_process()
     from transformers import AutoTokenizer
 
-    from megatron_rollout.compat.frozen.scoring import prompt_logprobs
     from megatron_rollout.config import EngineConfig
     from megatron_rollout.distributed.parallel import init_megatron, init_world
     from megatron_rollout.model.hub import local_checkpoint
@@ -59,10 +58,9 @@ def main() -> None:
         outputs = []
         while engine.has_work:
             outputs += engine.step().finished
-        options = dict(temperature=1.0, vocab_size=engine.architecture.vocab_size, groups=engine.groups)
-        scores = [
-            prompt_logprobs(engine.model, o.prompt_ids + o.output_ids, **options)[-args.tokens :] for o in outputs
-        ]
+        scored = SamplingParams(max_new_tokens=0, prompt_logprobs=True)
+        requests = (GenerationRequest("scored", o.prompt_ids + o.output_ids, scored) for o in outputs)
+        scores = [engine.reference_scores(request)["prompt_logprobs"][-args.tokens :] for request in requests]
         ratios = torch.tensor(scores, dtype=torch.float64) - torch.tensor([o.logprobs for o in outputs])
         figures = {"mean": ratios.abs().mean(), "largest": ratios.abs().max(), "kl": (ratios.expm1() - ratios).mean()}
         results[config.cache_dtype] = {name: float(f"{value:.2g}") for name, value in figures.items()}

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field
+from functools import cached_property
 from numbers import Integral
 from typing import Any
 
@@ -52,9 +53,16 @@ class PromptScoring:
 
     def table_size(self, prompt_length: int) -> int:
         """Return how many top and chosen-token logprobs a prompt of this length gets."""
-        if not (self.top_k or self.token_ids):
-            return 0
-        return sum(self.top_k + len(self.token_ids_at(position)) for position in range(self.start, prompt_length))
+        positions = max(0, prompt_length - self.start)
+        if len(self.token_ids) > 1:
+            return positions * self.top_k + sum(map(len, self.token_ids[self.start : prompt_length]))
+        return positions * (self.top_k + len(self.token_ids_at(0)))
+
+    @cached_property
+    def _extremes(self) -> tuple[int, int, int]:
+        """The lowest and the highest chosen token, and the longest row. All samples of a prompt are checked by them."""
+        rows = [row for row in self.token_ids if row] or [(0,)]
+        return min(map(min, rows)), max(map(max, rows)), max(map(len, rows))
 
     def check(self, prompt_length: int, vocab_size: int) -> None:
         """Raise ValueError unless these options fit the prompt and the model."""
@@ -64,8 +72,11 @@ class PromptScoring:
             raise ValueError(f"{self.top_k} top logprobs do not fit the vocabulary of {vocab_size}")
         if len(self.token_ids) not in (0, 1, prompt_length):
             raise ValueError(f"{len(self.token_ids)} lists of token ids for a prompt of {prompt_length} tokens")
-        if outside := [token for row in self.token_ids for token in row if not 0 <= token < vocab_size]:
-            raise ValueError(f"token {outside[0]} is outside the vocabulary of {vocab_size}")
+        lowest, highest, longest = self._extremes
+        if lowest < 0 or highest >= vocab_size:
+            raise ValueError(f"token {lowest if lowest < 0 else highest} is outside the vocabulary of {vocab_size}")
+        if longest > vocab_size:
+            raise ValueError(f"{longest} token ids are more than the vocabulary of {vocab_size}; name each only once")
 
 
 @dataclass(frozen=True)
@@ -274,6 +285,7 @@ class TokenDelta:
     weight_versions: tuple[tuple[int, int], ...] = ()
     nucleus: tuple[bytes, ...] = ()
     nucleus_logprobs: tuple[float, ...] = ()
+    packed_top_logprobs: tuple[bytes, ...] = ()  # As in `GenerationOutput`.
 
 
 @dataclass(frozen=True)
@@ -347,6 +359,7 @@ class GenerationOutput:
         cache_version: With `prefix_cache_versions`, the oldest weight version of the KV cache that this call used.
         queue_s, decode_s: The seconds that it waited for its first step, and those from its first token to its end.
         preemptions: How often it lost its KV blocks.
+        prompt_version: The weight version that scored the prompt, or that computed it for a request without tokens.
     """
 
     request_id: str
@@ -376,6 +389,7 @@ class GenerationOutput:
     queue_s: float = field(default=0.0, compare=False)
     decode_s: float = field(default=0.0, compare=False)
     preemptions: int = field(default=0, compare=False)
+    prompt_version: int | None = field(default=None, compare=False)
 
 
 class ContextOverflow(ValueError):

@@ -1,4 +1,4 @@
-"""A step that the runner has queued on the device, and the delivery of its accepted drafts to their samples."""
+"""A step that the runner has queued on the device, and the delivery of its scores and accepted drafts to their samples."""
 
 from __future__ import annotations
 
@@ -10,8 +10,13 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.prompt_logprobs import NO_MEMORY, PromptScores, Tables, has_nan
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.engine.sampler.draws import Draws
+
+NOT_FINITE = (
+    "the logits of weight version {} are not finite; the weights hold NaN or infinity, or an activation overflowed"
+)
 
 
 @dataclass
@@ -26,7 +31,8 @@ class Launched:
         batch: The step. Only its counts remain valid, since its arrays may be views.
         accepted: How many drafts of each decoding request were accepted, if the step had drafts.
         selections: Like `routing`, for the keys that sparse attention has selected.
-        scores: For each row of `batch.to_score`, its sample's id at the launch and the tables of its chunk.
+        scores: For each row of `batch.to_score`, its sample's id at the launch and the tables of its chunk, or None
+            if there was no memory for them.
     """
 
     samples: list[Sample]
@@ -38,7 +44,7 @@ class Launched:
     batch: Batch
     accepted: Tensor | None = None
     selections: tuple[Tensor, Tensor] | None = None
-    scores: dict[int, tuple[int, list[Tensor]]] = field(default_factory=dict)
+    scores: dict[int, tuple[int, list[Tables] | None]] = field(default_factory=dict)
 
     def rows(self) -> Iterable[tuple[int, Sample, int]]:
         """Return the rows of `draws` that are not after a rejected draft, each with its sample and that sample's id."""
@@ -55,6 +61,29 @@ class Launched:
 def accepted_drafts(step: Launched) -> np.ndarray:
     """Return how many drafts of each decoding request were right."""
     return np.zeros(step.batch.decoding, np.int32) if step.accepted is None else step.accepted.numpy()
+
+
+def deliver_scores(step: Launched) -> list[Sample]:
+    """Give the samples the scores of their chunks. Return those that lacked the memory, which have to end now."""
+    failed = []
+    for row, (launched_id, slices) in step.scores.items():
+        sample = step.batch.to_score[row]
+        if sample.id != launched_id or sample.done:
+            continue
+        length = len(sample.request.prompt_ids)
+        if slices is None:
+            sample.error = NO_MEMORY.format(length)
+            failed.append(sample)
+            continue
+        sample.partial_scores = sample.partial_scores or PromptScores()
+        sample.partial_scores.take(slices)
+        if row < step.batch.sampling:
+            scores, sample.partial_scores = sample.partial_scores.fields(length), None
+            if has_nan(scores):
+                sample.error = NOT_FINITE.format(step.version)
+            else:
+                sample.scores, sample.prompt_version = scores, step.version
+    return failed
 
 
 def deliver(step: Launched, tokens: list[int], logprobs: list[float], *, finite: bool) -> list[tuple[int, Sample, int]]:

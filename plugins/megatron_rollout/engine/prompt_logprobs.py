@@ -1,12 +1,14 @@
 """Prompt logprobs: of the prompt's own tokens, of the top-k tokens and of chosen tokens.
 
-The engine scores a prompt during its prefill, with one `ScoreTables` per chunk. `plain_scores` is the reference for that.
+The engine scores a prompt during its prefill, with one `ScoredChunk` per step. `plain_scores` is the reference for that.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+import io
+import math
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -15,71 +17,130 @@ from megatron.core.inference.communication_utils import recv_from_prev_pipeline_
 from megatron.core.inference.utils import InferenceMode
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 
-from megatron_rollout.device import device, synchronize, to_device
+from megatron_rollout.device import device, synchronize, to_device, to_host
+from megatron_rollout.engine.free_memory import all_ranks_have_room
+from megatron_rollout.engine.sampler.memory import BYTES_PER_TOP_LOGPROB, rows_at_once
+from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.types import PromptScoring, SamplingParams
 
-#: Positions whose logits exist at once: 0.15 GB in float32 for a vocabulary of 150,000.
+NO_MEMORY = "the device has too little free memory to score a prompt of {} tokens; lower --mem-fraction-static"
+#: The most positions whose logits exist at once. With a large vocabulary, fewer fit into a slice of memory.
 _POSITIONS = 256
+#: A position takes so many bytes for each of its logits, with their copies, and for each chosen token.
+_BYTES_PER_LOGIT, _BYTES_PER_CHOSEN = 12, 16
+
+#: The scores of some positions: the logprobs of their own tokens, top ids, top logprobs, and those of chosen tokens.
+Tables = list[torch.Tensor]
+#: Given a range of prompt tokens as (start, end), this returns their outputs [tokens, vocabulary].
+LogitsOf = Callable[[int, int], torch.Tensor]
 
 
-class ScoreTables:
-    """The scores of a range of a prompt's positions. Nothing here waits for the device.
+class ScoredChunk:
+    """Scores a range of a prompt's positions in slices, whose memory does not depend on what the request asks for.
+
+    Nothing here waits for the device.
 
     Args:
         ids: The prompt.
         scoring: What to compute.
         positions: The positions for which there are logits. Those that `scoring` does not ask for are left out.
         temperature: The divisor of the logits.
+        vocab_size: The vocabulary without padding.
+
+    Attributes:
+        device_bytes: The most device memory that `score` takes.
     """
 
-    def __init__(self, ids: Sequence[int], scoring: PromptScoring, positions: range, temperature: float) -> None:
-        self._ids, self._scoring, self._temperature = ids, scoring, temperature
+    def __init__(
+        self, ids: Sequence[int], scoring: PromptScoring, positions: range, temperature: float, vocab_size: int
+    ) -> None:
+        self._ids, self._scoring, self._temperature, self._vocab_size = ids, scoring, temperature, vocab_size
         self._positions = range(max(positions.start, scoring.start), min(positions.stop, len(ids)))
-        empty, count = functools.partial(torch.empty, device=device()), len(self._positions)
-        self._own, self._top_logprobs = empty(count), empty(count, scoring.top_k)
-        self._top_ids = empty(count, scoring.top_k, dtype=torch.int32)
-        self._chosen = empty(sum(len(scoring.token_ids_at(position)) for position in self._positions))
+        chosen = max((len(scoring.token_ids_at(position)) for position in self._positions), default=0)
+        each = vocab_size * _BYTES_PER_LOGIT + scoring.top_k * BYTES_PER_TOP_LOGPROB + chosen * _BYTES_PER_CHOSEN
+        self._at_once = min(_POSITIONS, rows_at_once(1, each))
+        self.device_bytes = min(self._at_once, len(self._positions)) * each
 
-    def fill(self, logits_of: Callable[[int, int], torch.Tensor], vocab_size: int) -> None:
-        """Compute the tables. `logits_of(start, end)` returns the outputs [tokens, vocabulary] of these prompt tokens."""
-        scoring, written = self._scoring, 0
-        for offset in range(0, len(self._positions), _POSITIONS):
-            rows = slice(offset, offset + _POSITIONS)
-            start, end = self._positions[rows].start, self._positions[rows].stop
-            logprobs = logits_of(start - 1, end - 1)[:, :vocab_size].float().div_(self._temperature)
-            logprobs -= logprobs.logsumexp(-1, keepdim=True)
-            self._own[rows] = logprobs.gather(-1, _indices(self._ids[start:end])[:, None])[:, 0]
-            if scoring.top_k:
-                self._top_logprobs[rows], self._top_ids[rows] = logprobs.topk(scoring.top_k)
-            if scoring.token_ids:
-                values = _gather_chosen(logprobs, scoring, start)
-                self._chosen[written : written + len(values)] = values
-                written += len(values)
+    def score(self, logits_of: LogitsOf | None, pipeline: dist.ProcessGroup) -> list[Tables]:
+        """Return the tables of each slice, which are on their way to the host. Collective over the pipeline.
 
-    def to_host(self, pipeline: dist.ProcessGroup) -> list[torch.Tensor]:
-        """Start copying the last stage's tables to the host, for `score_fields`. Collective over the pipeline."""
-        tables = self._own, self._top_ids, self._top_logprobs, self._chosen
-        for table in tables:
-            if pipeline.size() > 1 and table.numel():
-                dist.broadcast(table, group=pipeline, group_src=pipeline.size() - 1)
-        return [table.to("cpu", non_blocking=True) for table in tables]
+        Only the last stage has `logits_of`, and the others get its tables.
+        """
+        slices = []
+        for offset in range(0, len(self._positions), self._at_once):
+            positions = self._positions[offset : offset + self._at_once]
+            tables = self._empty_tables(positions)
+            if logits_of is not None:
+                self._fill(tables, positions, logits_of)
+            for table in tables:
+                if pipeline.size() > 1 and table.numel():
+                    dist.broadcast(table, group=pipeline, group_src=pipeline.size() - 1)
+            slices.append([to_host(table) for table in tables])
+        return slices
+
+    def _empty_tables(self, positions: range) -> Tables:
+        empty, top = functools.partial(torch.empty, device=device()), (len(positions), self._scoring.top_k)
+        chosen = sum(len(self._scoring.token_ids_at(position)) for position in positions)
+        return [empty(len(positions)), empty(top, dtype=torch.int32), empty(top), empty(chosen)]
+
+    def _fill(self, tables: Tables, positions: range, logits_of: LogitsOf) -> None:
+        own, top_ids, top_logprobs, chosen = tables
+        scoring, start, end = self._scoring, positions.start, positions.stop
+        logprobs = logits_of(start - 1, end - 1)[:, : self._vocab_size].float().div_(self._temperature)
+        logprobs -= logprobs.logsumexp(-1, keepdim=True)
+        own[:] = logprobs.gather(-1, _indices(self._ids[start:end])[:, None])[:, 0]
+        if scoring.top_k:
+            top_logprobs[:], top_ids[:] = logprobs.topk(scoring.top_k)
+        if scoring.token_ids:
+            chosen[:] = _gather_chosen(logprobs, scoring, start)
 
 
-def score_fields(parts: Sequence[Sequence[torch.Tensor]], length: int) -> dict[str, Any]:
-    """Join the tables of consecutive ranges of a prompt of `length` tokens into the fields of `GenerationOutput`."""
-    own, top_ids, top_logprobs, chosen = (torch.cat(tables).numpy() for tables in zip(*parts, strict=True))
-    return {
-        "prompt_logprobs": (*[None] * (length - len(own)), *own.tolist()),
-        "prompt_top_ids": top_ids.tobytes(),
-        "prompt_top_logprobs": top_logprobs.tobytes(),
-        "prompt_chosen_logprobs": chosen.tobytes(),
-    }
+class PromptScores:
+    """Collects the tables of a prompt on the host, without ever holding a second copy of them."""
+
+    def __init__(self) -> None:
+        self._columns = [io.BytesIO() for _ in range(4)]
+
+    def take(self, slices: list[Tables]) -> None:
+        """Append the next positions' tables, which must have arrived, and empty `slices`."""
+        while slices:
+            for column, table in zip(self._columns, slices.pop(0), strict=True):
+                column.write(table.numpy().ravel().data)
+
+    def fields(self, length: int) -> dict[str, Any]:
+        """Return the fields of `GenerationOutput` for a prompt of `length` tokens."""
+        own, top_ids, top_logprobs, chosen = (column.getvalue() for column in self._columns)
+        logprobs = memoryview(own).cast("f")
+        return {
+            "prompt_logprobs": (*[None] * (length - len(logprobs)), *logprobs),
+            "prompt_top_ids": top_ids,
+            "prompt_top_logprobs": top_logprobs,
+            "prompt_chosen_logprobs": chosen,
+        }
+
+
+def has_nan(fields: Mapping[str, Any]) -> bool:
+    """Return whether one of the prompt's own logprobs in the `fields` of a `PromptScores` is NaN."""
+    return math.isnan(sum(filter(None, fields["prompt_logprobs"])))
 
 
 def prompt_temperature(params: SamplingParams, raw_logprobs: bool) -> float:
     """Return the divisor of a prompt's logits. `raw_logprobs` says that the engine never applies a temperature."""
     scaled = params.prompt_scoring.use_temperature and not (params.greedy or raw_logprobs)
     return params.temperature if scaled else 1.0
+
+
+def require_room_for_plain_pass(model: Any, architecture: Architecture, length: int, groups: Any) -> None:
+    """Raise torch.OutOfMemoryError on all ranks if one lacks about what `plain_scores` takes. Collective over the cell."""
+    a, tp = architecture, groups.tp.size()
+    widths = [8 * a.num_heads * a.head_dim // tp, 3 * a.ffn_hidden_size // tp]
+    if a.experts:
+        widths.append(a.experts.top_k * (2 * a.hidden_size + 3 * a.experts.ffn_hidden_size) // tp)
+    scores = ScoredChunk(range(length), PromptScoring(), range(length), 1.0, a.vocab_size)
+    needed = length * (6 * a.hidden_size + max(widths)) * model.config.params_dtype.itemsize + scores.device_bytes
+    cell = (groups.tp, groups.pp, groups.dp) if a.attention_dp > 1 else (groups.tp, groups.pp)
+    if not all(all_ranks_have_room([needed], *cell)):
+        raise torch.OutOfMemoryError(NO_MEMORY.format(length))
 
 
 @torch.no_grad()
@@ -93,7 +154,8 @@ def plain_scores(
     padded_to: int = 0,
 ) -> dict[str, Any]:
     """Score a prompt by the forward pass of training, without cache or graphs. Collective over the cell."""
-    tables = ScoreTables(ids, scoring, range(len(ids)), temperature)
+    chunk = ScoredChunk(ids, scoring, range(len(ids)), temperature, vocab_size)
+    slices: list[Tables] = []
     tokens = torch.tensor(ids, device=device())
     pipeline, length = groups.pp, len(tokens)
     shards = groups.tp.size() if model.config.sequence_parallel else 1
@@ -105,7 +167,7 @@ def plain_scores(
             if sharded:
                 hidden_states = gather_from_sequence_parallel_region(hidden_states, group=groups.tp)
             head = functools.partial(output_layer, weight=output_weight, runtime_gather_output=True)
-            tables.fill(lambda start, end: head(hidden_states[start:end])[0][:, 0], vocab_size)
+            slices.extend(chunk.score(lambda start, end: head(hidden_states[start:end])[0][:, 0], pipeline))
         finally:
             output_layer.sequence_parallel = sharded
         return hidden_states
@@ -127,9 +189,11 @@ def plain_scores(
             model.set_input_tensor(None)
     if pipeline.rank() < pipeline.size() - 1:
         send_to_next_pipeline_rank(output, pipeline)
-    part = tables.to_host(pipeline)
+        slices = chunk.score(None, pipeline)
     synchronize()
-    return score_fields([part], length)
+    scores = PromptScores()
+    scores.take(slices)
+    return scores.fields(length)
 
 
 def _indices(values: Sequence[int]) -> torch.Tensor:

@@ -129,14 +129,14 @@ class RoutedExperts:
             setattr(sample, self._saved_as, routing)
 
     def export(self, sample: Sample) -> bytes | None:
-        """Return `GenerationOutput.routed_experts` of a finished sample, or None if it got no token here."""
+        """Return `GenerationOutput.routed_experts` of a finished sample, or None if this engine has not prefilled it."""
         if getattr(sample, self._saved_as) is not None:  # It was preempted, so the table lacks some of its routing.
             self.save(sample)
             saved = getattr(sample, self._saved_as)
             size = self._table.shape[1]
             pages = [_Page(saved[start : start + size].reshape(-1)) for start in range(0, len(saved), size)]
             return cast(bytes, Int32Bytes(pages, saved.size))
-        if not sample.started:
+        if not sample.started and (sample.prompt_version is None or sample.request.output_ids):
             return None
         for block in sample.blocks:
             if block not in self._lent:

@@ -28,15 +28,17 @@ from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cache.kv_cache import KVCache
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, graph_sizes
 from megatron_rollout.engine.forward import output_logits
+from megatron_rollout.engine.free_memory import all_ranks_have_room, is_out_of_memory
 from megatron_rollout.engine.grammar.constraints import Constraints
 from megatron_rollout.engine.images import place_images
 from megatron_rollout.engine.launched import Launched
-from megatron_rollout.engine.prompt_logprobs import ScoreTables, prompt_temperature
+from megatron_rollout.engine.prompt_logprobs import ScoredChunk, Tables, prompt_temperature
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.engine.sampler.memory import sampling_bytes
 from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.vision.encoder import VisionEncoder
+from megatron_rollout.types import PromptScoring
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +46,12 @@ _TOO_FULL = (
     "The GPU has %.1f GiB left, and sampling %d requests with penalties and nucleus logprobs can take %.1f GiB. If it "
     "runs out of memory, lower --mem-fraction-static, --rollout-kv-cache-gb or --rollout-max-requests."
 )
+_CANNOT_SCORE = (
+    "The GPU has too little memory left to score prompts, so requests for prompt logprobs will fail. To serve them, "
+    "lower --mem-fraction-static or --rollout-kv-cache-gb."
+)
+#: `warm_up` scores a prompt of this length, which fills a slice.
+_TRIED_TOKENS = 257
 
 
 @contextlib.contextmanager
@@ -142,10 +150,19 @@ class ModelRunner:
         self.sampler.warm_up(logits, config.max_requests)
         with self._one_shot.applied() if self._one_shot else contextlib.nullcontext():
             self._capture()
+        self._try_scoring()
         synchronize()
         release_cached_memory()
         if (free := torch.cuda.mem_get_info()[0]) < (needed := sampling_bytes(self.sampler.vocab_size, config)):
             logger.warning(_TOO_FULL, free / 2**30, config.max_requests, needed / 2**30)
+
+    def _try_scoring(self) -> None:
+        """Score a full slice, so that a lack of memory shows at the start and not with the first long prompt."""
+        scoring, hidden = PromptScoring(top_k=1, token_ids=((0,),)), self._graph_hidden
+        chunk = ScoredChunk([0] * _TRIED_TOKENS, scoring, range(_TRIED_TOKENS), 1.0, self.sampler.vocab_size)
+        (fits,) = all_ranks_have_room([chunk.device_bytes], self.groups.tp, self.groups.pp)
+        if not fits or self._score(chunk, hidden.new_zeros(_TRIED_TOKENS, *hidden.shape[1:]), 0) is None:
+            logger.warning(_CANNOT_SCORE)
 
     def _dummy(self, *, prefill: bool, tokens: int = 1) -> Batch:
         return Batch.dummy(
@@ -179,27 +196,40 @@ class ModelRunner:
             self.constraints.admit(sample)
         step = Launched(samples, [sample.id for sample in samples], version, None, None, torch.cuda.Event(), batch)
         if batch.to_score:
-            whole = self._all_tokens(hidden) if self.model.post_process else hidden
-            step.scores = {row: (sample.id, self._score(batch, row, whole)) for row, sample in batch.to_score.items()}
+            self._score_prompts(step, self._all_tokens(hidden) if self.model.post_process else hidden)
         self._sample(step, hidden)
         step.routing = self._recorded(self.forward.routing, len(batch.tokens))
         step.selections = self._recorded(self.forward.selections, len(batch.tokens))
         step.done.record()
         return step
 
-    def _score(self, batch: Batch, row: int, hidden: Tensor) -> list[Tensor]:
-        """Start scoring the prompt tokens that a row of the batch predicts. `hidden` has all tokens of the step."""
-        request, cached = batch.to_score[row].request, int(batch.cached[row])
-        predicted = range(cached + 1, cached + 1 + int(batch.counts[row]))
-        temperature = prompt_temperature(request.sampling, self.sampler.raw_logprobs)
-        tables = ScoreTables(request.prompt_ids, request.sampling.prompt_scoring, predicted, temperature)
-        if self.model.post_process:
-            own = hidden[int(batch.bounds[row]) :]
-            tables.fill(
-                lambda start, end: output_logits(self.model, own[start - cached : end - cached]),
-                self.sampler.vocab_size,
-            )
-        return tables.to_host(self.groups.pp)
+    def _score_prompts(self, step: Launched, hidden: Tensor) -> None:
+        """Start scoring the prompt tokens that the step predicts. `hidden` has all of its tokens."""
+        batch, chunks = step.batch, {}
+        for row, sample in batch.to_score.items():
+            first = int(batch.cached[row]) + 1
+            predicted = range(first, first + int(batch.counts[row]))
+            temperature = prompt_temperature(sample.params, self.sampler.raw_logprobs)
+            ids, scoring = sample.request.prompt_ids, sample.params.prompt_scoring
+            chunks[row] = ScoredChunk(ids, scoring, predicted, temperature, self.sampler.vocab_size)
+        fitting = all_ranks_have_room([chunk.device_bytes for chunk in chunks.values()], self.groups.tp, self.groups.pp)
+        for (row, chunk), fits in zip(chunks.items(), fitting, strict=True):
+            slices = self._score(chunk, hidden[int(batch.bounds[row]) :], int(batch.cached[row])) if fits else None
+            step.scores[row] = batch.to_score[row].id, slices
+
+    def _score(self, chunk: ScoredChunk, hidden: Tensor, cached: int) -> list[Tables] | None:
+        """Score a chunk whose `hidden` states follow `cached` tokens. Return None if a lone rank runs out of memory."""
+
+        def logits_of(start: int, end: int) -> Tensor:
+            return output_logits(self.model, hidden[start - cached : end - cached])
+
+        try:
+            return chunk.score(logits_of if self.model.post_process else None, self.groups.pp)
+        except (RuntimeError, MemoryError) as error:
+            others_wait = self.groups.tp.size() * self.groups.pp.size() > 1
+            if others_wait or not is_out_of_memory(error):
+                raise
+            return None
 
     def _all_tokens(self, hidden: Tensor) -> Tensor:
         return gather_from_sequence_parallel_region(hidden, group=self.groups.tp) if self._shards > 1 else hidden

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 import numpy as np
@@ -15,6 +15,9 @@ from megatron_rollout.engine.conversations import EndedTurn
 from megatron_rollout.engine.sampler.draws import Draws
 from megatron_rollout.seeds import skip_draws
 from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, PromptImage, TokenDelta
+
+if TYPE_CHECKING:
+    from megatron_rollout.engine.prompt_logprobs import PromptScores
 
 
 def position_offset(images: Sequence[PromptImage]) -> int:
@@ -32,7 +35,8 @@ class Sample:
         needs_only_tokens: Whether a new token needs nothing but to be appended, and compared with the stop ids.
         spans: The weight versions, as in `GenerationOutput`.
         scores: The fields of the output that come from scoring the prompt.
-        score_parts: The scores of the chunks of its prefill so far.
+        partial_scores: The scores of the chunks of its prefill so far.
+        prompt_version: The weight version that scored its prompt, or that computed it if it generates nothing.
         added_at, admitted_at, first_token_at: The `time.monotonic()` of its arrival, first step and first token.
         id: The id in the scheduler. A preemption changes it, which voids a token that is on its way.
         arrival: The number of requests that the engine got before it.
@@ -42,6 +46,7 @@ class Sample:
         known_blocks: The leading blocks that this engine has computed before, for that turn or before a preemption.
         cache_version: The oldest weight version of the KV blocks that it has had.
         hashes: The prefix cache's hashes of the first blocks of `tokens`.
+        only_prefills: Whether it ends with its prefill, without a token.
         stale: Whether its KV blocks predate a weight update.
         blocks: The KV blocks that it had when it last left the batch.
         error: Why it failed.
@@ -70,12 +75,13 @@ class Sample:
         self.error: str | None = None
         self.grammar_error = ""
         self.scores: dict[str, Any] = {}
-        self.score_parts: list[Any] = []
+        self.partial_scores: PromptScores | None = None
+        self.prompt_version: int | None = None
         self.added_at = time.monotonic()
         self.admitted_at = self.first_token_at = math.inf
         self.preemptions = 0
         self.cached_tokens = self.decode_steps = self.drafted = self.accepted = 0
-        self.done = self.stale = False
+        self.done = self.stale = self.only_prefills = False
         self.id = self.arrival = self.due = -1
         self.place = 0, 0
         self.continuation: EndedTurn | None = None
@@ -143,6 +149,7 @@ class Sample:
             tuple(self.spans),
             nucleus=tuple(self.nucleus[newest]),
             nucleus_logprobs=tuple(self.nucleus_logprobs[newest]),
+            packed_top_logprobs=tuple(self.packed_top_logprobs[newest]),
         )
 
     def output(self, reason: str, matched: str | int | None, routed_experts: bytes | None) -> GenerationOutput:
@@ -168,5 +175,6 @@ class Sample:
             queue_s=min(self.admitted_at, now) - self.added_at,
             decode_s=max(0.0, now - self.first_token_at),
             preemptions=self.preemptions,
+            prompt_version=self.prompt_version,
             **self.scores,
         )

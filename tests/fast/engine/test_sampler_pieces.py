@@ -28,7 +28,7 @@ CHOICES = dict(
     repetition_penalty=(1.4,),
     frequency_penalty=(0.6,),
     presence_penalty=(-0.5,),
-    top_logprobs=(1, 4),
+    top_logprobs=(1, 4, 9, 20),
     return_nucleus=(True,),
     return_nucleus_distribution=(True,),
 )
@@ -101,7 +101,10 @@ def mixed_batches(rank, world, seeds):
             inputs = torch.randint(6, (len(slots),))
             rows = torch.arange(len(slots))
             chains = Chains(*(x.to(device()) for x in (inputs, rows % width, rows.view(-1, width)[rows // width])))
-            with patch.object(memory, "_SLICE_BYTES", VOCAB * rng.choice((8, 50))):
+            with (
+                patch.object(memory, "_SLICE_BYTES", VOCAB * rng.choice((8, 50, 200))),
+                patch("megatron_rollout.engine.sampler.sampler._SHARED_TOP", 4),
+            ):
                 arguments = logits.to(device()), slots, chains if width > 1 else None, torch.tensor(masks).to(device())
                 tokens, draws = sampler.sample(*arguments)
                 synchronize()
@@ -112,7 +115,8 @@ def mixed_batches(rank, world, seeds):
                     found.append(check_row(draws, row, logits[row], params, slot, assumed, allowed[row, :VOCAB]))
             counts = torch.randint(width, (24,)) + 1
             if width > 1:
-                sampler.commit(tokens, chains, counts.to(device()))
+                sampler.advance(torch.tensor(batch).to(device()), counts[batch].to(device()))
+                sampler.penalize_kept(tokens, chains, counts.to(device()))
             for index, slot in enumerate(batch):
                 running[slot][1].extend(found[index * width :][: counts[slot]])
             if rng.random() < 0.3:
@@ -139,15 +143,6 @@ def test_min_new_tokens_costs_nothing_once_it_is_reached():
     logits = -torch.arange(VOCAB, dtype=torch.float)[None]
     steps = [(int(sampler.sample(logits, [0])[0]), sampler._pieces[0].whole) for _ in range(4)]
     assert steps == [(1, False), (1, False), (0, True), (0, True)]
-
-
-def test_the_released_method_penalizes_a_whole_batch():
-    penalties = RequestSampler(3, torch.device("cpu")).penalties
-    penalties.register(5, SamplingParams(frequency_penalty=1, min_new_tokens=9), [1], [2])
-    assert penalties.enter([4, 5])
-    penalties.count(torch.tensor([0, 1]))
-    with pytest.warns(DeprecationWarning):
-        assert penalties.apply(torch.zeros(2, 3), torch.tensor([0, 2])).tolist() == [[0, 0, 0], [0, -2, -math.inf]]
 
 
 def _costs(rank, world):

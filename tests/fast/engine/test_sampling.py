@@ -175,10 +175,11 @@ def _convention_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     logits = torch.tensor([[2.0, 1.0, 0.0]])
     for raw in (False, True):
         sampler = RequestSampler(3, torch.device("cpu"), raw_logprobs=raw)
-        sampler.register(0, SamplingParams(temperature=0.6), seed=1, drawn=0)
-        context = type("Batch", (), dict(request_ids=torch.tensor([0]), paused_request_count=0, total_request_count=1))
+        sampler.register(0, SamplingParams(temperature=0.6, top_logprobs=3), seed=1, drawn=0)
+        _, draws = sampler.sample(logits, [0])
+        found = torch.tensor([logprob for _, logprob in draws.top_logprobs(0, 3)])
         expected = torch.log_softmax(logits if raw else logits / 0.6, -1)
-        result[f"three logits, raw={raw}"] = float((sampler.log_probs_kernel(logits, context) - expected).abs().max())
+        result[f"three logits, raw={raw}"] = float((found - expected).abs().max())
     return result
 
 

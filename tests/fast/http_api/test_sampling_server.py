@@ -13,8 +13,9 @@ import openai
 import pydantic
 import pytest
 import torch
-from chat_model import END_THINK, EOS, THINK, Reference, chat_server, chat_tokenizer, make_chat_model
+from chat_model import END_THINK, EOS, THINK, Reference, chat_tokenizer, make_chat_model
 from dist_utils import wait_for
+from rank_server import rank_server
 from safetensors.torch import load_file, save_file
 
 TOKENIZER = chat_tokenizer()
@@ -35,7 +36,7 @@ def reference(checkpoint):
 @pytest.fixture(scope="module")
 def http(one_rank, checkpoint):
     options = dict(speculative_algorithm="ngram", speculative_adaptive=False, async_scheduling=True, max_requests=4)
-    with chat_server(one_rank, checkpoint, {"separate_reasoning": True}, max_sequence_length=400, **options) as client:
+    with rank_server(one_rank, checkpoint, {"separate_reasoning": True}, max_sequence_length=400, **options) as client:
         yield client
 
 
@@ -304,7 +305,7 @@ def test_flat_top_logprobs_of_a_chat_may_exceed_openais_limit(http, reference):
 
 def test_a_server_for_score_centering_answers_in_slimes_format(one_rank, checkpoint, reference):
     settings = {"score_centering": True, "return_top_p_token_ids": True}
-    with chat_server(one_rank, checkpoint, settings) as http:
+    with rank_server(one_rank, checkpoint, settings) as http:
         reply = generate(http, fields={"top_logprobs_num": 3}, max_new_tokens=4, ignore_eos=True)
         nuclei = generate(http, top_p=0.5, max_new_tokens=1)["meta_info"]
     meta, top = reply["meta_info"], reference.logits(PROMPT, reply["output_ids"]).log_softmax(-1).topk(3)

@@ -25,14 +25,15 @@ def _our_logprobs(directory):
     from megatron_ranks import use_layout
 
     use_layout()
-    from megatron_rollout.compat.frozen.scoring import prompt_logprobs
+    from megatron_rollout.engine.prompt_logprobs import plain_scores
     from megatron_rollout.model.build import build_model, transformer_config
     from megatron_rollout.model.weights import WeightMap, load_hf
+    from megatron_rollout.types import PromptScoring
 
     architecture = read_architecture(directory)
     model = build_model(architecture, transformer_config(architecture), max_sequence_length=64).eval()
     load_hf(model, WeightMap.of(architecture, model.config, model.pg_collection), directory)
-    return prompt_logprobs(model, PROMPT, temperature=1.0, vocab_size=128, groups=model.pg_collection)[1:]
+    return plain_scores(model, PROMPT, PromptScoring(), 1.0, 128, model.pg_collection)["prompt_logprobs"][1:]
 
 
 def _compare(rank, world, configs):

@@ -1,13 +1,11 @@
-"""A tiny random chat model whose tokenizer has single bytes and the tags of reasoning and tool calls, and its server."""
+"""A tiny random chat model whose tokenizer has single bytes and the tags of reasoning and tool calls."""
 
-import contextlib
 import re
 
-import httpx
 import torch
 from tiny_models import load_reference, make_model
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
-from transformers import AutoTokenizer, PreTrainedTokenizerFast
+from transformers import PreTrainedTokenizerFast
 
 TAGS = ("<think>", "</think>", "<tool_call>", "</tool_call>")
 START, EOS, THINK, END_THINK = range(256, 260)
@@ -17,7 +15,6 @@ TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}<|im_start|>assistant\n"
     "{% if enable_thinking is defined %}<think>\n{% if not enable_thinking %}</think>\n{% endif %}{% endif %}"
 )
-_running = []
 
 
 def chat_tokenizer(tags=TAGS, template=TEMPLATE):
@@ -53,38 +50,3 @@ class Reference:
 
 def tags_of(text):
     return sorted(set(re.findall(r"<[^<>=]*>", text)))
-
-
-def _start(rank, world, checkpoint, settings, options):
-    from megatron_ranks import build_rank, start_loop
-
-    from megatron_rollout.distributed.ports import FrontendSettings, bind_socket
-    from megatron_rollout.http.app import build_app, serve
-    from megatron_rollout.http.leader import LeaderClient
-
-    rollout = build_rank(checkpoint, tp=world, tokenizer=AutoTokenizer.from_pretrained(checkpoint), **options)
-    loop = start_loop(rollout)
-    server = (
-        None if rank else serve(build_app(LeaderClient(loop), FrontendSettings(**settings)), bind_socket("127.0.0.1"))
-    )
-    _running.append((loop, server))
-    return server and server.url
-
-
-def _stop(rank, world):
-    loop, server = _running.pop()
-    if server:
-        server.stop(120)
-        loop.call("exit")
-    loop.join(120)
-
-
-@contextlib.contextmanager
-def chat_server(pool, checkpoint, settings, **options):
-    """Serve with one TP rank per process of `pool`, and yield a client. `options` are fields of `EngineConfig`."""
-    url = pool.run(_start, checkpoint, settings, options)[0]
-    try:
-        with httpx.Client(base_url=url, trust_env=False) as client:
-            yield client
-    finally:
-        pool.run(_stop)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ class Draws:
             tokens within their nuclei, [n], on the host.
         kept_logprobs: The logprobs within those nuclei, [rows, vocabulary] on the device, if a row asks for them.
         top_rows: The index in `top` of each row that is in it. By default, all are.
+        wide_top: The ids and logprobs of each row that asks for too many to be in `top`.
     """
 
     tokens: Tensor
@@ -33,8 +34,11 @@ class Draws:
     kept: tuple[list[int], Tensor, Tensor] | None = None
     kept_logprobs: Tensor | None = None
     top_rows: dict[int, int] | None = None
+    wide_top: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
 
     def _top(self, row: int, count: int) -> list[np.ndarray]:
+        if row in self.wide_top:
+            return [part.numpy()[:count] for part in self.wide_top[row]]
         assert self.top is not None
         return [part.numpy()[row if self.top_rows is None else self.top_rows[row], :count] for part in self.top]
 

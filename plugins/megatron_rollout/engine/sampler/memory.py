@@ -1,4 +1,4 @@
-"""The sampler's device memory: the size of the slices in which it works, and the most that it takes. It needs no torch."""
+"""The device memory of sampling and scoring: the size of their slices, and the most that they take. It needs no torch."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from megatron_rollout.config import EngineConfig
 
 #: The temporary tensors of one slice of rows take at most so many bytes.
 _SLICE_BYTES = 1 << 28
+#: A top logprob with its id, and the buffers in which they are sorted.
+BYTES_PER_TOP_LOGPROB = 64
 
 
 def rows_at_once(vocab_size: int, bytes_per_logit: int) -> int:
@@ -19,7 +21,10 @@ def power_of_two(at_least: int) -> int:
 
 
 def sampling_bytes(vocab_size: int, config: EngineConfig) -> int:
-    """Return the most memory that the logits and their sampling take on a rank, if all requests use all options."""
+    """Return the most memory that the logits and their sampling take on a rank, if all requests use all options.
+
+    That includes the scoring of prompts, which takes one slice before the step's sampling begins.
+    """
     rows = config.max_requests + config.max_verified_tokens
     logits = rows * (4 if config.dtype == "float32" else 2)
     nuclei = rows * 5  # A mask and float32 logprobs.

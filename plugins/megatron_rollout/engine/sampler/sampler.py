@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
+from itertools import batched
 from typing import NamedTuple
 
 import torch
@@ -21,7 +22,7 @@ from megatron.core.inference.sampling.base import Sampling
 from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.device import to_device, to_host
 from megatron_rollout.engine.sampler.draws import Draws, Nuclei
-from megatron_rollout.engine.sampler.memory import rows_at_once
+from megatron_rollout.engine.sampler.memory import BYTES_PER_TOP_LOGPROB, rows_at_once
 from megatron_rollout.engine.sampler.penalties import Penalties
 from megatron_rollout.engine.sampler.pieces import Needs, Piece, divide
 from megatron_rollout.types import SamplingParams
@@ -32,6 +33,8 @@ _MASK = (1 << 64) - 1
 _BELOW_ONE = (1 << 24) - 1.0  # The largest draw plus 0.5 would otherwise round up to 2^24.
 #: Without the kernel, noise is made for so many logits at a time, which stay in the processor's cache.
 _NOISE_PIECE = 1 << 16
+#: Rows with up to so many top logprobs share one table, which is as wide as the widest of them.
+_SHARED_TOP = 256
 _DRAW_TABLES = "temperature", "greedy", "seed", "draw"
 
 
@@ -142,6 +145,7 @@ class RequestSampler:
         self._penalized = self._distributions = False
         self._top = 0
         self._top_rows: dict[int, int] = {}
+        self._wide_rows: list[tuple[int, int]] = []  # (top logprobs, row), the widest first.
         self._top_index = self._order = self._slots
         #: The latest results with nuclei, and the event after which they may be read.
         self._unread: tuple[weakref.ref[Draws], torch.cuda.Event] | None = None
@@ -203,7 +207,9 @@ class RequestSampler:
         if len(self._pieces) > 1:
             numbers = torch.tensor([row for piece in self._pieces for row in piece.numbers])
             self._order = to_device(numbers.argsort(), self.device)
-        top_rows = [row for row, params in enumerate(requests) if params.top_logprobs]
+        top_rows = [row for row, params in enumerate(requests) if 0 < params.top_logprobs <= _SHARED_TOP]
+        wide = ((params.top_logprobs, row) for row, params in enumerate(requests) if params.top_logprobs > _SHARED_TOP)
+        self._wide_rows = sorted(wide, reverse=True)
         self._top = max((requests[row].top_logprobs for row in top_rows), default=0)
         if top_rows:
             self._top_rows = {row: index for index, row in enumerate(top_rows)}
@@ -240,12 +246,24 @@ class RequestSampler:
             values, ids = zip(*(self._log_softmax(logits[rows], rows).topk(self._top) for rows in slices), strict=True)
             draws.top = to_host(torch.cat(ids)), to_host(torch.cat(values))
             draws.top_rows = self._top_rows
+        if self._wide_rows:
+            draws.wide_top = self._wide_top(logits)
         if nuclei:
             nuclei.hand_to(draws)
             if self.device.type == "cuda":
                 self._unread = weakref.ref(draws), torch.cuda.Event()
                 self._unread[1].record()
         return tokens, draws
+
+    def _wide_top(self, logits: torch.Tensor) -> dict[int, tuple[torch.Tensor, torch.Tensor]]:
+        """Start copying the top logprobs of the wide rows to the host, so that the device holds one slice of them."""
+        tops: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
+        for part in batched(self._wide_rows, rows_at_once(self.vocab_size, 16 + BYTES_PER_TOP_LOGPROB)):
+            counts, rows = zip(*part, strict=True)
+            index = to_device(torch.tensor(rows), self.device)
+            values, ids = map(to_host, self._log_softmax(logits[index], index).topk(counts[0]))
+            tops |= {row: (ids[number], values[number]) for number, row in enumerate(rows)}
+        return tops
 
     def _make_room(self, slots: list[int]) -> None:
         """Move the last step's nuclei to the host if it or this step returns distributions, which are too large for two.

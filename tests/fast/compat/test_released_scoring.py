@@ -59,6 +59,6 @@ def _out_of_memory(rank, world, checkpoint):
 
 
 @pytest.mark.parametrize("ranks", ["one_rank", "two_ranks"])
-def test_a_prompt_that_does_not_fit_fails_alone(request, checkpoints, ranks):
+def test_all_ranks_refuse_a_prompt_that_does_not_fit(request, checkpoints, ranks):
     for short in request.getfixturevalue(ranks).run(_out_of_memory, str(checkpoints["llama"])):
         assert len(short) == 5
