@@ -11,7 +11,7 @@ import collections
 import contextlib
 import logging
 import time
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
@@ -31,6 +31,7 @@ from megatron_rollout.http.in_flight import EVERYTHING, Abort, Call, InFlight
 from megatron_rollout.http.inbox import Inbox
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.protocol import json_logprob
+from megatron_rollout.http.top_logprobs import PackedRow
 from megatron_rollout.model.hub import model_name
 from megatron_rollout.seeds import derive_seed
 from megatron_rollout.types import (
@@ -69,6 +70,7 @@ class Sample:
         nuclei, nucleus_logprobs: Each token's top-p nucleus as int32 bytes, and its logprob within that nucleus.
         deltas: Streamed tokens that `decode` has not processed yet.
         latency_s: The seconds from the call's arrival to the sample's end.
+        version: The weight version of the last token in `ids`.
     """
 
     index: int
@@ -76,7 +78,7 @@ class Sample:
     shown: protocol.SamplingFields
     ids: list[int] = field(default_factory=list)
     logprobs: list[float | None] = field(default_factory=list)
-    tops: list[list[tuple[int, float | None]]] = field(default_factory=list)
+    tops: list[Iterable[tuple[int, float | None]]] = field(default_factory=list)
     text: str = ""
     output: GenerationOutput | None = None
     decoder: tokenization.TextStream | None = None
@@ -88,6 +90,7 @@ class Sample:
     decoded_tokens: int = 0
     deltas: list[TokenDelta] = field(default_factory=list)
     latency_s: float = 0.0
+    version: int | None = None
 
     def add(self, news: TokenDelta | Future[GenerationOutput]) -> None:
         """Add a delta or the final output. Raises the error of a failed sample."""
@@ -105,7 +108,7 @@ class Sample:
 
     def catch_up(self, output: GenerationOutput) -> Iterator[None]:
         """Take the tokens that the sample lacks from its final output, and yield after every few."""
-        count = 1 + 1024 // (1 + self.request.sampling.top_logprobs)
+        count = 1 + 1024 // (1 + (self.request.sampling.top_logprobs if output.top_logprobs else 0))
         for start in range(len(self.ids), len(output.output_ids), count):
             self._extend([output], slice(start, start + count))
             yield
@@ -126,6 +129,9 @@ class Sample:
             self.logprobs += map(json_logprob, part.logprobs[span])
             if part.top_logprobs:
                 self.tops += [[(token, json_logprob(value)) for token, value in top] for top in part.top_logprobs[span]]
+            self.tops += map(PackedRow, part.packed_top_logprobs[span])
+            if part.weight_versions:
+                self.version = part.weight_versions[-1][1]
             if part.nucleus:
                 self.nuclei += part.nucleus[span]
                 self.nucleus_logprobs += part.nucleus_logprobs[span]
@@ -136,7 +142,15 @@ def choice_seed(seed: int | None, index: int) -> int | None:
     return seed if seed is None or index == 0 else derive_seed(seed, index)
 
 
-@old_members("handlers:_FrontendMembers", "check_adapter")
+async def in_turns[T](prompts: Iterable[T]) -> AsyncGenerator[T]:
+    """Yield the prompts of a call, and let other calls run between two of them."""
+    for position, prompt in enumerate(prompts):
+        if position:
+            await asyncio.sleep(0)
+        yield prompt
+
+
+@old_members("handlers:_FrontendMembers", "check_adapter", "max_prompt_logprobs_per_call")
 class Frontend:
     """The state that the handlers of one app share: the engine client, the limits and the calls in flight."""
 
@@ -144,7 +158,7 @@ class Frontend:
     body_timeout_s = 60.0
     max_samples_per_call = 1024
     max_samples_in_flight = 16384  # This limit is shared by all calls.
-    max_prompt_logprobs_per_call = 1 << 25  # About 1 GB of JSON.
+    max_call_bytes = 1 << 30  # `CallSize` says what counts.
     request_timeout_s = 3600.0  # How long a call waits while the engine takes no step.
     control_timeout_s = 600.0  # This applies to each command, including weight updates.
     ping_timeout_s = 20.0  # This applies to /health_generate.
@@ -185,9 +199,13 @@ class Frontend:
         self._awaits_weights = False
 
     def version_of(self, sample: Sample) -> int | None:
-        """Return the weight version of the last token, or the cell's if nothing was generated."""
-        spans = sample.output.weight_versions if sample.output is not None else ()
-        return spans[-1][1] if spans else self.client.status().weight_version
+        """Return the weight version of the last token, or else of the prompt's scores, or else the cell's."""
+        output = sample.output
+        if output is not None and output.weight_versions:
+            return output.weight_versions[-1][1]
+        if output is not None and output.prompt_version is not None:
+            return output.prompt_version
+        return self.client.status().weight_version if sample.version is None else sample.version
 
     async def json(self, request: Request) -> dict[str, Any]:
         """Return the request's JSON body, or raise RequestError with status 400, 408 or 413."""
@@ -229,6 +247,13 @@ class Frontend:
             raise bad_field(where, f"token {token} at position {position} is outside the vocabulary of {vocabulary}")
         return ids
 
+    def token_budget(self, length: int, limit: int | None) -> int:
+        """Return the most tokens of a response to a prompt of `length` tokens. `add_samples` describes `limit`."""
+        if limit is None:
+            self.check_serving()  # A cell has no KV cache before its first weights.
+            limit = max(self.client.max_request_tokens - length, 1)
+        return min(limit, max(self.client.spec.engine.max_sequence_length - length, 1))
+
     def add_samples(
         self,
         samples: list[Sample],
@@ -243,7 +268,7 @@ class Frontend:
         images: tuple[PromptImage, ...] = (),
         **others: Any,
     ) -> None:
-        """Append the `shown.n` samples of one prompt to `samples`.
+        """Append the `shown.n` samples of one prompt to `samples`. A `CallSize` must have counted them.
 
         Args:
             name: The request id, or its prefix if there are several samples.
@@ -256,24 +281,24 @@ class Frontend:
         Raises:
             ValueError: A sampling parameter is invalid.
         """
-        room = max(self.client.spec.engine.max_sequence_length - len(ids), 1)
-        if limit is None:
-            self.check_serving()  # A cell has no KV cache before its first weights.
-            limit = max(self.client.max_request_tokens - len(ids), 1)
         common = {
             **shown.model_dump(include=_SAMPLING),
-            "max_new_tokens": min(limit, room),
+            "max_new_tokens": self.token_budget(len(ids), limit),
             "prompt_logprobs": prompt_logprobs,
+            "pack_top_logprobs": bool(others.get("top_logprobs")),
             **others,
         }
         if prompt_logprobs:
-            scaled = self.settings.scale_prompt_logprobs
-            common["prompt_scoring"] = replace(scoring or PromptScoring(), use_temperature=scaled)
+            scoring, scaled = scoring or PromptScoring(), self.settings.scale_prompt_logprobs
+            if scoring.use_temperature != scaled:  # A copy would have to be checked again.
+                scoring = replace(scoring, use_temperature=scaled)
+            common["prompt_scoring"] = scoring
         first = 0 if own_seed else len(samples)
+        prompt_ids = tuple(ids)
         for i in range(shown.n):
             sampling = SamplingParams(**{**common, "seed": choice_seed(shown.seed, first + i)})
             request_id = name if shown.n == 1 else f"{name}_{i}"
-            request = GenerationRequest(request_id, tuple(ids), sampling, group=name, images=images)
+            request = GenerationRequest(request_id, prompt_ids, sampling, group=name, images=images)
             samples.append(Sample(len(samples), request, shown))
 
     async def answer(self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[], Any]) -> Response:
@@ -330,13 +355,6 @@ class Frontend:
         return protocol.EventStream(await anext(events), events, self._pacer)  # An early failure still sets the status.
 
     def _check_admission(self, call_id: str, samples: list[Sample]) -> None:
-        count = sum(s.request.sampling.prompt_scoring.table_size(len(s.request.prompt_ids)) for s in samples)
-        if count > (limit := self.max_prompt_logprobs_per_call):
-            raise RequestError(
-                400,
-                f"top_logprobs_num and token_ids_logprob ask for {count} prompt logprobs, more than the {limit} of one "
-                "call; raise logprob_start_len or use token_ids_logprob_positions (Miles: --opd-topk-per-position)",
-            )
         self.check_serving()
         in_flight, limit = self.samples_in_flight, self.max_samples_in_flight
         if in_flight + len(samples) > limit:
@@ -352,7 +370,7 @@ class Frontend:
         If the generator exits early, the unfinished samples are aborted.
 
         Raises:
-            RequestError: The call is too large, its id is in use or its adapter is not loaded (400), a sample failed
+            RequestError: The call's id is in use or its adapter is not loaded (400), a sample failed
                 (500), the cell is full or not serving (503), or the engine has stalled (504).
         """
         self._check_admission(call_id, samples)

@@ -17,6 +17,7 @@ from typing import Any
 
 import orjson
 import pybase64
+from starlette.requests import ClientDisconnect
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Message, Receive, Scope, Send
 
@@ -171,7 +172,7 @@ class Pacer:
 
 
 class TimedStream(StreamingResponse):
-    """Sends `chunks` until the client has not read for `timeout_s`, and always closes `source`, which they come from."""
+    """Sends `chunks` until the client has left or has not read for `timeout_s`. It always closes `source`, their origin."""
 
     def __init__(
         self, chunks: AsyncGenerator[bytes], source: AsyncGenerator[Any], timeout_s: float, **options: Any
@@ -181,12 +182,23 @@ class TimedStream(StreamingResponse):
         self._timeout_s = timeout_s
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def wait_for_disconnect() -> None:
+            while (await receive())["type"] != "http.disconnect":
+                pass
+
         async def send_in_time(message: Message) -> None:
+            if disconnect.done():  # uvicorn would silently drop the rest, which can take minutes to encode.
+                raise ClientDisconnect
             async with asyncio.timeout(self._timeout_s):
                 await send(message)
 
+        disconnect = asyncio.create_task(wait_for_disconnect())
         async with contextlib.aclosing(self._source):
             try:
                 await self.stream_response(send_in_time)
+            except ClientDisconnect:
+                pass
             except TimeoutError:  # uvicorn closes the connection of an incomplete response.
                 logger.warning("closed a stream whose client had not read for %g s", self._timeout_s)
+            finally:
+                disconnect.cancel()

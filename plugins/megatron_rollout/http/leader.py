@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.http.top_logprobs import with_unpacked_tops
 from megatron_rollout.types import (
     DraftCounts,
     GenerationOutput,
@@ -129,7 +130,7 @@ class LeaderClient:
         with self._lock:
             self._captures_media = media
             captured, self._captured = self._captured, collections.deque(maxlen=CAPTURED)
-        return list(captured or ())
+        return [with_unpacked_tops(output) for output in captured or ()]
 
     def abort(self, request_id: str | None) -> None:
         """Abort one sample, or all for None. Each resolves with its partial response. Unknown ids are ignored."""

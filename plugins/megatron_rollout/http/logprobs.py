@@ -9,9 +9,9 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, chain
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
 from megatron_rollout.http.calls import Sample
 from megatron_rollout.http.encoding import Base64, Rows, joined, packed
@@ -22,6 +22,8 @@ from megatron_rollout.types import GenerationOutput, PromptScoring
 
 #: (token id, logprob) pairs of one position.
 Row = Iterable[tuple[int, float | None]]
+#: The prompts of a batch can share a tuple without copying it.
+_TokenIds = Annotated[list[int], AfterValidator(tuple)]
 
 
 class SamplerFields(RequestModel):
@@ -62,13 +64,27 @@ class LogprobFields(SamplerFields):
     return_logprob: bool = False
     logprob_start_len: int = -1
     top_logprobs_num: int = 0
-    token_ids_logprob: list[int] = Field(default_factory=list)
-    token_ids_logprob_positions: list[list[int]] = Field(default_factory=list)
+    token_ids_logprob: _TokenIds = Field(default_factory=list)
+    token_ids_logprob_positions: list[_TokenIds] = Field(default_factory=list)
     return_text_in_logprobs: bool = False
     return_flat_raw_top_logprobs: bool = False
 
 
-def prompt_scoring(asked: LogprobFields, length: int, vocab_size: int, max_new_tokens: int) -> PromptScoring | None:
+def logprob_counts(asked: LogprobFields, length: int, vocab_size: int) -> dict[str, int]:
+    """Return the arguments of `CallSize.add` for a prompt of `length` tokens. The fields may still be invalid."""
+    if not asked.return_logprob:
+        return dict(top_k=0, scored=0)
+    scored = length - asked.logprob_start_len - 1 if 0 <= asked.logprob_start_len < length else 0
+    chosen = len(asked.token_ids_logprob) * max(scored, 1)
+    if len(asked.token_ids_logprob_positions) == length:
+        chosen += sum(map(len, asked.token_ids_logprob_positions))
+    top_k = asked.top_logprobs_num if 0 <= asked.top_logprobs_num <= vocab_size else 0
+    return dict(top_k=top_k, scored=scored, chosen=chosen)
+
+
+def prompt_scoring(
+    asked: LogprobFields, length: int, vocab_size: int, max_new_tokens: int, *, use_temperature: bool = True
+) -> PromptScoring | None:
     """Return what to compute for a prompt of `length` tokens, if anything. Raises RequestError 400 naming the field."""
     if not 0 <= asked.top_logprobs_num <= vocab_size:
         problem = "is negative" if asked.top_logprobs_num < 0 else f"is more than the vocabulary of {vocab_size}"
@@ -97,7 +113,9 @@ def prompt_scoring(asked: LogprobFields, length: int, vocab_size: int, max_new_t
         if rows:
             raise bad_field(field, "needs return_logprob and a logprob_start_len inside the prompt")
         return None
-    scoring = PromptScoring(asked.logprob_start_len + 1, asked.top_logprobs_num, tuple(map(tuple, rows)))
+    scoring = PromptScoring(
+        asked.logprob_start_len + 1, asked.top_logprobs_num, tuple(map(tuple, rows)), use_temperature
+    )
     try:
         scoring.check(length, vocab_size)
     except ValueError as error:
@@ -105,8 +123,13 @@ def prompt_scoring(asked: LogprobFields, length: int, vocab_size: int, max_new_t
     return scoring
 
 
-def logprob_fields(sample: Sample, asked: LogprobFields, tokens: TokenText, *, top_p_ids: bool) -> dict[str, Any]:
-    """Return the logprobs and nuclei of a sample's `meta_info`. `top_p_ids` adds the nuclei in slime's format."""
+def logprob_fields(
+    sample: Sample, asked: LogprobFields, tokens: TokenText, *, top_p_ids: bool, score_centering: bool = False
+) -> dict[str, Any]:
+    """Return the logprobs and nuclei of a sample's `meta_info`.
+
+    `top_p_ids` adds the nuclei in slime's format, and with `score_centering` top logprobs have slime's format too.
+    """
     fields: dict[str, Any] = {}
     output = sample.output
     sampling = sample.request.sampling
@@ -126,7 +149,8 @@ def logprob_fields(sample: Sample, asked: LogprobFields, tokens: TokenText, *, t
     texts = tokens if asked.return_text_in_logprobs else None
     fields["output_token_logprobs"] = _long_entries(zip(sample.ids, logprobs, strict=True), texts)
     fields["output_token_logprobs_length"] = len(sample.ids)
-    if asked.top_logprobs_num and sampling.pack_top_logprobs:
+    flat = asked.return_flat_raw_output_top_logprobs or (score_centering and not asked.return_text_in_logprobs)
+    if asked.top_logprobs_num and flat:
         fields |= {} if output is None else _packed_top_fields(output, asked)
     elif asked.top_logprobs_num:
         fields["output_top_logprobs"] = Rows(entries(top, texts) for top in sample.tops)

@@ -5,14 +5,15 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import Iterable
-from itertools import accumulate, chain, islice
+from itertools import accumulate, chain, islice, repeat
 from typing import Any
 
 from pydantic import AliasChoices, ConfigDict, Field, model_validator
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.http.calls import Frontend, Sample
+from megatron_rollout.http.call_size import CallSize
+from megatron_rollout.http.calls import Frontend, Sample, in_turns
 from megatron_rollout.http.chat.harmony import message_reader
 from megatron_rollout.http.chat.template import TemplateFields, plain_message, render_chat, template_traits
 from megatron_rollout.http.chat.tool_arguments import parameter_types
@@ -32,7 +33,7 @@ from megatron_rollout.http.sglang import (
 from megatron_rollout.http.structured import Constraint, ResponseFormat, StructuredOutputs
 from megatron_rollout.http.tokenization import Prompt, TokenText, is_token_ids, split_prompts
 from megatron_rollout.reasoning_tags import HARMONY
-from megatron_rollout.types import PromptScoring
+from megatron_rollout.types import PromptImage, PromptScoring
 
 #: OpenAI's limit per token.
 MAX_TOP_LOGPROBS = 20
@@ -184,6 +185,23 @@ async def chat_prompt(frontend: Frontend, body: ChatRequest) -> str:
     )
 
 
+async def _read_prompts(
+    frontend: Frontend, body: Body, prompts: dict[str, Prompt], limit: int | None, top_logprobs: int, *, scores: bool
+) -> list[tuple[list[int], tuple[PromptImage, ...]]]:
+    """Return the ids and the images of each prompt. Raises RequestError 400 as soon as the call is too large."""
+    size = CallSize(frontend.max_call_bytes)
+    read = []
+    async for where, prompt in in_turns(prompts.items()):
+        ids = await frontend.prompt_ids(prompt, where, body.add_special_tokens)
+        images: tuple[PromptImage, ...] = ()
+        if isinstance(body, ChatRequest):
+            ids, images = await frontend.images.load(ids, chat_images(body.messages), where, body.mm_processor_kwargs)
+        budget = frontend.token_budget(len(ids), limit)
+        size.add(body, len(ids), budget, images, top_k=top_logprobs, scored=len(ids) - 1 if scores else 0)
+        read.append((ids, images))
+    return read
+
+
 async def _answer(
     frontend: Frontend, request: Request, body: Body, prompts: dict[str, Prompt], limit: int | None, top_logprobs: int
 ) -> Response:
@@ -213,12 +231,11 @@ async def _answer(
     call_id = f"{name}-{uuid.uuid4().hex}"
     # Any model name is accepted, because RL code sends its own.
     head = {"id": call_id, "object": kind, "created": int(time.time()), "model": body.model or frontend.model_name}
+    read = await _read_prompts(frontend, body, prompts, limit, top_logprobs, scores=options["prompt_logprobs"])
     samples: list[Sample] = []
     thinking = None
-    for position, (where, prompt) in enumerate(prompts.items()):
-        ids = await frontend.prompt_ids(prompt, where, body.add_special_tokens)
+    async for position, (ids, images) in in_turns(enumerate(read)):
         if isinstance(body, ChatRequest):  # It has only one prompt.
-            ids, images = await frontend.images.load(ids, chat_images(body.messages), where, body.mm_processor_kwargs)
             check_experts(frontend, body, len(ids))
             options.update(sampler_outputs(body, body), images=images)
             thinking = _starts_in_reasoning(frontend, body, ids)
@@ -314,7 +331,8 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
         message["role"] = "assistant"
     choice: dict[str, Any] = {"delta" if body.stream else "message": message}
     if body.logprobs and (start < len(sample.ids) or not body.stream):
-        tops = sample.tops[start:] or [[]] * len(sample.ids)
+        is_nested = body.top_logprobs and not body.return_flat_raw_output_top_logprobs
+        tops = sample.tops[start:] if is_nested else repeat(())
         content = Rows(
             {**entry(token, logprob), "top_logprobs": [entry(*other) for other in top]}
             for token, logprob, top in zip(sample.ids[start:], sample.logprobs[start:], tops, strict=False)
@@ -382,7 +400,7 @@ def _usage(samples: list[Sample], n: int) -> dict[str, Any]:
 
 
 def _versions(frontend: Frontend, sample: Sample) -> dict[str, Any]:
-    """Return the weight version of the last token and the spans of all versions."""
+    """Return the weight version of the last token or of the scores, and the spans of all versions."""
     spans = () if sample.output is None else sample.output.weight_versions
     versions = {"weight_version": frontend.version_of(sample), "weight_versions": spans}
     oldest = None if sample.output is None else sample.output.cache_version

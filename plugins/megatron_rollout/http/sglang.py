@@ -5,21 +5,22 @@ from __future__ import annotations
 import uuid
 from collections.abc import Iterator
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.http.calls import Frontend, Sample
+from megatron_rollout.http.call_size import CallSize
+from megatron_rollout.http.calls import Frontend, Sample, in_turns
 from megatron_rollout.http.encoding import Base64, Rows, sliced
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import images_per_prompt
-from megatron_rollout.http.logprobs import LogprobFields, SamplerFields, logprob_fields, prompt_scoring
+from megatron_rollout.http.logprobs import LogprobFields, SamplerFields, logprob_counts, logprob_fields, prompt_scoring
 from megatron_rollout.http.protocol import RequestModel, SamplingFields, ThinkingBudget, parse
 from megatron_rollout.http.structured import Constraint
 from megatron_rollout.http.tokenization import Prompt, split_prompts
-from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput
+from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput, PromptImage
 
 #: Sampling parameters that a client may have put beside `sampling_params`, and their names in it.
 _MISPLACED = {
@@ -84,39 +85,63 @@ class GenerateRequest(RequestModel):
     lora_path: Any = None
 
 
+class _Prompt(NamedTuple):
+    """One prompt of a call. `budget` is the most tokens of each response."""
+
+    asked: PromptFields
+    ids: list[int]
+    images: tuple[PromptImage, ...]
+    budget: int
+
+
+async def _read_prompts(
+    frontend: Frontend, body: dict[str, Any], param: str, prompts: list[Prompt], listed: bool
+) -> list[_Prompt]:
+    """Tokenize the prompts in the field `param`. Raises RequestError 400 as soon as the call is too large."""
+    sources = images_per_prompt(body.pop("image_data", None), len(prompts), listed)
+    places = [f"{param}[{i}]" if listed else "" for i in range(len(prompts))]
+    size, samples = CallSize(frontend.max_call_bytes), 0
+    read = []
+    async for i, (params, one) in in_turns(enumerate(_per_prompt(body, places))):
+        _check_placement(body, one.sampling_params)
+        if (n := one.sampling_params.n) > (limit := frontend.max_samples_per_call):
+            raise bad_field("sampling_params.n", f"{n} is more than the {limit} samples of one call")
+        samples += n
+        if samples > limit:
+            raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
+        ids = await frontend.prompt_ids(prompts[i], places[i] or param)
+        image_field = f"image_data[{i}]" if listed else "image_data"
+        ids, images = await frontend.images.load(ids, sources[i], image_field, body.get("mm_processor_kwargs"))
+        is_unlimited = (params or {}).get("max_new_tokens", 0) is None  # As in SGLang.
+        budget = frontend.token_budget(len(ids), None if is_unlimited else one.sampling_params.max_new_tokens)
+        counts = logprob_counts(one, len(ids), frontend.client.architecture.vocab_size)
+        size.add(one.sampling_params, len(ids), budget, images, **counts)
+        read.append(_Prompt(one, ids, images, budget))
+    return read
+
+
 async def generate(frontend: Frontend, request: Request) -> Response:
     """Handle `/generate`. The response is a list for a batch or for n > 1, and a single object otherwise."""
     body = await frontend.json(request)
     call = parse(GenerateRequest, body)
     param, prompts, listed = _prompts(call)
     call_id, names = _request_ids(call.rid, len(prompts))
-    sources = images_per_prompt(body.pop("image_data", None), len(prompts), listed)
+    read = await _read_prompts(frontend, body, param, prompts, listed)
     own_seeds = isinstance(body.get("sampling_params"), list)
+    vocab_size, scaled = frontend.client.architecture.vocab_size, frontend.settings.scale_prompt_logprobs
     samples: list[Sample] = []
     asked: list[PromptFields] = []  # There is one entry per sample.
-    for i, fields in enumerate(_per_prompt(body, len(prompts))):
-        where = f"{param}[{i}]" if listed else param
-        one = parse(PromptFields, fields, where if listed else "")
-        _check_placement(fields, one.sampling_params)
-        if (n := one.sampling_params.n) > (limit := frontend.max_samples_per_call):
-            raise bad_field("sampling_params.n", f"{n} is more than the {limit} samples of one call")
-        if len(samples) + n > limit:
-            raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
-        ids = await frontend.prompt_ids(prompts[i], where)
-        image_field = f"image_data[{i}]" if listed else "image_data"
-        ids, images = await frontend.images.load(ids, sources[i], image_field, body.get("mm_processor_kwargs"))
+    async for name, (one, ids, images, budget) in in_turns(zip(names, read, strict=True)):
         constraint = Constraint(one.sampling_params)
         grammar = await constraint.compiled(frontend, ids, one.thinking_token_budget, reasons=one.require_reasoning)
         check_experts(frontend, one, len(ids))
-        vocab_size = frontend.client.architecture.vocab_size
-        scoring = prompt_scoring(one, len(ids), vocab_size, one.sampling_params.max_new_tokens)
-        is_unlimited = (fields.get("sampling_params") or {}).get("max_new_tokens", 0) is None  # As in SGLang.
+        scoring = prompt_scoring(one, len(ids), vocab_size, budget, use_temperature=scaled)
         frontend.add_samples(
             samples,
-            names[i],
+            name,
             ids,
             one.sampling_params,
-            None if is_unlimited else one.sampling_params.max_new_tokens,
+            budget,
             top_logprobs=one.top_logprobs_num if one.return_logprob else 0,
             prompt_logprobs=scoring is not None,
             scoring=scoring,
@@ -170,7 +195,6 @@ def sampler_outputs(asked: SamplerFields, params: SamplingFields, top_p_ids: boo
     return {
         "return_nucleus": field is not None,
         "return_nucleus_distribution": asked.sampling_logprobs_mode == "support",
-        "pack_top_logprobs": asked.return_flat_raw_output_top_logprobs,
     }
 
 
@@ -181,7 +205,6 @@ def _generate_outputs(frontend: Frontend, asked: PromptFields) -> dict[str, Any]
     centering = frontend.settings.score_centering
     outputs = sampler_outputs(asked, params, top_p_ids)
     outputs["return_nucleus_distribution"] |= top_p_ids and (centering or params.custom_params.return_top_p_log_probs)
-    outputs["pack_top_logprobs"] |= centering and not asked.return_text_in_logprobs
     return outputs
 
 
@@ -219,19 +242,33 @@ def _request_ids(rid: str | list[str] | None, count: int) -> tuple[str, list[str
 
 def _is_batched(value: Any, depth: int) -> bool:
     """Return whether `value` is nested in more than `depth` levels of lists."""
-    return isinstance(value, list) and (depth == 0 or any(_is_batched(item, depth - 1) for item in value))
+    if not isinstance(value, list):
+        return False
+    if depth == 1:  # This is far quicker for a long list of ids.
+        return list in map(type, value)
+    return depth == 0 or any(_is_batched(item, depth - 1) for item in value)
 
 
-def _per_prompt(body: dict[str, Any], count: int) -> Iterator[dict[str, Any]]:
-    """Split a batched body into one body per prompt."""
+def _per_prompt(body: dict[str, Any], places: list[str]) -> Iterator[tuple[Any, PromptFields]]:
+    """Yield each prompt's `sampling_params` as they were sent, and its fields. `places` name the prompts in errors.
+
+    The fields that the prompts share are validated once, and are not copied.
+    """
+    count = len(places)
     lists = {
         name: body[name] for name in PromptFields.model_fields if _is_batched(body.get(name), _LIST_DEPTH.get(name, 0))
     }
     for name, values in lists.items():
         if len(values) != count:
             raise bad_field(name, f"{len(values)} values for {count} prompts")
-    for i in range(count):
-        yield body | {name: values[i] for name, values in lists.items()}
+    shared = parse(PromptFields, {name: value for name, value in body.items() if name not in lists}, places[0])
+    for i, place in enumerate(places):
+        sent = {name: values[i] for name, values in lists.items()}
+        fields = shared
+        if sent:
+            own = parse(PromptFields, sent, place)
+            fields = shared.model_copy(update={name: getattr(own, name) for name in sent})
+        yield sent.get("sampling_params", body.get("sampling_params")), fields
 
 
 def _reply(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
@@ -242,8 +279,9 @@ def _reply(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str,
 def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
     """Build the `meta_info` of a running or finished sample.
 
-    `weight_version` is that of the last token. `routed_experts` is base64 of int32 [prompt + output - 1 -
-    routed_experts_start_len, layers, top_k], with zeros for dense layers. `indexer_topk` is alike, but starts at 0.
+    `weight_version` is that of the last token, or without one that of the scores. `routed_experts` is base64 of int32
+    [prompt + output - 1 - routed_experts_start_len, layers, top_k], with zeros for dense layers. `indexer_topk` is
+    alike, but starts at 0.
     """
     output, prompt_ids = sample.output, sample.request.prompt_ids
     cached = 0 if output is None else output.cached_tokens
@@ -259,7 +297,8 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
         "dp_rank": None,
         "weight_version": version_name(frontend.version_of(sample)),
     }
-    logprobs = logprob_fields(sample, asked, frontend.tokens, top_p_ids=_wants_top_p_ids(frontend, asked))
+    top_p_ids, centering = _wants_top_p_ids(frontend, asked), frontend.settings.score_centering
+    logprobs = logprob_fields(sample, asked, frontend.tokens, top_p_ids=top_p_ids, score_centering=centering)
     if output is None:
         return meta | logprobs
     spans = pairwise([*output.weight_versions, (len(output.output_ids), None)])
@@ -273,7 +312,7 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
     if output.cache_version is not None:
         meta["cache_weight_version"] = version_name(output.cache_version)
     if output.routed_experts is not None and asked.return_routed_experts is not False:
-        row = len(output.routed_experts) // (len(prompt_ids) + len(output.output_ids) - 1)
+        row = len(output.routed_experts) // max(1, len(prompt_ids) + len(output.output_ids) - 1)
         meta["routed_experts"] = Base64(sliced(output.routed_experts, asked.routed_experts_start_len * row))
         if asked.routed_experts_start_len:
             meta["routed_experts_start_len"] = asked.routed_experts_start_len

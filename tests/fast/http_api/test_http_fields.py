@@ -54,7 +54,7 @@ def settings_of(*options):
 
 @pytest.fixture(scope="module")
 def client():
-    with served(FakeEngine(), max_prompt_logprobs_per_call=100) as handle, httpx.Client(base_url=handle.url) as client:
+    with served(FakeEngine()) as handle, httpx.Client(base_url=handle.url) as client:
         yield client
 
 
@@ -79,7 +79,7 @@ def test_output_fields_are_answered_or_rejected_by_name(client, path):
         ({"token_ids_logprob": [4], "logprob_start_len": -1}, "token_ids_logprob: needs"),
         ({"token_ids_logprob": [4], "sampling_params": {}}, "set max_new_tokens to 0"),
         ({"token_ids_logprob_positions": [[4]]}, "has 1 lists for a prompt of 3"),
-        ({"top_logprobs_num": 51}, "102 prompt logprobs, more than the 100"),
+        ({"token_ids_logprob": [4] * 999}, "token_ids_logprob: 999 token ids are more than the vocabulary"),
         ({"sampling_logprobs_mode": "all"}, "sampling_logprobs_mode"),
         ({"sampling_params": {"custom_params": {"return_top_p_ranks": True}}}, "return_top_p_ranks is not"),
         ({"sampling_params": {"custom_params": {"budget": 3}}}, "custom_params.budget"),

@@ -81,6 +81,23 @@ def test_other_work_runs_while_replies_are_encoded(monkeypatch):
     assert asyncio.run(main()) < 10_000 and len(made) == 200_000
 
 
+def test_a_reply_is_encoded_no_further_once_its_client_has_left():
+    made = []
+
+    async def receive():
+        return {"type": "http.disconnect"}
+
+    async def send(message):
+        pass
+
+    async def main():
+        response = await Pacer().reply(Rows(made.append(None) or "a" * 1000 for _ in range(200_000)), 1.0)
+        await response({}, receive, send)
+
+    asyncio.run(main())
+    assert 1000 < len(made) < 100_000
+
+
 class LongAnswers(FakeEngine):
     def submit(self, request, on_delta=None, *, adapter=None):
         tops = tuple(((token, -0.5),) for token in IDS) if request.sampling.top_logprobs else ()

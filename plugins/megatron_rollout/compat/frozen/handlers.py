@@ -21,6 +21,11 @@ async def metrics(frontend: Frontend, request: Request) -> Response:
 
 
 class _FrontendMembers:
+    @property
+    def max_prompt_logprobs_per_call(self: Any) -> int:
+        """The most top logprobs that fit into `max_call_bytes`, which has replaced this limit."""
+        return self.max_call_bytes // 8
+
     def check_adapter(self: Any, wanted: Any) -> None:
         """Raise RequestError 400 unless `lora_path` names the adapter that is loaded now, for every prompt.
 
