@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import json
 import random
+import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -24,7 +25,7 @@ from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.weights import hf_shapes
 from megatron_rollout.types import RolloutSpec
-from trainer_hooks.doctor import draws
+from trainer_hooks.doctor import draws, outputs
 from trainer_hooks.doctor.server import NotChecked, Response, Server
 
 #: The engine may differ from the reference by so many times the effect of rounding, both on average and at most.
@@ -92,10 +93,16 @@ class Comparison:
         self.tokens_per_s: dict[int, float] = {}
         most = min(1024, engine.max_requests * spec.attention_dp)
         sizes = sorted({min(size, most) for size in (1, 5, 37, most)})  # The odd ones leave padding in their graphs.
+        has_tokenizer = spec.tokenizer_path or Path(spec.hf_checkpoint, "tokenizer_config.json").exists()
         self.checks: dict[str, Callable[[], Outcome]] = {
             **({"drafts": self._drafts} if engine.draft_tokens else {}),
             **{f"batch of {size}": functools.partial(self._decode, size) for size in sizes},
             "draws": self._draws,
+            "prompt logprobs": self._prompt_logprobs,
+            "top logprobs": self._top_logprobs,
+            "nuclei": self._nuclei,
+            **({"routed experts": self._routed_experts} if engine.return_routed_experts else {}),
+            **({"grammar": self._grammar} if has_tokenizer else {}),
             "long context": functools.partial(self._long_context, min(most, 37)),
             "chunked prefill": self._chunked_prefill,
             **({"prefix hit": self._prefix_hit} if engine.prefix_caching else {}),
@@ -175,6 +182,62 @@ class Comparison:
         wrong = np.not_equal(right, [one.ids for one in responses])
         text = f"{wrong.sum()} of {wrong.size} tokens differ from the draws of their seeds"
         return bool(wrong.mean() <= draws.TOLERANCE), text
+
+    def _prompt_logprobs(self) -> Outcome:
+        prompts = self._prompts(4)
+        own_tokens = [[[token] for token in prompt] for prompt in prompts]
+        responses = self._server.generate(
+            prompts, 0, logprob_start_len=0, top_logprobs_num=2, token_ids_logprob_positions=own_tokens
+        )
+        scored = []
+        for one in responses:
+            if not outputs.prompt_tables_agree(one.meta):
+                return False, "the top logprobs or the chosen logprobs of a prompt contradict those of its tokens"
+            logprobs = [entry[0] for entry in one.meta["input_token_logprobs"][1:]]
+            scored.append(one._replace(prompt=one.prompt[:1], ids=one.prompt[1:], logprobs=logprobs))
+        return self._compare(scored)
+
+    def _top_logprobs(self) -> Outcome:
+        """With top-k, each token is among the likeliest, so that the reference can judge its entry there."""
+        prompts, settings = self._prompts(4, self._tokens), [dict(top_k=4)]
+        responses = self._server.generate(prompts, self._tokens, settings=settings, top_logprobs_num=draws.REPORTED)
+        listed = [outputs.logprobs_among_tops(one) for one in responses]
+        if any(len(logprobs) < self._tokens for logprobs in listed):
+            return False, "top logprobs are out of order, or lack a token that top-k has kept"
+        return self._compare([one._replace(logprobs=own) for one, own in zip(responses, listed, strict=True)])
+
+    def _nuclei(self) -> Outcome:
+        responses = self._server.generate(
+            self._prompts(len(draws.SETTINGS), self._tokens),
+            self._tokens,
+            settings=draws.SETTINGS,
+            top_logprobs_num=draws.REPORTED,
+            return_sampling_mask=True,
+            sampling_logprobs_mode="support",
+        )
+        wrong = np.array([outputs.wrong_nuclei(*pair) for pair in zip(responses, draws.SETTINGS, strict=True)])
+        text = f"{wrong.sum()} of {wrong.size} nuclei differ from what top-k and top-p leave of the top logprobs"
+        return bool(wrong.mean() <= draws.TOLERANCE), text
+
+    def _routed_experts(self) -> Outcome:
+        """Record the experts of responses while they are decoded, and again in a prefill of the same tokens."""
+        settings = [{} if self._image_token is None else dict(logit_bias={self._image_token: -100})]
+        prompts = self._prompts(4, self._tokens)
+        decoded = self._server.generate(prompts, self._tokens, settings=settings, return_routed_experts=True)
+        texts = [one.prompt + one.ids for one in decoded]
+        prefilled = self._server.generate(texts, 0, logprob_start_len=0, return_routed_experts=True)  # No prefix hit.
+        return outputs.judge_experts(decoded, prefilled, self._architecture)
+
+    def _grammar(self) -> Outcome:
+        """The allowed tokens change with every token, so a mask that is one step late breaks the pattern."""
+        pairs = max(1, self._tokens // 2)
+        pattern = f"([a-f][0-9]){{{pairs}}}"
+        settings = [dict(regex=pattern, ignore_eos=False)]
+        responses = self._server.generate(self._prompts(4, self._tokens), 2 * pairs + 1, settings=settings)
+        for one in responses:
+            if not re.fullmatch(pattern, one.text):
+                return False, f"the response {one.text!r} does not match {pattern}"
+        return self._compare(responses)
 
     def _long_context(self, batch: int) -> Outcome:
         """Attention splits a long request among its workers, in one way if it is alone and in another beside others."""

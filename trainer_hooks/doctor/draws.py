@@ -20,12 +20,18 @@ SETTINGS = [dict(temperature=t, top_k=_TOP_K, top_p=p) for t, p in ((0.5, 0.9), 
 TOLERANCE = 0.02
 
 
-def redraw(response: Response, settings: Mapping[str, float], seed: int, *, gumbel: bool) -> list[int]:
-    """Return the token that each position of the response should have."""
+def nuclei(response: Response, settings: Mapping[str, float]) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the reported tokens [positions, REPORTED] by id, and their logprobs with -inf outside the nucleus."""
     ids, order = torch.tensor([[entry[1] for entry in top] for top in response.tops]).sort()
     logprobs = torch.tensor([[entry[0] for entry in top] for top in response.tops]).gather(1, order)
-    top_k, top_p, seeds = (torch.full([len(ids)], x) for x in (settings["top_k"], settings["top_p"], seed))
-    allowed = apply_top_k_top_p(logprobs, top_k, top_p)
+    top_k, top_p = (torch.full([len(ids)], settings[name]) for name in ("top_k", "top_p"))
+    return ids, apply_top_k_top_p(logprobs, top_k, top_p)
+
+
+def redraw(response: Response, settings: Mapping[str, float], seed: int, *, gumbel: bool) -> list[int]:
+    """Return the token that each position of the response should have."""
+    ids, allowed = nuclei(response, settings)
+    seeds = torch.full([len(ids)], seed)
     positions = len(response.prompt) + torch.arange(len(ids))
     if gumbel:
         chosen = (allowed + gumbel_noise(seeds, positions, int(ids.max()) + 1).gather(1, ids)).argmax(-1)

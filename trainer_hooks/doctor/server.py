@@ -37,7 +37,8 @@ class NotChecked(Exception):
 class Response(NamedTuple):
     """A generated response, with the number of its prompt's tokens from the prefix cache, and of its accepted drafts.
 
-    `tops` has the likeliest tokens of each position as (logprob, id, text), if they were asked for.
+    `tops` has the likeliest tokens of each position as (logprob, id, text), if they were asked for. `meta` is the
+    reply's `meta_info`.
     """
 
     prompt: list[int]
@@ -46,6 +47,8 @@ class Response(NamedTuple):
     cached: int
     accepted: int
     tops: Sequence[Any] = ()
+    meta: Mapping[str, Any] = {}
+    text: str = ""
 
 
 @contextlib.contextmanager
@@ -89,28 +92,31 @@ class Server:
         tokens: int,
         halfway: Callable[[], None] | None = None,
         *,
-        settings: Sequence[Mapping[str, float]] = ({"top_p": 1}, {"top_p": 0.95}),
+        settings: Sequence[Mapping[str, object]] = ({"top_p": 1}, {"top_p": 0.95}),
         **fields: object,
     ) -> list[Response]:
         """Sample `tokens` for each prompt, in one batch. `halfway` is called once a response has a quarter of them.
 
         A prompt's seed is its number, and the prompts take the sampling `settings` in turn. `fields` join the request.
+        With `ignore_eos=False` among the settings, a response may be shorter.
         """
         shared = dict(max_new_tokens=tokens, ignore_eos=True, stream_interval=max(1, tokens // 4))
         # Otherwise logprobs may be those of the nucleus.
         plain = dict(custom_params=dict(return_top_p_token_ids=False))
         params = [shared | plain | dict(settings[i % len(settings)], sampling_seed=i) for i in range(len(prompts))]
-        body = dict(input_ids=prompts, sampling_params=params, return_logprob=True, **fields)
-        body |= dict(return_routed_experts=False, return_indexer_topk=False)
+        body: dict[str, object] = dict(input_ids=prompts, sampling_params=params, return_logprob=True)
+        body["return_text_in_logprobs"] = "top_logprobs_num" in fields  # With score centering, they would be flat.
+        body |= dict(return_routed_experts=False, return_indexer_topk=False) | fields
         replies = self.call("/generate", body) if halfway is None else self._streamed(body, halfway)
         responses = []
         for prompt, reply in zip(prompts, replies, strict=True):
             meta = reply["meta_info"]
-            if (count := len(reply["output_ids"])) != tokens:
+            if (count := len(reply["output_ids"])) != tokens and meta["finish_reason"]["type"] != "stop":
                 raise ServerFailed(f"a response has {count} of {tokens} tokens: {meta['finish_reason']}")
             logprobs = [entry[0] for entry in meta["output_token_logprobs"]]
             accepted, tops = meta.get("spec_accepted_drafts", 0), meta.get("output_top_logprobs", ())
-            responses.append(Response(prompt, reply["output_ids"], logprobs, meta["cached_tokens"], accepted, tops))
+            ids, cached = reply["output_ids"], meta["cached_tokens"]
+            responses.append(Response(prompt, ids, logprobs, cached, accepted, tops, meta, reply["text"]))
         return responses
 
     def _streamed(self, body: Mapping[str, object], halfway: Callable[[], None]) -> list[Any]:
@@ -140,5 +146,7 @@ def _check_status(route: str, answer: httpx.Response) -> None:
     if answer.is_error:
         answer.read()
         slow_disk = (route, answer.status_code) == ("/update_weights_from_disk", 504)
-        kind = NotChecked if slow_disk or "too little free memory to score" in answer.text else ServerFailed
+        no_room = "too little free memory to score" in answer.text
+        no_grammars = answer.status_code == 400 and '"param":"regex"' in answer.text  # The tokenizer is unsupported.
+        kind = NotChecked if slow_disk or no_room or no_grammars else ServerFailed
         raise kind(f"{route}: {answer.text:.400}")

@@ -8,6 +8,7 @@ import sys
 
 import numpy as np
 import pytest
+from chat_model import chat_tokenizer
 from ci_faults import CI_FAULTS, with_fault
 from safetensors.torch import load_file, save_file
 from tiny_models import make_model
@@ -113,7 +114,34 @@ def test_each_check_notices_its_fault(tmp_path, fault, flags, failing):
     found = subprocess.check_output(command, env=with_fault(fault, tmp_path), text=True, timeout=280)
     print(found)
     assert repr(failing) in found
-    assert failing not in ("draws", "adapter", "GPUs") or found.strip() == repr([failing])
+    assert failing not in ("draws", "adapter", "GPUs") or found.strip() in (repr([failing]), repr(["draws", "nuclei"]))
+
+
+#: For each kind of output, a fault that only its own check can notice.
+WRONG_OUTPUTS = {
+    "prompt logprobs": ("engine/runner.py", "hidden[start - cached : end - cached]", "hidden[: end - start].flip(0)"),
+    "top logprobs": ("engine/sampler/sampler.py", "to_host(torch.cat(values))", "to_host(torch.cat(values) - 1)"),
+    "nuclei": ("engine/sampler/draws.py", ".add_(within[:, None])", ""),
+    "routed experts": ("engine/runner.py", "record = record[:tokens]", "record = record[:tokens].flip(0)"),
+    "grammar": ("engine/grammar/constraints.py", "constraint.advance(tokens[row])", "pass"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("faulty", [False, True])
+def test_each_kind_of_output_is_asked_for_and_judged(tmp_path, faulty):
+    checkpoint = make_model("qwen3_moe", tmp_path / "model", vocab=272)
+    chat_tokenizer().save_pretrained(checkpoint)
+    first, *others = WRONG_OUTPUTS.values()
+    environment = with_fault(first if faulty else None, tmp_path)
+    for file, old, new in others if faulty else ():
+        source = tmp_path / "planted/megatron_rollout" / file
+        assert old in source.read_text()
+        source.write_text(source.read_text().replace(old, new))
+    flags = [*SMALL.split(), "--enable-return-routed-experts", "--enable-score-centering"]
+    command = [sys.executable, "-c", ONCE, tmp_path / "log", "--model-path", checkpoint, *flags]
+    found = subprocess.check_output(command, env=environment, text=True, timeout=280)
+    assert found.strip() == repr(list(WRONG_OUTPUTS) if faulty else [])
 
 
 @pytest.mark.slow
@@ -133,7 +161,7 @@ def test_a_sound_server_passes(tmp_path, family, flags):
     else:
         checkpoint = make_model(family, tmp_path / "model")
     status, levels, verdict = doctor(checkpoint, flags, tmp_path)
-    assert (status, len(levels), set(levels.values())) == (0, 11 + ("drafts" in flags) + ("lora" in flags), {"ok"})
+    assert (status, len(levels), set(levels.values())) == (0, 14 + ("drafts" in flags) + ("lora" in flags), {"ok"})
     assert re.fullmatch(r"PASSED. Tokens per second by batch size: 1: \d+, 4: \d+.", verdict)
 
 
