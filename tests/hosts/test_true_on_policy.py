@@ -84,7 +84,7 @@ def interpreted_servers(tmp_path_factory):
         pytest.MonkeyPatch.context() as patch,
     ):
         python, variables = directory / "python", f"PYTHONPATH={paths} {forks.VARIABLE}={servers.directory}"
-        python.write_text(f'#!/bin/sh\n[ "$2" = sglang_router ] || export {variables}\nexec {PLAIN_PYTHON} "$@"\n')
+        python.write_text(f'#!/bin/sh\nexport {variables}\nexec {PLAIN_PYTHON} "$@"\n')
         python.chmod(0o755)
         patch.setattr("launched.PYTHON", python)
         yield

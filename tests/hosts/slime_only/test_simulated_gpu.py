@@ -14,7 +14,6 @@ from trainer_hooks.log import read_events
 ROOT = Path(__file__).parents[3]
 ROLLOUTS = 3
 SERVERS_PYTHON = f"""#!/bin/sh
-[ "$2" = sglang_router ] && exec {PLAIN_PYTHON} "$@"
 export PYTHONPATH={ROOT}/plugins:{ROOT} SIMULATED_CUDA_REPORT="$(dirname "$0")/gpus"
 exec {ROOT}/tests/simulated_gpu/run {PLAIN_PYTHON} "$@"
 """
