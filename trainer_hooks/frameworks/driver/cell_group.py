@@ -30,7 +30,7 @@ from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
 from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Hardware, SharedHardware, Slot, SlotTable
-from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, Hung
 from trainer_hooks.cells.supervision.remote_exits import StartingRanks
 from trainer_hooks.cells.supervision.restarts import StartLimit
 from trainer_hooks.cells.supervision.spares import WarmSpares
@@ -168,7 +168,7 @@ class FrameworkCells:
             if self._lost_place(index):
                 raise RuntimeError("its node was lost")
             if self.args.max_cell_restarts and (late := self._start_limit.check(index, time.monotonic() - began)):
-                raise TimeoutError(late)
+                raise Hung(late, ranks.stacks([slot.node for slot in slots]))
 
         try:
             with starting(ranks.actors, check, self._spares, self.size, slots):
@@ -223,11 +223,13 @@ class FrameworkCells:
             self._accept(rollout_id, [row for rows in steps for row in rows], batch)
         if self.args.offload_train:  # Offloaded ranks have left the cross-cell process group.
             self.cells.disconnect()
+        self.cells.pace.begin_batch(max(map(len, batch["tokens"])))
         self.cells.train(
             [Step(self.role, rollout_id, index) for index in range(len(steps))],
             (rollout_id, batch),
             lambda actor, data, number: actor.train_cell.remote(number, rollout_id, data, external_data),
         )
+        self.cells.pace.end_batch(self.cells.members)
         self.run.tracker.report(self.cells, rollout_id)
         self.next_rollout = rollout_id + 1
         if self._is_first_rollout:  # The optimizer's moments and FP8's scales exist only now.

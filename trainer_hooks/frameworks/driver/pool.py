@@ -6,6 +6,7 @@ import functools
 import logging
 import threading
 from argparse import Namespace
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -13,14 +14,18 @@ import ray
 from ray.actor import ActorHandle
 
 from megatron_rollout.threads import wait_until
+from trainer_hooks.cells.supervision.calls import failed_calls
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.limits import LearnedLimit
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.driver.manager_watch import ManagerWatch
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerControl, ServerReport
 from trainer_hooks.frameworks.servers.states import EXIT_S, START_FAILED
+from trainer_hooks.frameworks.timeouts import command_limit
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -67,6 +72,8 @@ class ServerPool:
         self._deaths = 0
         self._deaths_before_try = 0
         self._closed = threading.Event()
+        self._limits: dict[str, LearnedLimit] = defaultdict(lambda: command_limit(args))
+        self.manager_watch = ManagerWatch(args, manager, log)
         self.threads = RayThreads()
 
     @functools.cached_property
@@ -81,6 +88,7 @@ class ServerPool:
     def watch(self, rescue: Callable[[], None]) -> None:
         """Follow the supervisor in the background until `close`, and call `rescue` when only a trainer has the weights."""
         self.threads.start("server-pool", self._watch, rescue)
+        self.threads.start("manager-watch", self.manager_watch.run, self._closed)
 
     def close(self) -> None:
         """Write nothing more to the log."""
@@ -106,13 +114,17 @@ class ServerPool:
     def log_events(self) -> ServerReport:
         """Write the supervisor's news to the log."""
         with self._fetching:  # The supervisor forgets what was received, so a request must not overtake another.
-            report = self.control.report(self._received)
+            control = self.control
+            with self.manager_watch.asking():
+                report = control.report(self._received)
             self._write(report.entries)
         return report
 
     def _write(self, entries: Iterable[LogEntry]) -> None:
         with self._logging:
-            for kind, fields in () if self._closed.is_set() else entries:
+            if self._closed.is_set():
+                return
+            for kind, fields in entries:
                 if kind != START_FAILED:
                     self._log.append(kind, **fields)
                 self._received += 1
@@ -221,8 +233,16 @@ class ServerPool:
         The failure of an external server is raised, because it cannot be restarted.
         """
         calls = {engine.number: start(engine.handle) for engine in engines if engine.handle is not None}
+        return self._drop_all(failures(calls, timeout_s))
+
+    def command(self, engines: Iterable[RolloutServer], name: str) -> Exception | None:
+        """Like `call` for a method without arguments, within a limit that follows the earlier calls of that method."""
+        calls = {one.number: getattr(one.handle, name).remote() for one in engines if one.handle is not None}
+        return self._drop_all(failed_calls(calls, self._limits[name]))
+
+    def _drop_all(self, failed: Iterable[tuple[int, Exception]]) -> Exception | None:
         first = None
-        for number, error in failures(calls, timeout_s):
+        for number, error in failed:
             self.drop(number, error)
             first = first or error
         return first

@@ -65,6 +65,8 @@ class Sender:
     #: Whether each cell can update any servers on its own. Otherwise all cells reconnect together, only the first one
     #: sends unless they are colocated, and a colocated server cannot be left out.
     is_independent: bool
+    #: Whether an update that has failed can be repeated without a restart of the run.
+    can_retry = True
 
     def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
         """Send the weights as `version + 1` from all these cells in parallel, and leave the servers paused."""
@@ -123,6 +125,16 @@ class WeightUpdate:
         self._errors: dict[int, Exception] = {}
         #: Each cell's incarnation and servers in its last update, or None if that failed.
         self._connections: dict[int, list[tuple[int, str]] | None] = {}
+        self._was_interrupted = False
+        if sender.can_retry and not args.rollout_external:
+            cells.pace.interrupt_update = self._interrupt
+
+    def _interrupt(self, cell: Cell, why: str) -> None:
+        """Make a cell give up its try. The next one stops those of its servers that do not answer."""
+        logger.warning("The weight update of trainer cell %d is interrupted: %s.", cell.index, why)
+        self._was_interrupted = True
+        for actor in cell.actors:
+            actor.abort_update.remote(why)
 
     def send(self, rollout_id: int, *, same_weights: bool = False) -> None:
         """Update all live servers, and retry if that fails. The same weights keep their version.
@@ -173,7 +185,7 @@ class WeightUpdate:
         self._failing = {cell: [one for one in servers if one.number in own] for cell, own in numbers.items()}
         if failed:
             return next(iter(failed.values()))
-        return self._pool.call(servers, lambda one: one.continue_generation.remote(), self._cells.timeouts.progress_s)
+        return self._pool.command(servers, "continue_generation")
 
     def _assign(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Assignment:
         """A dead colocated server keeps its place, because the groups that gather weights for it are fixed."""
@@ -205,7 +217,9 @@ class WeightUpdate:
 
     def _disconnect(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
         """Destroy both ends of their process groups, whose names are reused, and stop the servers that do not answer."""
-        limit_s = self._args.cross_cell_timeout + LEAVE_BROADCAST_S
+        limit_s = self._args.cross_cell_timeout
+        if not self._was_interrupted:  # Otherwise the servers have already waited that long.
+            limit_s += LEAVE_BROADCAST_S
         ranks = [actor.leave_engines.remote() for cell in cells for actor in cell.actors]
         name = self._sender.group_name
         stages = range(self._args.pipeline_model_parallel_size)
@@ -215,6 +229,7 @@ class WeightUpdate:
         return error
 
     def _send(self, assigned: Assignment, reconnect: bool) -> dict[int, Exception]:
+        self._was_interrupted = False
         checksums, failed = self._sender.send(self.version, assigned, reconnect)
         self._connections.update(dict.fromkeys(failed))
         for cell, own in assigned.items():

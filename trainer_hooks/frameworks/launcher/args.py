@@ -62,9 +62,9 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     add("--restart-gpu-wait", natural, wait, 120)
     add("--cell-start-timeout", positive, "Seconds that a cell or server may take to start", 3600.0)
     silent = "Seconds for which a save may write nothing before another cell takes it over"
-    add("--cell-save-timeout", positive, silent, 3600.0)
-    hung = "Seconds without a finished micro-batch after which a working cell counts as hung"
-    add("--cell-progress-timeout", positive, hung, 1200.0)
+    add("--cell-save-timeout", positive, f"{silent} (default: follows the earlier saves, up to 3600)")
+    hung = "Seconds without progress after which a cell, a server's command or the rollout manager counts as hung"
+    add("--cell-progress-timeout", positive, f"{hung} (default: follows what the run has measured)")
     # The frameworks change SGLang's settings after parsing: only the command line says what the user wants.
     given = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]
     parser.set_defaults(**{SETTINGS: {"given_sglang_options": tuple(dict.fromkeys(given))}})

@@ -29,11 +29,10 @@ class SlimeSender(Sender):
     def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
         """Each rank reconnects by itself when its servers change."""
         owner = self.owner
-        limit_s = owner.timeouts.progress_s
         if owner.args.colocate:  # slime pauses only the servers on the sender's own GPUs.
             adopted = [server for own in assigned.values() for server in own if server.gpu_offset == owner.size]
-            error = owner._pool.call(adopted, lambda server: server.pause_generation.remote(), limit_s)
-            if error := error or owner._pool.call(adopted, lambda server: server.flush_cache.remote(), limit_s):
+            error = owner._pool.command(adopted, "pause_generation")
+            if error := error or owner._pool.command(adopted, "flush_cache"):
                 return {}, {cell.index: error for cell in assigned}
 
         def push(cell: Cell, actor: ActorHandle) -> ray.ObjectRef:
