@@ -49,7 +49,7 @@ def command_limit(args: Namespace) -> LearnedLimit:
 
 def manager_limit(args: Namespace) -> LearnedLimit:
     """Return a new limit for the rollout manager's silence."""
-    if given_s := args.cell_progress_timeout:
+    if given_s := option(args, "rollout_manager_timeout"):
         return LearnedLimit(math.inf, given_s)
     return LearnedLimit(_MANAGER_MARGIN * args.cross_cell_timeout, args.cell_start_timeout)
 

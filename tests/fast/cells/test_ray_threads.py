@@ -42,7 +42,7 @@ def test_the_end_of_a_run_kills_the_trainers_and_then_waits_for_a_rescue_that_us
         threading.Event().wait(0.2)
         order.append("rescue ended")
 
-    pool = ServerPool(Namespace(colocate=True, cell_progress_timeout=600.0), mock.Mock(), None, mock.Mock())
+    pool = ServerPool(Namespace(colocate=True, rollout_manager_timeout=600.0), mock.Mock(), None, mock.Mock())
     pool.control = mock.Mock(report=lambda _: SimpleNamespace(entries=[], incomplete=False, needs_trainer=True))
     cells = object.__new__(updates.UpdatingCells)
     cells.run, cells.timeouts = SimpleNamespace(pool=pool), SimpleNamespace(kill_s=600)

@@ -74,6 +74,8 @@ class Pace:
             self._longest_samples.append(self._longest_sample)
             self._growth = 1.0
             self._alarms = 0
+            # A compilation says only how long the same kernels may take in the other cells.
+            self._limits[COMPILE] = LearnedLimit(self._timeouts.progress_margin_s, self._timeouts.progress_s)
             for limit in self._limits.values():
                 limit.age()
 

@@ -68,7 +68,7 @@ class Saves:
         timeouts = self._timeouts
         learned_s = self._limit.seconds()
         is_learned = learned_s < self._limit.longest_s
-        poll_s = min(_POLL_S, learned_s / 4)
+        poll_s = min(_POLL_S, learned_s / 4, timeouts.save_stall_s / 4)
         changed_at = time.monotonic()
         own_s = 0.0  # The silence that the storage does not explain. Counting looks leaves out the driver's pauses.
         slowest_s = 0.0
