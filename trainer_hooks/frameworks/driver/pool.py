@@ -180,6 +180,7 @@ class ServerPool:
                 if self._args.max_cell_restarts and self._should_move(number, table):
                     slots, named = self._last[number]
                     failed_on = self._given_up_on.get(number, slots) if number in self.given_up else slots
+                    self._relocation.replace_lost(named, table, self._span_to_move(number))
                     self._relocation.move(named, table, self._span_to_move(number), failed_on)
             table.refresh(force=force)
             self._set_places({number: table.get(*span) for number, span in enumerate(self._gpu_spans)})
@@ -193,7 +194,9 @@ class ServerPool:
         if self._args.colocate:  # Unless another server works, an outage would move every trainer cell.
             return number in self.given_up and len(self.given_up) < len(self._gpu_spans)
         first, count = self._gpu_spans[number]
-        return number in self.given_up or self._relocation.avoids(table.slots[first : first + count])
+        if number in self.given_up or table.get(first, count) is None:
+            return True
+        return self._relocation.avoids(table.slots[first : first + count])
 
     @functools.cached_property
     def _gpu_spans(self) -> list[tuple[int, int]]:
