@@ -204,8 +204,7 @@ class ServerPool:
 
     def repair(self, rollout_id: int, paused: bool = False, wait_for_all: bool = False) -> None:
         """See `ServerControl.prepare_update`. The options may also ask to wait for all replacements."""
-        # An injected fault needs its target.
-        wait_for_all = wait_for_all or self._args.on_cell_failure == "wait" or bool(self._args.inject_fault)
+        wait_for_all = wait_for_all or self._args.on_cell_failure == "wait"
         self._follow_hardware(force=True)
         self.log_events()
         try:

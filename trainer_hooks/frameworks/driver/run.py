@@ -90,12 +90,10 @@ class Run(RunBase[TrainGroup]):
         return [server.handle for server in self.pool.engines()] if self.pool else []
 
     def begin(self, rollout_id: int) -> None:
-        """Start a rollout. With fault injection, wait for replacements and then arm the rollout's faults."""
+        """Start a rollout, and arm its faults."""
         self.rollout_id = rollout_id
         if not self.faults.faults:
             return
-        for role, group in self.groups.items():
-            group.gather(wait=self.may_start[role].is_set(), soon=True)
         self.faults.rollout = rollout_id
         self.faults.arm()
 
