@@ -1,5 +1,6 @@
 """SGLang 1.0.1's launcher starts our server, and its flags and request classes fit ours. Needs $SGLANG_PYTHON."""
 
+import asyncio
 import base64
 import json
 import os
@@ -10,13 +11,19 @@ from pathlib import Path
 
 import httpx
 import pytest
+import torch
 from safetensors.torch import load_file
+from stand_in_server import VOCABULARY, StandIn
 
 from megatron_rollout.http import control
 from megatron_rollout.http.protocol import parse
 from megatron_rollout.serve.args import option_problems, parser
 from megatron_rollout.serve.ignored_flags import HARMLESS
 from megatron_rollout.serve.sglang_plugin import VARIABLE
+from trainer_hooks.compare import cli as compare
+from trainer_hooks.compare.client import Client, ServerError
+from trainer_hooks.compare.engines import by_name, engines_of
+from trainer_hooks.compare.recording import read_recording
 
 
 @pytest.fixture(scope="module")
@@ -79,3 +86,37 @@ def test_a_failure_stops_the_start(sglang, checkpoint, python, flags, message):
     command = [sglang, "-m", "sglang.launch_server", "--model-path", checkpoint, *flags]
     done = subprocess.run(command, env=os.environ | {VARIABLE: python}, capture_output=True, text=True, timeout=200)
     assert done.returncode == 1 and message in done.stderr.splitlines()[-1]
+
+
+def test_sglang_takes_the_requests_and_the_command_lines_of_compare(sglang, tmp_path):
+    server = StandIn()
+    samples = [sample | {"rollout_top_p_token_ids": [1]} for sample in server.record(temperature=0.8)]
+    torch.save({"samples": samples}, tmp_path / "0.pt")
+    sampling = (
+        "--rollout-temperature 0.8 --rollout-top-p 0.99 --rollout-top-k 60 --rollout-stop x --rollout-stop-token-ids 3"
+    )
+
+    async def with_the_other_fields():
+        async with Client(server.url, routed_experts=True, seeded=True) as client:
+            with pytest.raises(ServerError, match="no routed experts"):
+                await client.replay(read_recording(tmp_path / "0.pt").episodes, {})
+
+    with server.serving():
+        options = f"--url a={server.url} --url b={server.url} --repeats 1 --report {tmp_path}/report.json {sampling}"
+        assert compare.main([str(tmp_path / "0.pt"), *options.split()]) == 0
+        asyncio.run(with_the_other_fields())
+    bodies = [call["body"] for call in server.calls if call["route"] == "/generate"]
+    fields = {name for body in bodies for name in (*body, *body["sampling_params"])}
+    assert {"custom_params", "top_logprobs_num", "return_text_in_logprobs", "sampling_seed"} < fields
+    script = """0.pt --hf-checkpoint MODEL --rollout-num-gpus-per-engine 4 --sglang-pp-size 2 --use-rollout-routing-replay
+        --sglang-mem-fraction-static 0.7 --rollout-max-requests 64"""
+    variant = "sglang --rollout-num-gpus-per-engine 2 --sglang-kv-cache-dtype fp8_e4m3"
+    args, rest = compare.parser().parse_known_args([*script.split(), "--variant", variant])
+    commands = [one.server_command(1, 30000, 30001, 1) for one in engines_of(args, by_name(rest), 8)[::2]]
+    flags = [command[command.index("sglang.launch_server") + 1 :] for command in commands]
+    given = json.dumps({"bodies": bodies, "commands": flags, "vocab_size": VOCABULARY})
+    checker = [sglang, Path(__file__).with_name("sglang_accepts.py")]
+    parsed = json.loads(subprocess.check_output(checker, input=given, text=True, timeout=200).splitlines()[-1])
+    names = ("base_gpu_id", "mem_fraction_static", "kv_cache_dtype", "enable_return_routed_experts")
+    assert [[one[name] for name in names] for one in parsed] == [[4, 0.7, "auto", True], [2, 0.7, "fp8_e4m3", True]]
+    assert [one.get("tp_size") or one["tensor_parallel_size"] for one in parsed] == [2, 1]

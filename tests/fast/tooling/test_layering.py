@@ -33,7 +33,7 @@ LAYERS = {
         "audit view control run_base",
         "trainer frameworks",
         "slime miles",
-        "chaos doctor __main__",
+        "chaos compare doctor __main__",
     ],
 }
 LEVELS = {

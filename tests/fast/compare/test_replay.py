@@ -1,0 +1,147 @@
+"""`compare` against running stand-in servers: the work that each gets, and what it finds out about them."""
+
+import asyncio
+import contextlib
+import json
+
+import pytest
+import torch
+from stand_in_server import END, LETTERS, StandIn
+
+from trainer_hooks.compare.cli import main
+from trainer_hooks.compare.client import Client
+from trainer_hooks.compare.recording import read_recording
+from trainer_hooks.compare.scoring import as_sampled
+
+
+@pytest.fixture
+def compare(tmp_path, monkeypatch, capsys):
+    """Return a function that compares the servers `a` and `b`, and returns the status, the output and the report."""
+    monkeypatch.chdir(tmp_path)
+
+    def compare(a, b, *options, samples=None):
+        torch.save({"samples": samples or StandIn().record()}, "0.pt")
+        with contextlib.ExitStack() as stack:
+            urls = [f"--url={name}={stack.enter_context(one.serving()).url}" for name, one in (("a", a), ("b", b))]
+            status = main(["0.pt", *urls, "--repeats", "2", *options])
+        report = tmp_path / "compare.json"
+        return status, capsys.readouterr(), json.loads(report.read_text()) if report.exists() else None
+
+    return compare
+
+
+def errors(output):
+    return [line for line in output.err.splitlines() if line.startswith("error: ")]
+
+
+def test_turns_have_the_recorded_lengths_and_none_goes_past_its_end(tmp_path):
+    server = StandIn()
+    torch.save({"samples": StandIn().record(groups=6, turns=3)}, tmp_path / "0.pt")
+    episodes = read_recording(tmp_path / "0.pt").episodes
+
+    async def play():
+        async with Client(server.url) as client:
+            return await client.replay(episodes, {"temperature": 0.9}, concurrency=1, keep=len(episodes))
+
+    with server.serving():
+        replay = asyncio.run(play())
+    calls = iter(server.calls)
+    ended_early = differing = 0
+    for number, episode in enumerate(episodes):
+        recorded, history = episode.tokens.tolist(), []
+        for start, end in episode.turns:
+            history += recorded[len(history) : start]  # The prompt, or a tool's tokens.
+            done = start
+            while done < end:
+                call = next(calls)
+                assert call["body"]["input_ids"] == history + recorded[start:done]
+                assert call["body"]["sampling_params"] == {"temperature": 0.9, "max_new_tokens": end - done}
+                if done == start and (start, end) != episode.turns[0]:
+                    assert call["meta"]["cached_tokens"] >= start - 4, "all but the tool's tokens and the last answered"
+                answer = [entry[1] for entry in call["meta"]["output_token_logprobs"]]
+                assert END not in call["body"]["input_ids"][start:] + answer[:-1]
+                done += len(answer)
+                ended_early += done < end
+            history = call["body"]["input_ids"] + answer
+        assert replay.answered[number].tokens.tolist() == history
+        differing += history != recorded
+    assert next(calls, None) is None
+    assert replay.continuations == ended_early > 5 and differing > 5
+    assert replay.tokens == sum(episode.generated for episode in episodes)
+
+
+def test_running_servers_get_equal_work_on_a_cold_cache_and_are_not_changed(compare, tmp_path):
+    a, b = StandIn(), StandIn()
+    samples = StandIn().record()
+    status, output, report = compare(a, b, "--rollout-top-k", "50", "--prompt-data", "x.jsonl", samples=samples)
+    assert status == 0 and "are ignored: --prompt-data" in output.err
+    assert {call["route"] for call in a.calls + b.calls} == {"/health", "/server_info", "/generate"}
+    assert {call["body"]["sampling_params"].get("top_k") for call in a.calls if call["body"]} == {50, None}
+    rounds = [one for entry in report["engines"].values() for one in entry["rounds"]]
+    assert [one["tokens"] for one in rounds] == [sum(sum(sample["loss_mask"]) for sample in samples)] * 4
+    assert len({tuple(one["prompt_tokens_by_turn"]) for one in rounds}) == 1
+    # Each group's second sample finds the prompt. A first one finds at most the first token and the mark.
+    assert all(3 * 9 <= one["cached_tokens_by_turn"][0] <= 3 * 9 + 3 * 3 for one in rounds)
+    assert [entry["logprob_diff"] < 1e-6 for entry in report["engines"].values()] == [True, True]
+    assert [line.split()[0] for line in report["warnings"]] == ["running"], "one dump gives each round the same prompts"
+    assert output.out.splitlines()[-2:] == [report["verdict"], report["advice"]]
+    shared = json.dumps(report)
+    assert not any(text in shared for text in ("SECRET", "127.0.0.1", samples[0]["response"][:8]))
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["0.pt", "compare.json"]
+
+
+def test_with_permission_the_cache_is_flushed_and_the_prompts_are_the_recorded_ones(compare):
+    a, samples = StandIn(), StandIn().record(turns=1)
+    assert compare(a, StandIn(), "--flush-cache", samples=samples)[0] == 0
+    flushes = [number for number, call in enumerate(a.calls) if call["route"] == "/flush_cache"]
+    prompts = {tuple(call["body"]["input_ids"][:10]) for call in a.calls[flushes[-1] + 1 :]}
+    assert len(flushes) == 2 and prompts == {tuple(sample["tokens"][:10]) for sample in samples}
+
+
+@pytest.mark.parametrize("temperature", [1.0, 0.7])
+def test_weights_that_have_moved_a_little_are_reported(compare, temperature):
+    samples = StandIn().record(temperature=temperature)
+    options = "--rollout-temperature", str(temperature)
+    status, output, report = compare(StandIn(), StandIn(drift=0.02), *options, samples=samples)
+    a, b = (entry["logprob_diff"] for entry in report["engines"].values())
+    assert status == 0 and a < 1e-5 and 0.005 < b < 0.05
+    assert "warning: the logprobs of b differ from the recorded ones" in output.out
+
+
+@pytest.mark.parametrize(
+    ("server", "change", "message"),
+    [
+        (dict(drift=5.0), {}, "b has the wrong weights"),
+        (dict(drift=5.0, letters=LETTERS[::-1]), {}, "b reads the recorded tokens as another text"),
+        ({}, {"tokens": [1, 900, 2], "response_length": 1, "loss_mask": None}, "has the token 900, but the vocabulary"),
+    ],
+)
+def test_another_model_gets_one_line_before_any_rollout(compare, server, change, message):
+    b, samples = StandIn(**server), StandIn().record()
+    status, output, report = compare(StandIn(), b, samples=[*samples, samples[0] | change])
+    assert (status, output.out, report) == (2, "", None)
+    assert [message in line for line in errors(output)] == [True]
+    assert not any(call["body"]["sampling_params"]["max_new_tokens"] for call in b.calls if call["body"])
+
+
+def test_a_server_that_is_not_there_gets_one_line(tmp_path, capsys):
+    with StandIn().serving() as gone:
+        torch.save({"samples": gone.record()}, tmp_path / "0.pt")
+    assert main([str(tmp_path / "0.pt"), "--url", f"a={gone.url}", "--url", f"b={gone.url}"]) == 1
+    assert [line.startswith("error: a: it does not answer") for line in errors(capsys.readouterr())] == [True]
+
+
+@pytest.mark.e2e
+def test_a_server_that_hangs_ends_with_the_budget(compare):
+    status, output, _ = compare(StandIn(), StandIn(token_s=1000), "--time-budget", "5")
+    assert status == 2 and ["--time-budget 5 has run out while b" in line for line in errors(output)] == [True]
+
+
+@pytest.mark.parametrize(("temperature", "top_p"), [(0.6, 1.0), (0.8, 1.0), (1.0, 0.9), (0.8, 0.95)])
+def test_the_likeliest_tokens_give_the_logprob_of_a_tempered_nucleus(temperature, top_p):
+    logits = -2.0 * torch.arange(1, 50_001, dtype=torch.float64).log()  # The tail of a language model is as long.
+    tempered = (logits / temperature).softmax(0)
+    kept = tempered[tempered.cumsum(0) - tempered < top_p]
+    expected = (kept[1] / kept.sum()).log().item()
+    plain = logits.log_softmax(0).numpy()
+    assert as_sampled(plain[1], plain[:64], temperature, top_p) == pytest.approx(expected, abs=1e-3)

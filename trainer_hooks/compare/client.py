@@ -1,0 +1,197 @@
+"""Send episodes to a server or router with SGLang's /generate, as slime does: one request per turn, with logprobs.
+
+Every server generates exactly the recorded number of tokens in each turn, but none is forced past the end of its answer,
+where text repeats itself and drafts become too easy. If an answer ends after k tokens, the server instead continues the
+first k tokens of the recorded one, which is known to go on. That costs a prefill of those k tokens.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import resource
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import aiohttp
+import numpy as np
+import orjson
+
+from trainer_hooks.compare.episode import Episode, Turn
+
+#: How many replies are read at once. The others wait in the kernel's buffers.
+_READERS = 16
+_READ_BUFFER = 1 << 14
+#: Seconds for which an idle connection is reused. SGLang closes it after 5.
+_KEEPALIVE_S = 2.0
+
+
+class ServerError(RuntimeError):
+    """A server has died, rejected a request or given an incomplete answer."""
+
+
+@dataclass
+class Replay:
+    """The figures of one rollout, which grow while it runs.
+
+    Attributes:
+        prompt_tokens, cached_tokens: By the number of the turn, for its first request.
+        continuations: The further requests for answers that ended before the recorded length.
+        continuation_tokens: The tokens that those prefilled.
+        answered: The first episodes, with the server's own answers and logprobs.
+    """
+
+    seconds: float = 0.0
+    tokens: int = 0
+    finished: int = 0
+    prompt_tokens: Counter[int] = field(default_factory=Counter)
+    cached_tokens: Counter[int] = field(default_factory=Counter)
+    continuations: int = 0
+    continuation_tokens: int = 0
+    answered: dict[int, Episode] = field(default_factory=dict)
+
+
+class Client:
+    """The connections to one server or router. Create it in an event loop, and use it with `async with`.
+
+    Args:
+        routed_experts: Whether to ask for them, as routing replay does.
+        seeded: Whether each sample has a seed, as with deterministic inference.
+    """
+
+    def __init__(self, url: str, *, api_key: str = "", routed_experts: bool = False, seeded: bool = False) -> None:
+        _allow_many_connections()
+        self._url = url.rstrip("/")
+        self._routed_experts = routed_experts
+        self._seeded = seeded
+        self._readers = asyncio.Semaphore(_READERS)
+        self._http = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_KEEPALIVE_S),
+            headers={"Authorization": f"Bearer {api_key}"} if api_key else {},
+            timeout=aiohttp.ClientTimeout(),  # The callers limit the time of all that they do.
+            read_bufsize=_READ_BUFFER,
+        )
+
+    async def __aenter__(self) -> Client:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._http.close()
+
+    async def call(self, route: str, body: Mapping[str, Any] | None = None) -> bytes:
+        """Send `body` as JSON, or else a GET, and return the reply. Raises ServerError unless its status is 200."""
+        method = "GET"
+        options: dict[str, Any] = {"allow_redirects": False}
+        if body is not None:
+            method = "POST"
+            options["data"] = orjson.dumps(body, option=orjson.OPT_SERIALIZE_NUMPY)
+            options["headers"] = {"Content-Type": "application/json"}
+        try:
+            async with self._http.request(method, self._url + route, **options) as response, self._readers:
+                reply = await response.read()
+        except (aiohttp.ClientError, OSError) as error:
+            raise ServerError(f"it does not answer {route} ({str(error) or type(error).__name__})") from error
+        if response.status != 200:
+            text = " ".join(reply.decode(errors="replace").split())
+            raise ServerError(f"it has answered {route} with HTTP {response.status}: {text[:300]}")
+        return reply
+
+    async def answers(self, route: str) -> bool:
+        """Return whether a GET succeeds."""
+        try:
+            await self.call(route)
+        except ServerError:
+            return False
+        return True
+
+    async def generate(self, input_ids: np.ndarray, sampling: Mapping[str, Any], **fields: Any) -> dict[str, Any]:
+        """Send one request for logprobs, and return its `meta_info`."""
+        body = {"input_ids": input_ids, "sampling_params": sampling, "return_logprob": True, **fields}
+        reply = await self.call("/generate", body)
+        try:
+            return dict(orjson.loads(reply)["meta_info"])
+        except (ValueError, KeyError, TypeError) as error:
+            raise ServerError("its reply to /generate has no `meta_info`, so it is not SGLang's API") from error
+
+    async def replay(
+        self,
+        episodes: Sequence[Episode],
+        sampling: Mapping[str, Any],
+        *,
+        concurrency: int | None = None,
+        keep: int = 0,
+        into: Replay | None = None,
+    ) -> Replay:
+        """Play all episodes, at most `concurrency` at once.
+
+        Args:
+            keep: How many episodes to return with the server's answers.
+            into: Receives the figures, so that the caller can watch them.
+        """
+        replay = into or Replay()
+        running = asyncio.Semaphore(concurrency or len(episodes))
+
+        async def play(number: int, episode: Episode) -> None:
+            own = {**sampling, "sampling_seed": number} if self._seeded else sampling
+            async with running:
+                answered = await self._play(episode, own, replay, with_logprobs=number < keep)
+            replay.finished += 1
+            if number < keep:
+                replay.answered[number] = answered
+
+        began = time.perf_counter()
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for number, episode in enumerate(episodes):
+                    tasks.create_task(play(number, episode))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+        replay.seconds = time.perf_counter() - began
+        return replay
+
+    async def _play(
+        self, episode: Episode, sampling: Mapping[str, Any], replay: Replay, with_logprobs: bool
+    ) -> Episode:
+        """Overwrite one recorded answer after the other, so that each turn continues the server's own."""
+        logprobs = np.full(len(episode.tokens), np.nan, np.float32) if with_logprobs else None
+        own = replace(episode, tokens=episode.tokens.copy(), logprobs=logprobs)
+        for number, (first, end) in enumerate(episode.turns):
+            start = first
+            while start < end:
+                generated, cached = await self._answer(own, Turn(start, end), sampling)
+                replay.tokens += generated
+                if start == first:
+                    replay.prompt_tokens[number] += start
+                    replay.cached_tokens[number] += cached
+                else:
+                    replay.continuations += 1
+                    replay.continuation_tokens += start - cached
+                start += generated
+        return own
+
+    async def _answer(self, episode: Episode, turn: Turn, sampling: Mapping[str, Any]) -> tuple[int, int]:
+        """Write the answer into `episode` if it fills the turn. Return its length, and the prompt's cached tokens."""
+        start, end = turn
+        fields = {"return_routed_experts": True} if self._routed_experts else {}
+        meta = await self.generate(episode.tokens[:start], {**sampling, "max_new_tokens": end - start}, **fields)
+        entries = meta.get("output_token_logprobs") or ()
+        reason = meta.get("finish_reason")
+        if not 0 < len(entries) <= end - start or (isinstance(reason, dict) and reason.get("type") == "abort"):
+            raise ServerError(f"it has returned {len(entries)} of {end - start} tokens, with the reason {reason}")
+        if self._routed_experts and not meta.get("routed_experts"):
+            raise ServerError("its answer has no routed experts; start it with --enable-return-routed-experts")
+        if len(entries) == end - start:
+            episode.tokens[start:end] = [entry[1] for entry in entries]
+            if episode.logprobs is not None:
+                episode.logprobs[start:end] = [entry[0] for entry in entries]
+        return len(entries), meta.get("cached_tokens") or 0
+
+
+def _allow_many_connections() -> None:
+    """Lift the limit on open files, which is often 1,024. The servers that this process starts inherit that."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

@@ -1,0 +1,234 @@
+"""Turn the server options of a slime or Miles script into the engines to compare, and into their command lines."""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import shlex
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NoReturn
+from urllib.parse import urlsplit
+
+from megatron_rollout.config import ENGINE_FLAGS
+from megatron_rollout.flags import Number, count, option_group
+
+SGLANG, MEGATRON = "sglang", "megatron"
+#: What slime gives every server and its router, as far as it matters here.
+_SERVER_FLAGS = ("--host", "127.0.0.1", "--trust-remote-code", "--skip-server-warmup", "--enable-metrics")
+_ROUTER_FLAGS = (
+    *("--host", "127.0.0.1", "--prometheus-host", "127.0.0.1", "--log-level", "warn"),
+    *("--balance-abs-threshold", "10", "--balance-rel-threshold", "1.2", "--request-timeout-secs", "14400"),
+    *("--disable-circuit-breaker", "--disable-health-check"),
+)
+#: The starts of options that say where a run's servers listen and who may call them.
+_ABOUT_ADDRESSES = ("--sglang-router-", "--sglang-host", "--sglang-api-key", "--sglang-admin-api-key")
+_SEVERAL_KINDS_OF_SERVERS = ("--sglang-config", "--prefill-num-servers")
+
+#: Options by name, each with its values.
+type Options = dict[str, list[str]]
+
+
+@dataclass(frozen=True)
+class Engine:
+    """One row of the comparison: servers that are started for each of its turns, or else a `url`.
+
+    Attributes:
+        kind: `SGLANG`, `MEGATRON`, or the name of an engine with a URL.
+        flags: Those of each server, except its place.
+        concurrency: How many episodes run at once, or None for all.
+        script_options: What a launch script needs in order to get this engine.
+    """
+
+    name: str
+    kind: str
+    url: str = ""
+    python: Sequence[str] = ()
+    flags: Sequence[str] = ()
+    servers: int = 1
+    gpus_per_server: int = 1
+    router_python: Sequence[str] = ()
+    router_flags: Sequence[str] = ()
+    concurrency: int | None = None
+    script_options: Sequence[str] = ()
+
+    @property
+    def is_seeded(self) -> bool:
+        return "--deterministic" in self.flags or "--enable-deterministic-inference" in self.flags
+
+    def server_command(self, number: int, port: int, nccl_port: int, seed: int) -> list[str]:
+        """Return the command line of the server `number`."""
+        place = ["--port", str(port), "--base-gpu-id", str(number * self.gpus_per_server)]
+        place += ["--random-seed", str(seed + number)]
+        if self.kind == SGLANG:
+            return [*self.python, "-m", "sglang.launch_server", *self.flags, *place, "--nccl-port", str(nccl_port)]
+        return [*self.python, "-m", "megatron_rollout.serve", *self.flags, *place]
+
+    def router_command(self, urls: Sequence[str], port: int, metrics_port: int) -> list[str]:
+        """Return the command line of the router in front of the servers at `urls`."""
+        place = ["--port", str(port), "--prometheus-port", str(metrics_port), "--worker-urls", *urls]
+        return [*self.router_python, "-m", "sglang_router.launch_router", *_ROUTER_FLAGS, *self.router_flags, *place]
+
+
+def add_server_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that a variant may change, except those that are passed on by their prefix."""
+    title = "Servers, as in your script (also any --sglang-... and --router-... option)"
+    add = option_group(parser, title)
+    add("--rollout-num-gpus-per-engine", count, "GPUs of each server.", 1)
+    add("--sglang-pp-size --sglang-pipeline-parallel-size", count, "Pipeline stages of each server.", 1)
+    add("--sglang-server-concurrency", count, "Episodes in flight for each server.", 512)
+    add("--rollout-pipeline-model-parallel-size", count, "Pipeline stages of each Megatron server.")
+    for flag in ENGINE_FLAGS:
+        flag.add_to(parser, title, "launcher")
+
+
+def out_of_range(parser: argparse.ArgumentParser, args: argparse.Namespace) -> Iterator[str]:
+    """Yield a problem for each number that its option does not allow."""
+    for action in parser._actions:
+        if isinstance(action.type, Number) and (value := getattr(args, action.dest)) is not None:
+            yield from action.type.problems(action.option_strings[0], value)
+
+
+def by_name(words: Sequence[str]) -> Options:
+    """Group the words that a parser has left. Words before the first option get the name ""."""
+    options: Options = {}
+    name = ""
+    for word in words:
+        if word.startswith("--"):
+            name, has_value, value = word.partition("=")
+            options[name] = [value] if has_value else []
+        else:
+            options.setdefault(name, []).append(word)
+    return options
+
+
+def is_passed_on(name: str) -> bool:
+    """Return whether an option of the script goes to the servers or to their router."""
+    return name.startswith(("--sglang-", "--router-")) and not name.startswith(_ABOUT_ADDRESSES)
+
+
+def engines_of(
+    args: argparse.Namespace, others: Options, gpus: int | None, return_nuclei: bool = False
+) -> list[Engine]:
+    """Return the engines, with the baseline first. Raises ValueError for options that describe none.
+
+    Args:
+        others: The options that the parser does not know.
+        gpus: How many GPUs the started servers share, or None for one server on the CPU.
+        return_nuclei: Whether the requests ask for each token's nucleus.
+    """
+    engines = [_running(text, args) for text in args.url]
+    wanted = list(args.variant)
+    if not args.url:
+        wanted = [*([] if args.no_sglang else [SGLANG]), MEGATRON, *wanted]
+    if wanted and not args.hf_checkpoint:
+        raise ValueError("--hf-checkpoint is needed to start servers; give it, or running servers with --url")
+    engines += [_started(text, args, others, gpus, return_nuclei) for text in wanted]
+    names = [engine.name for engine in engines]
+    if len(set(names)) != len(names) or len(names) < 2:
+        raise ValueError(f"at least two engines with different names are needed, got {names}; add --url or --variant")
+    return engines
+
+
+def _running(text: str, args: argparse.Namespace) -> Engine:
+    name, _, url = text.partition("=")
+    if not name or urlsplit(url).scheme not in ("http", "https") or not urlsplit(url).hostname:
+        raise ValueError(f"--url {text}: must have the form NAME=http://HOST:PORT")
+    concurrency = None
+    if args.rollout_num_gpus:
+        servers = max(1, args.rollout_num_gpus // args.rollout_num_gpus_per_engine)
+        concurrency = servers * args.sglang_server_concurrency
+    return Engine(name, name, url=url, concurrency=concurrency)
+
+
+def _started(text: str, script: argparse.Namespace, others: Options, gpus: int | None, return_nuclei: bool) -> Engine:
+    kind, args, changed = _variant(text, script)
+    for name in _SEVERAL_KINDS_OF_SERVERS:
+        if name in others | changed:
+            raise ValueError(f"{name}: such servers cannot be started here; start them yourself, and give --url")
+    passed = {name: values for name, values in (others | changed).items() if is_passed_on(name)}
+    size, stages = args.rollout_num_gpus_per_engine, args.sglang_pp_size
+    if (gpus or size) % size or size % stages:
+        raise ValueError(
+            f"{text}: servers of {size} GPUs (--rollout-num-gpus-per-engine) must divide the {gpus or size} GPUs here, "
+            f"and {stages} pipeline stages must divide a server; for servers on several nodes, give --url"
+        )
+    flags = ["--model-path", args.hf_checkpoint, *_SERVER_FLAGS, *_without_prefix("--sglang-", passed)]
+    flags += ["--tp-size", str(size // stages), "--pp-size", str(stages)]
+    if args.use_rollout_routing_replay:
+        flags.append("--enable-return-routed-experts")
+    script_options = ["--rollout-num-gpus-per-engine", str(size)]
+    if stages > 1:
+        script_options += ["--sglang-pp-size", str(stages)]
+    if args.sglang_server_concurrency != script.sglang_server_concurrency:
+        script_options += ["--sglang-server-concurrency", str(args.sglang_server_concurrency)]
+    script_options += [word for name, values in passed.items() for word in (name, *values)]
+    python = sglang_python = shlex.split(args.sglang_python or shlex.quote(sys.executable))
+    if kind == MEGATRON:
+        flags += _megatron_options(args)
+        if return_nuclei:  # The router drops that field of the requests.
+            flags.append("--enable-return-top-p-token-ids")
+        backend = ["--rollout-backend", MEGATRON]
+        python = [sys.executable]
+        if args.rollout_python:  # The variables would point it to the framework's packages.
+            python = ["env", "-u", "PYTHONPATH", "-u", "PYTHONHOME", args.rollout_python]
+            backend += ["--rollout-python", args.rollout_python]
+        script_options = [*backend, *script_options, *_megatron_options(args)]
+    servers = (gpus or size) // size
+    return Engine(
+        name=" ".join(text.split()),
+        kind=kind,
+        python=python,
+        flags=flags,
+        servers=servers,
+        gpus_per_server=size,
+        router_python=sglang_python,
+        router_flags=_without_prefix("--router-", passed),
+        concurrency=servers * args.sglang_server_concurrency,
+        script_options=script_options,
+    )
+
+
+def _variant(text: str, script: argparse.Namespace) -> tuple[str, argparse.Namespace, Options]:
+    """Return a variant's kind, the script's options with its changes, and its options that are passed on."""
+
+    def reject(problem: str) -> NoReturn:
+        raise ValueError(f"--variant {text!r}: {problem}")
+
+    kind, *words = shlex.split(text) or [""]
+    if kind not in (SGLANG, MEGATRON):
+        reject(f"must begin with {SGLANG} or {MEGATRON}, as in 'megatron --rollout-drafts'")
+    parser = argparse.ArgumentParser(allow_abbrev=False, add_help=False)
+    parser.error = reject  # type: ignore[method-assign,assignment]
+    add_server_options(parser)
+    args, rest = parser.parse_known_args(words, copy.copy(script))
+    for problem in out_of_range(parser, args):
+        reject(problem)
+    changed = by_name(rest)
+    for name, values in changed.items():
+        if not is_passed_on(name) and name not in _SEVERAL_KINDS_OF_SERVERS:
+            reject(f"{name or values[0]} is not a server option of a script; those of SGLang begin with --sglang-")
+    if kind == SGLANG and _megatron_options(args) != _megatron_options(script):
+        reject(f"it has an option that only {MEGATRON} takes")
+    return kind, args, changed
+
+
+def _megatron_options(args: argparse.Namespace) -> list[str]:
+    """Return the options that only our server has, which are the same in a script and on its own command line."""
+    words = []
+    for flag in ENGINE_FLAGS:
+        value = flag.value(args, "launcher")
+        if "server" in flag.only and value is not None and value != flag.trainer_default:
+            words += [flag.name] if flag.kind is None else [flag.name, str(value)]
+    if args.rollout_pipeline_model_parallel_size:
+        words += ["--rollout-pipeline-model-parallel-size", str(args.rollout_pipeline_model_parallel_size)]
+    return words
+
+
+def _without_prefix(prefix: str, options: Options) -> list[str]:
+    words = []
+    for name, values in options.items():
+        if name.startswith(prefix):
+            words += [f"--{name.removeprefix(prefix)}", *values]
+    return words

@@ -1,0 +1,176 @@
+"""Start an engine's servers and their router, notice when one dies, and leave no process behind."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from megatron_rollout.distributed.ports import TOKEN_VARIABLE, bind_socket
+from megatron_rollout.serve.sglang_plugin import VARIABLE as REPLACES_SGLANG
+from trainer_hooks.compare.client import Client, ServerError
+from trainer_hooks.compare.engines import Engine
+
+_POLL_S = 0.1
+#: Seconds for which a failed request waits for the exit that explains it, and for killed processes to free their GPUs.
+_EXPLAIN_S = 2.0
+_EXIT_S = 120.0
+#: A shell in the process group kills it when the standard input closes, as it does even if this process is killed.
+_GUARD = 'exec 3<&0; (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & exec "$@" </dev/null 3<&-'
+#: The defaults of slime's servers.
+_VARIABLES = {
+    "SGLANG_JIT_DEEPGEMM_PRECOMPILE": "false",
+    "SGLANG_JIT_DEEPGEMM_FAST_WARMUP": "true",
+    "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": "false",
+}
+_ERROR_LINE = re.compile(r"\berror: |(Error|Exception): |No module named|No such file|not found")
+
+
+class Process:
+    """A program in a session of its own. Its output goes to a file without a name, or with `verbose` to stderr."""
+
+    def __init__(
+        self, name: str, command: Sequence[str], *, verbose: bool = False, variables: Mapping[str, str] | None = None
+    ) -> None:
+        self._name = name
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115
+        self._process = subprocess.Popen(
+            ["/bin/sh", "-c", _GUARD, "sh", *command],
+            stdin=subprocess.PIPE,
+            stdout=sys.stderr if verbose else self._output,
+            stderr=subprocess.STDOUT,
+            env=variables,
+            start_new_session=True,
+        )
+
+    def check(self) -> None:
+        """Raise ServerError if the program has ended."""
+        status = self._process.poll()
+        if status is None:
+            return
+        how = f"was killed by signal {-status}" if status < 0 else f"has exited with status {status}"
+        self._output.seek(max(0, self._output.seek(0, os.SEEK_END) - 65536))
+        lines = [line.strip() for line in self._output.read().decode(errors="replace").splitlines() if line.strip()]
+        if errors := [line for line in lines if _ERROR_LINE.search(line)]:
+            how += f": {errors[-1][:400]}"
+        if lines:
+            how += " (--verbose shows its output)"
+        raise ServerError(f"{self._name} {how}")
+
+    def members(self) -> list[int]:
+        """Return the processes of the session that have not yet exited."""
+        return list(_session(self._process.pid))
+
+    def kill(self) -> None:
+        """Kill all processes of the session, and wait until they are gone."""
+        deadline = time.monotonic() + _EXIT_S
+        while (members := self.members()) and time.monotonic() < deadline:
+            for pid in members:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            time.sleep(_POLL_S / 5)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.communicate(timeout=_EXPLAIN_S)
+        self._output.close()
+
+
+class Servers(contextlib.ExitStack):
+    """The processes of one turn of an engine, which end with the `with` block. An engine with a URL has none.
+
+    Attributes:
+        urls: Those of the servers themselves, or the given one.
+    """
+
+    def __init__(self, engine: Engine, verbose: bool) -> None:
+        super().__init__()
+        self.urls = [engine.url]
+        self._engine = engine
+        self._verbose = verbose
+        self._processes: list[Process] = []
+
+    async def start(self, seed: int) -> str:
+        """Return the URL for requests once it serves them. Like slime, this puts several servers behind a router."""
+        engine = self._engine
+        if engine.url:
+            return engine.url
+        ports = _free_ports(2 * engine.servers + 2)
+        self.urls = []
+        for number in range(engine.servers):
+            port = ports.pop()
+            self._spawn(f"server {number}", engine.server_command(number, port, ports.pop(), seed))
+            self.urls.append(f"http://127.0.0.1:{port}")
+        for url in self.urls:
+            async with Client(url) as client:
+                while not await client.answers("/health"):
+                    await asyncio.sleep(_POLL_S)
+        if engine.servers == 1:
+            return self.urls[0]
+        self._spawn("the router", engine.router_command(self.urls, *ports))
+        url = f"http://127.0.0.1:{ports[0]}"
+        async with Client(url) as client:
+            while await _healthy_workers(client) < engine.servers:
+                await asyncio.sleep(_POLL_S)
+        return url
+
+    async def watch[Result](self, work: Awaitable[Result]) -> Result:
+        """Await `work`, but raise ServerError once a process ends. A router would hide that, and spoil the times."""
+        task = asyncio.ensure_future(work)
+        try:
+            while not task.done():
+                await asyncio.wait([task], timeout=_POLL_S)
+                self._check()
+            if self._processes and isinstance(task.exception(), ServerError):
+                await asyncio.sleep(_EXPLAIN_S)
+                self._check()
+            return task.result()
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    def _spawn(self, name: str, command: Sequence[str]) -> None:
+        inherited = {key: value for key, value in os.environ.items() if key not in (TOKEN_VARIABLE, REPLACES_SGLANG)}
+        self._processes.append(Process(name, command, verbose=self._verbose, variables=_VARIABLES | inherited))
+        self.callback(self._processes[-1].kill)
+
+    def _check(self) -> None:
+        for process in self._processes:
+            process.check()
+
+
+async def describe_server(client: Client) -> dict[str, object]:
+    """Return what a server says about itself. Some routers say nothing. Raises ServerError if nothing listens."""
+    await client.call("/health")
+    for route in ("/server_info", "/get_server_info"):
+        with contextlib.suppress(ServerError, ValueError, TypeError):
+            return dict(json.loads(await client.call(route)))
+    return {}
+
+
+async def _healthy_workers(router: Client) -> int:
+    try:
+        workers = json.loads(await router.call("/workers"))["workers"]
+    except ServerError:
+        return 0
+    return sum(worker.get("is_healthy", True) for worker in workers)
+
+
+def _free_ports(count: int) -> list[int]:
+    with contextlib.ExitStack() as sockets:
+        return [sockets.enter_context(bind_socket("127.0.0.1")).getsockname()[1] for _ in range(count)]
+
+
+def _session(leader: int) -> Iterator[int]:
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError, ValueError):
+            state, _, _, session, *_ = stat.read_text(errors="replace").rpartition(")")[2].split()
+            if int(session) == leader and state != "Z":
+                yield int(stat.parent.name)
