@@ -20,11 +20,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
 import json
-import os
 import shlex
-import signal
 import socket
 import subprocess
 import sys
@@ -35,8 +32,10 @@ from pathlib import Path
 from statistics import median_low
 from typing import Any
 
-import aiohttp
 from rollout_workloads import WARMUPS, WORKLOADS, Answer, measure
+
+from trainer_hooks.compare.client import Client
+from trainer_hooks.compare.servers import Process
 
 _START_S, _WORKLOAD_S = 600.0, 300.0
 #: These are compared with our own `short`, so SGLang does not run them.
@@ -78,15 +77,11 @@ PLANS = {
 }
 
 
-async def _wait_until_healthy(http: aiohttp.ClientSession, server: subprocess.Popen[bytes]) -> None:
+async def _wait_until_healthy(client: Client, server: Process) -> None:
     async with asyncio.timeout(_START_S):
-        while server.poll() is None:
-            with contextlib.suppress(aiohttp.ClientError):
-                async with http.get("/health") as response:
-                    if response.status == 200:
-                        return
+        while not await client.answers("/health"):
+            server.check()
             await asyncio.sleep(0.5)
-    raise RuntimeError(f"the server exited with status {server.returncode} while it started")
 
 
 async def run_server(
@@ -99,12 +94,11 @@ async def run_server(
     flags += ["--mem-fraction-static", str(plan.memory), *["--enable-return-routed-experts"] * plan.routing]
     flags += plan.sglang_flags.split() if label == "sglang" else []
     vocab = json.loads((model / "config.json").read_text())["vocab_size"]
-    options: dict[str, Any] = dict(vocab=vocab, scale=scale, routing=plan.routing, limit_s=_WORKLOAD_S)
+    options: dict[str, Any] = dict(vocab=vocab, scale=scale, limit_s=_WORKLOAD_S)
     start, kept = time.monotonic(), []
-    server = subprocess.Popen([*shlex.split(command), *flags], stdout=sys.stderr, start_new_session=True)
+    server = Process(label, [*shlex.split(command), *flags], verbose=True)
     try:
-        connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=2)
-        async with aiohttp.ClientSession(f"http://127.0.0.1:{port}", connector=connector) as http:
+        async with Client(f"http://127.0.0.1:{port}", routed_experts=plan.routing) as http:
             await _wait_until_healthy(http, server)
             print(label, f"is ready after {time.monotonic() - start:.0f} s", flush=True)
             figures: dict[str, Any] = {"warmup_s": []}
@@ -120,9 +114,7 @@ async def run_server(
                     kept += runs[0][1][:_SCORED] * (name not in _CLIFFS)
                     print(label, name, figures[name], flush=True)
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(server.pid, signal.SIGKILL)
-        server.wait(60)
+        server.kill()
     return figures, kept
 
 

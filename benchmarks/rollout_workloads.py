@@ -1,6 +1,7 @@
 """RL-shaped workloads, sent to any server with SGLang's /generate API as slime sends them.
 
-Each sample is one request with logprobs, and all samples are sent at once. Prompts are random tokens.
+Each sample is one request with logprobs, and all samples are sent at once. Prompts are random tokens. The client
+is that of `megatron-rollout compare`.
 """
 
 from __future__ import annotations
@@ -8,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-import time
-from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-import aiohttp
-import orjson
+import numpy as np
+
+from trainer_hooks.compare.client import Client
+from trainer_hooks.compare.episode import Episode, Turn
 
 
 @dataclass(frozen=True)
@@ -65,8 +66,25 @@ def conversations(work: Workload, *, vocab: int, seed: str, scale: float) -> lis
     return [(prompt, random.Random(source.random())) for prompt in prompts for _ in range(work.samples)]
 
 
+def episodes(work: Workload, *, vocab: int, seed: str, scale: float) -> list[Episode]:
+    """Return the workload with all lengths multiplied by `scale`. The answers are zeros, which the server's replace."""
+
+    def scaled(tokens: float) -> int:
+        return max(1, round(tokens * scale))
+
+    made = []
+    for prompt, rng in conversations(work, vocab=vocab, seed=seed, scale=scale):
+        tokens, turns = list(prompt), []
+        for _ in range(work.turns):
+            wanted = scaled(work.answer_length(rng))
+            turns.append(Turn(len(tokens), len(tokens) + wanted))
+            tokens += [0] * wanted + rng.choices(range(3, vocab), k=scaled(work.tool_tokens))
+        made.append(Episode(np.array(tokens, np.int32), turns))
+    return made
+
+
 async def measure(
-    http: aiohttp.ClientSession, work: Workload, *, vocab: int, seed: str, scale: float, routing: bool, limit_s: float
+    client: Client, work: Workload, *, vocab: int, seed: str, scale: float, limit_s: float
 ) -> tuple[dict[str, Any], list[Answer]]:
     """Run a workload with all lengths multiplied by `scale`. Return its figures and each conversation's last answer.
 
@@ -74,31 +92,19 @@ async def measure(
         RuntimeError: The server rejected a request or gave an incomplete answer.
         TimeoutError: The workload took more than `limit_s` seconds.
     """
-    totals: Counter[str] = Counter()
-
-    def scaled(tokens: float) -> int:
-        return max(1, round(tokens * scale))
-
-    async def conversation(history: list[int], rng: random.Random) -> Answer:
-        for _ in range(work.turns):
-            prompt, wanted = history, scaled(work.answer_length(rng))
-            sampling = {"max_new_tokens": wanted, "ignore_eos": True, "temperature": 1.0, **work.sampling}
-            body = dict(input_ids=prompt, sampling_params=sampling, return_logprob=True, return_routed_experts=routing)
-            async with http.post("/generate", json=body) as response:
-                if response.status != 200:
-                    raise RuntimeError(f"HTTP {response.status}: {(await response.text())[:300]}")
-                meta = orjson.loads(await response.read())["meta_info"]
-            logprobs, answer = ([entry[i] for entry in meta["output_token_logprobs"]] for i in (0, 1))
-            if len(answer) != wanted:
-                raise RuntimeError(f"{len(answer)} tokens instead of {wanted}: {meta['finish_reason']}")
-            if routing and not meta.get("routed_experts"):
-                raise RuntimeError("the answer has no routed experts")
-            totals.update(tokens=wanted, prompt_tokens=len(prompt), cached_tokens=meta.get("cached_tokens", 0))
-            history = prompt + answer + rng.choices(range(3, vocab), k=scaled(work.tool_tokens))
-        return prompt, answer, logprobs
-
-    calls = [conversation(*start) for start in conversations(work, vocab=vocab, seed=seed, scale=scale)]
-    start = time.perf_counter()
-    answers = await asyncio.wait_for(asyncio.gather(*calls), limit_s)
-    seconds = time.perf_counter() - start
-    return {"tokens_per_s": round(totals["tokens"] / seconds, 1), "seconds": round(seconds, 2), **totals}, answers
+    played = episodes(work, vocab=vocab, seed=seed, scale=scale)
+    sampling = {"ignore_eos": True, "temperature": 1.0, **work.sampling}
+    replay = await asyncio.wait_for(client.replay(played, sampling, keep=len(played)), limit_s)
+    if replay.continuations:
+        raise RuntimeError(f"{replay.continuations} answers were shorter than asked for")
+    answers = []
+    for _, own in sorted(replay.answered.items()):
+        start, end = own.turns[-1]
+        answers.append((own.tokens[:start].tolist(), own.tokens[start:end].tolist(), own.logprobs[start:end].tolist()))
+    return {
+        "tokens_per_s": round(replay.tokens / replay.seconds, 1),
+        "seconds": round(replay.seconds, 2),
+        "tokens": replay.tokens,
+        "prompt_tokens": replay.prompt_tokens.total(),
+        "cached_tokens": replay.cached_tokens.total(),
+    }, answers
