@@ -135,6 +135,9 @@ class DenseAttention(Attention):
         latent = context.architecture.latent
         places = self.paging["table"][entry] * size + offset
         k, v = read_places((self.keys, self.values), self.scales, places, q.dtype, latent.kv_lora_rank if latent else 0)
+        if not v.sum().isfinite():  # Requests share a product, and masks keep only the NaN of keys from the others.
+            k = k.masked_fill(~v.isfinite().all(-1, keepdim=True), torch.nan)
+            v = v.nan_to_num(0.0, 0.0, 0.0)
         out = torch.zeros_like(q)
         tokens = len(context.batch.tokens)  # The last rows may be padding.
         options = kind.scale, kind.window, kind.soft_cap, self.sinks

@@ -85,7 +85,8 @@ def _padded_rows(lens: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:
     """Return indices [n, longest] into the packed rows, and the mask of those that are not padding."""
     place = torch.arange(int(lens.max()), device=lens.device)
     real = place < lens[:, None]
-    return torch.where(real, starts[:, None] + place, torch.zeros_like(place)), real
+    padding = torch.where(lens > 0, starts, 0)  # A sequence pads with its own row, since masks do not remove NaN.
+    return torch.where(real, starts[:, None] + place, padding[:, None]), real
 
 
 def _varlen_padded(
