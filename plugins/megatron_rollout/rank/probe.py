@@ -67,7 +67,8 @@ class Probe:
         if output.request_id.startswith(self._prefix):
             return self._judge(output) if output.request_id in self._running else []
         if not _is_not_finite(output):
-            if output.logprobs and output.finish_reason in ("stop", "length"):
+            has_computed = output.logprobs or output.prompt_version is not None
+            if has_computed and output.finish_reason in ("stop", "length"):
                 self._failed_prompts.clear()
             return [output]
         self._held.append(output)

@@ -24,6 +24,7 @@ from megatron_rollout.distributed.ports import FrontendSettings, base_url, bind_
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.process import CellProcess
 from megatron_rollout.rank.agreement import require_same
+from megatron_rollout.rank.progress import Activity
 from megatron_rollout.ray_utils import ray
 from megatron_rollout.threads import take_all
 from megatron_rollout.types import CellFailed, EngineFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
@@ -65,7 +66,9 @@ class RolloutWorker(CellProcess):
         """Return a heartbeat without blocking: (progress counter, "idle" or "working", current activity)."""
         if self.loop is None:
             return 0, "idle", ""
-        return self.loop.turns, "working" if self.loop.outstanding() else "idle", "generate"
+        turns, activity = self.loop.progress()
+        works = self.loop.outstanding() and activity is not Activity.COMMAND  # A command has its caller's deadline.
+        return turns, "working" if works else "idle", "compile" if activity is Activity.COMPILING else "generate"
 
     def is_alive(self) -> bool:
         return True

@@ -45,6 +45,8 @@ def keep_the_gil():
 
 def _obey(engine):
     path = Path(os.environ["FAULTS"], f"{os.getpid()}.fault")
+    with contextlib.suppress(FileNotFoundError):
+        path.with_name("any.fault").rename(path)
     if not path.exists():
         return
     kind, *seconds = path.read_text().split()
@@ -82,6 +84,7 @@ def fault_variables(directory):
 
 
 def order_fault(directory, pid, fault):
+    """Break the rank with this pid, or with "any" the first one that takes a step."""
     (directory / "next").write_text(fault)
     return (directory / "next").rename(directory / f"{pid}.fault")
 

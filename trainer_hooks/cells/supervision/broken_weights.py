@@ -10,9 +10,13 @@ class BrokenWeights:
     """Counts the servers that have ended because their logits were not finite.
 
     The weights are blamed when every server has failed with them, and so has a replacement, which got a new copy.
+
+    Args:
+        shared: Whether each server dies with its trainer cell, so that no copy is left when all have failed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, shared: bool = False) -> None:
+        self._shared = shared
         self._version: int | None = None
         self._exits: Counter[int] = Counter()
 
@@ -26,10 +30,12 @@ class BrokenWeights:
             self._version = version
             self._exits.clear()
         self._exits[server] += 1
-        if self._exits[server] < 2 or not all(self._exits[one] for one in servers):
+        has_retried = self._exits[server] > 1
+        if not (has_retried or self._shared) or not all(self._exits[one] for one in servers):
             return ""
+        again = ", also after a restart" if has_retried else ""
         return (
-            f"every server computes NaN or infinity with weight version {version}, also after a restart, so the "
+            f"every server computes NaN or infinity with weight version {version}{again}, so the "
             "trainer's weights are not finite or overflow in generation; resume from an earlier checkpoint, and check "
             "the learning rate and the gradient norms"
         )

@@ -7,6 +7,8 @@ from typing import Any
 
 from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.generation import Generation
+from megatron_rollout.rank.probe import reports_non_finite_logits
+from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, Heartbeat
 from trainer_hooks.cells.train_group import TrainGroup
@@ -34,6 +36,7 @@ class RolloutFleet(Fleet):
     ) -> None:
         self.generation = generation
         self._trainers = trainers
+        self._broken_weights = BrokenWeights(shared=trainers is not None)
         super().__init__("rollout", generation.cells, make_actors, **fleet)
         if trainers is not None:
             trainers.on_down = lambda cell, why: self.died(cell.index, why)
@@ -58,10 +61,23 @@ class RolloutFleet(Fleet):
 
     def died(self, index: int, cause: str) -> None:
         """Handle a death that the dispatcher or the colocated train group detected. Thread-safe."""
-        if not self._closed.is_set():
-            self.mark_dead(self.cells[index], DeathCause(DeathKind.EXIT, cause))
-            if self._trainers is not None:
-                self._trainers.mark_dead(self._trainers.cells[index], DeathCause(DeathKind.EXIT, cause))
+        if self._closed.is_set():
+            return
+        if reports_non_finite_logits(cause):
+            self._fail_if_weights_are_broken(index)
+        self.mark_dead(self.cells[index], DeathCause(DeathKind.EXIT, cause))
+        if self._trainers is not None:
+            self._trainers.mark_dead(self._trainers.cells[index], DeathCause(DeathKind.EXIT, cause))
+
+    def _fail_if_weights_are_broken(self, index: int) -> None:
+        """Fail the rollout if no replacement could generate either."""
+        with self.changed:
+            if not self.cells[index].alive:  # This death has been counted.
+                return
+            servers = [cell.index for cell in self.cells.values() if not cell.out]
+            reason = self._broken_weights.note_exit(index, self.generation.newest_version, servers)
+        if reason:
+            self.generation.dispatcher.fail_all(reason)
 
     def leaving(self, cell: Cell, why: str) -> None:
         """Reassign the cell's requests, unless the dispatcher has already done so."""

@@ -1,0 +1,78 @@
+"""The watchdog's limits on a virtual clock, and the signal that begins a drain."""
+
+import signal
+
+import pytest
+
+from megatron_rollout.rank.progress import HEARTBEAT_S, Activity, Progress
+from megatron_rollout.serve.args import WATCHDOG_S
+from megatron_rollout.serve.serving import first_sigterm
+from megatron_rollout.serve.watchdog import Watchdog
+
+IDLE, STEP, COMPILING, COMMAND = Activity
+HOUR = 3600
+
+
+def seconds_until_kill(watchdog, *activities, most=HOUR, turn=1):
+    """Let each rank report its activity once per second, and return when the watchdog fires, or None."""
+    for second in range(1, most + 1):
+        for rank, activity in enumerate(activities):
+            watchdog.hear(rank, Progress(turn, activity))
+        if watchdog.check(1.0):
+            return second
+    return None
+
+
+@pytest.mark.parametrize(
+    "activities", [(STEP, STEP), (IDLE, IDLE), (COMPILING, STEP), (COMMAND, IDLE), (COMMAND, STEP)]
+)
+def test_by_default_five_minutes_are_safe_and_a_hang_is_noticed_within_six(activities):
+    assert 310 < seconds_until_kill(Watchdog(range(2), WATCHDOG_S), *activities) <= 355
+
+
+def test_a_rank_that_has_never_reported_is_noticed():
+    assert seconds_until_kill(Watchdog(range(1), 10)) == 10 + HEARTBEAT_S + 1
+
+
+def test_commands_do_not_count_and_the_next_step_has_its_whole_limit():
+    watchdog = Watchdog(range(2), 10)
+    assert seconds_until_kill(watchdog, COMMAND, COMMAND) is None
+    assert seconds_until_kill(watchdog, STEP, STEP) == 11
+
+
+def test_pipeline_stages_may_compile_one_after_another_within_a_step():
+    watchdog = Watchdog(range(3), 10)
+    for activities in [(COMPILING, STEP, STEP), (STEP, COMPILING, STEP), (STEP, STEP, COMPILING)]:
+        assert seconds_until_kill(watchdog, *activities, most=300) is None
+    assert seconds_until_kill(watchdog, STEP, STEP, STEP) == 11
+
+
+@pytest.mark.parametrize(("activity", "turn_s"), [(STEP, 9), (IDLE, int(HEARTBEAT_S) + 1)])
+def test_slow_steps_and_long_pauses_do_not_add_up(activity, turn_s):
+    watchdog = Watchdog(range(1), 10)
+    for turn in range(100):
+        assert seconds_until_kill(watchdog, activity, most=turn_s, turn=turn) is None
+
+
+def test_a_longer_timeout_also_applies_to_compilers():
+    assert seconds_until_kill(Watchdog(range(1), 1800), COMPILING) == 1801
+
+
+def test_a_pause_of_the_whole_node_kills_nothing():
+    watchdog = Watchdog(range(1), 10)
+    watchdog.hear(0, Progress(1, STEP))
+    assert not watchdog.check(HOUR)
+
+
+@pytest.mark.parametrize("catch", [True, False])
+def test_only_the_first_sigterm_asks_for_a_drain(catch):
+    ends = []
+    before = signal.signal(signal.SIGTERM, lambda *_: ends.append(True))
+    try:
+        with first_sigterm(catch=catch) as stop:
+            signal.raise_signal(signal.SIGTERM)
+            assert (stop.is_set(), len(ends)) == (catch, not catch)
+            signal.raise_signal(signal.SIGTERM)
+            assert len(ends) == 2 - catch
+    finally:
+        signal.signal(signal.SIGTERM, before)
