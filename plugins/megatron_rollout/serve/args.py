@@ -34,6 +34,7 @@ from megatron_rollout.serve import attention_dp
 from megatron_rollout.serve.ignored_flags import DIFFERENCES, HARMLESS, OTHER_NAMES
 from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.rank_process import START_S
+from megatron_rollout.serve.sglang_variables import Variables, read_variables
 from megatron_rollout.serve.slowdowns import Server, slowdowns
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
 from megatron_rollout.stacks import COMPILE_S
@@ -88,6 +89,9 @@ def parser() -> argparse.ArgumentParser:
     add_speculation_flags(made)
     for flag in ENGINE_FLAGS:
         flag.add_to(made, "Engine", "server")
+    add = option_group(made, "Engine")
+    add("--cuda-graph-backend-decode", str, "The value disabled means --disable-cuda-graph. Others have no effect.")
+    add("--cuda-graph-backend-prefill", str, "The value disabled means --disable-prefill-cuda-graph.")
     add = option_group(made, "HTTP")
     add("--host", str, "Address to listen on. Protect any other than loopback with --api-key.", "127.0.0.1")
     add("--port", int, "Port to listen on (default: any free port).", 0)
@@ -132,6 +136,9 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         if (value := getattr(args, name)) is not None:
             problems += count.problems(f"--{name.replace('_', '-')}", value)
     _settle_timeouts(args)
+    args.disable_cuda_graph |= args.cuda_graph_backend_decode == "disabled"
+    args.disable_prefill_cuda_graph |= args.cuda_graph_backend_prefill == "disabled"
+    args.variables = read_variables(os.environ, true_on_policy=args.true_on_policy)
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
@@ -152,6 +159,11 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     raise_if(problems)
     _settle_layout(args, read_architecture(args.model_path))
     return args
+
+
+def variables_of(args: argparse.Namespace) -> Variables:
+    """Return what `parse` has read from SGLang's environment variables."""
+    return getattr(args, "variables", Variables())
 
 
 def _settle_timeouts(args: argparse.Namespace) -> None:
@@ -284,6 +296,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         max_tokens=None,  # It is set below, since it must be at least `max_requests`.
         buffer_size_gb=kv_cache_gb,
         kv_cache_dtype=None if args.kv_cache_dtype in ("bfloat16", "bf16") else args.kv_cache_dtype,
+        logprobs_mode="raw_logprobs" if variables_of(args).raw_logprobs else None,
         speculative_algorithm=drafting.speculative_algorithm,
         speculative_num_steps=drafting.speculative_num_steps,
         one_shot_all_reduce=args.enable_torch_symm_mem and not (args.deterministic or args.true_on_policy),
@@ -379,7 +392,7 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         admin_token=args.admin_api_key,
         tool_call_parser=args.tool_call_parser or "auto",
         request_timeout_s=args.request_timeout,
-        health_timeout_s=getattr(args, "watchdog_timeout", WATCHDOG_S),
+        health_timeout_s=variables_of(args).health_timeout_s or getattr(args, "watchdog_timeout", WATCHDOG_S),
         return_top_p_token_ids=args.enable_return_top_p_token_ids,
         scale_prompt_logprobs=args.scale_prompt_logprobs,
         score_centering=args.enable_score_centering,

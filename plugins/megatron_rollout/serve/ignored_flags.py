@@ -1,4 +1,8 @@
-"""Flags of SGLang, up to release 1.0.1, that the server ignores with a warning. None of them makes its samples wrong."""
+"""Flags of SGLang, up to release 1.0.1, that the server ignores with a warning. None of them makes its samples wrong.
+
+In SGLang, those of `RESULT` change results, and those of `SURVIVAL` decide whether a server starts, has enough memory or
+stays up. Their warnings say what differs. All others change only its speed or its logs.
+"""
 
 #: Prefixes of flag names, without the leading dashes. A flag that the server's parser defines takes precedence.
 HARMLESS = (
@@ -8,16 +12,15 @@ HARMLESS = (
     "nccl-port", "numa-node", "skip-server-warmup", "sleep-on-idle", "soft-watchdog-timeout",
     "warmups", "weight-loader-",
     # CUDA graphs and compilation
-    "context-bucket", "cuda-graph-", "debug-cuda-graph", "disable-cuda-graph", "disable-decode-cuda-graph",
-    "disable-piecewise-cuda-graph", "disable-prefill-cuda-graph", "enable-cudagraph-gc", "enable-profile-cuda-graph",
-    "enable-torch-compile", "torch-compile-",
+    "context-bucket", "cuda-graph-", "debug-cuda-graph", "disable-cuda-graph", "disable-draft-cuda-graph",
+    "enable-cudagraph-gc", "enable-profile-cuda-graph", "enable-torch-compile", "torch-compile-",
     # Kernel selection
     "attention-backend", "bf16-gemm-", "decode-attention-backend", "disable-flashinfer-", "dsa-", "dsv4-", "enable-fused-",
     "enable-lean-attention", "flashinfer-", "fp4-gemm-", "fp8-gemm-", "grammar-backend", "kt-", "linear-attn-", "mamba-",
     "mm-attention-backend", "no-enable-decoder-swa-bounded-replay", "nsa-", "prefill-attention-backend",
     "sampling-backend", "triton-attention-",
     # Scheduling and speculative decoding
-    "disable-overlap-schedule", "enable-dynamic-chunking", "enable-mixed-chunk",
+    "enable-dynamic-chunking", "enable-mixed-chunk",
     "enable-multi-layer-eagle", "enable-prefill-delayer", "enable-single-batch-overlap", "enable-two-batch-overlap",
     "load-balance-method", "max-prefill-tokens", "min-free-slots-delay",
     "num-continuous-decode-steps", "pp-async-batch-depth", "pp-max-micro-batch-size", "prefill-decode-interval",
@@ -49,12 +52,34 @@ HARMLESS = (
     "enable-request-time-stats-logging", "extra-metric-labels", "log-", "uvicorn-access-log-",
 )  # fmt: skip
 
-#: What differs from SGLang, for the ignored flags that change its results or its capacity, by patterns of their start.
-DIFFERENCES = {
-    "device$": "the server uses GPUs if it sees any; an empty CUDA_VISIBLE_DEVICES selects the CPU",
-    "tokenizer-mode": "text is always tokenized by transformers' default tokenizer, so send token ids if that differs",
+#: What differs from SGLang, by patterns of the start of a name.
+RESULT = {
+    "tokenizer-mode|tokenizer-backend": (
+        "text is always tokenized by transformers' default tokenizer, so send token ids if that differs"
+    ),
     "speculative-accept-threshold-": "drafts never change the distribution of samples",
     "mamba-ssm-dtype|mamba-cache-philox": "recurrent states are always kept in float32",
+    "deepep-dispatcher-output-dtype|flashinfer-a2a-dispatch-type|flashinfer-mxfp4-moe-precision": (
+        "this quantization of the experts' inputs is not applied"
+    ),
+    "kt-": "all experts come from the checkpoint and stay on the GPUs",
+    "max-device-loras|max-host-loras|max-loaded-loras|max-loras-per-batch": "the server holds one adapter",
+    "download-dir": "a model's name is looked up in the cache that HF_HOME sets",
+}
+SURVIVAL = {
+    "device$": "the server uses GPUs if it sees any; an empty CUDA_VISIBLE_DEVICES selects the CPU",
+    "soft-watchdog-timeout": "stacks are printed only when --watchdog-timeout ends the server",
+    "crash-dump-folder": "a failing server prints its cause, and saves no requests",
+    "enable-nan-detection": "a sample with NaN logits always fails, and the server exits if fixed prompts fail too",
+    "nccl-port": "the ranks meet at --dist-init-addr, or on a free local port",
+    "enable-p2p-check|disable-custom-all-reduce": "all-reduces use NCCL, unless --enable-torch-symm-mem is given",
+    "cuda-graph-config|cuda-graph-bs|cuda-graph-max-bs|debug-cuda-graph|disable-draft-cuda-graph": (
+        "graphs cover every batch up to --max-running-requests; lower that, or use --disable-cuda-graph"
+    ),
+    "attention-backend|decode-attention-backend|prefill-attention-backend": (
+        "--rollout-attention-backend selects the kernels"
+    ),
+    "max-prefill-tokens|prefill-max-requests": "only --chunked-prefill-size bounds the activation memory of a step",
     "max-mamba-cache-size|mamba-full-memory-ratio": "each of --max-running-requests has a state, in at most half the cache",
     "swa-|disable-hybrid-swa-memory": "the server itself divides the cache between windowed and full layers",
     "enable-hicache|enable-hierarchical-cache|hicache-": "evicted prefixes are not kept in host memory",
@@ -64,12 +89,8 @@ DIFFERENCES = {
     "enable-dp-lm-head|moe-dense-tp-size|moe-dp-size|moe-data-parallel-size": (
         "experts are sharded across all ranks, and each attention DP group holds its own copy of all other weights"
     ),
-    "deepep-dispatcher-output-dtype|flashinfer-a2a-dispatch-type|flashinfer-mxfp4-moe-precision": (
-        "this quantization of the experts' inputs is not applied"
-    ),
-    "kt-": "all experts come from the checkpoint and stay on the GPUs",
-    "max-device-loras|max-host-loras|max-loaded-loras|max-loras-per-batch": "the server holds one adapter",
 }
+DIFFERENCES = RESULT | SURVIVAL
 
 #: Our names for common flags of vLLM.
 OTHER_NAMES = {

@@ -28,10 +28,10 @@ _QUIET_S = 5.0
 
 
 @contextlib.contextmanager
-def first_sigterm() -> Iterator[threading.Event]:
-    """Yield an event that the first SIGTERM sets. The previous handler gets any further one."""
+def first_sigterm(*, catch: bool = True) -> Iterator[threading.Event]:
+    """Yield an event that the first SIGTERM sets, if `catch`. The previous handler gets any further one."""
     received = threading.Event()
-    if threading.current_thread() is not threading.main_thread():
+    if not catch or threading.current_thread() is not threading.main_thread():
         yield received
         return
 

@@ -17,7 +17,7 @@ from megatron_rollout.config import ConfigError
 from megatron_rollout.distributed.ports import HeldPort, answers, is_loopback
 from megatron_rollout.model.hub import model_name
 from megatron_rollout.rank.progress import HEARTBEAT_S
-from megatron_rollout.serve.args import WATCHDOG_S, make_settings, make_spec
+from megatron_rollout.serve.args import WATCHDOG_S, make_settings, make_spec, variables_of
 from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.rank_process import START_S, CellEnded, RankProcess, kill_ranks
 from megatron_rollout.serve.serving import Serving, first_sigterm
@@ -158,7 +158,7 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
         _wait_until_up(ranks, max(START_S, dist_timeout_s))
         watchdog_s = getattr(args, "watchdog_timeout", WATCHDOG_S)
         serving = Serving({rank.number: rank for rank in ranks}, watchdog_s, has_owner=args.faults_from_stdin)
-        with first_sigterm() as stop:
+        with first_sigterm(catch=not variables_of(args).force_shutdown) as stop:
             if http:
                 print(f"The server is ready: {summary}", file=sys.stderr, flush=True)
                 print(http.url, flush=True)

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from dist_utils import wait_for
 from faulty_server import WAIT_S, FaultyServer
-from tiny_models import make_model
+from tiny_models import load_reference, logprobs, make_model
 
 from megatron_rollout.ray_utils import process_stat
 from megatron_rollout.serve.exits import HUNG, NOT_FINITE
@@ -73,16 +73,39 @@ def test_one_hung_rank_of_two_ends_both(checkpoints, tmp_path, family, layout, f
     assert ("in keep_the_gil" in follower) == (fault == "gil")
 
 
-def test_a_server_that_computes_nan_sends_its_clients_elsewhere_and_ends(checkpoints, tmp_path):
-    with FaultyServer(tmp_path, checkpoints["llama"]) as server:
-        server.fault("nan")
-        reply = server.generate()
+@pytest.mark.parametrize(
+    ("family", "layout"),
+    [
+        ("llama", ""),
+        pytest.param("llama", "--pp 2", marks=pytest.mark.slow),
+        pytest.param("qwen3_moe", "--tp 2 --attn-dp-size 2", marks=pytest.mark.slow),
+    ],
+)
+def test_a_server_that_computes_nan_sends_its_clients_elsewhere_and_ends(checkpoints, tmp_path, family, layout):
+    """With attention DP, the first group stays healthy."""
+    with FaultyServer(tmp_path, checkpoints[family], layout, STEP_S="0.05") as server:
+        server.fault("nan", rank=-1)
+        reply = server.generate(tokens=50, prompt=[[4, 5], [6, 7]])
         assert reply.status_code == 503 and "weight version 0 are not finite" in reply.text
         _assert_ends(server, NOT_FINITE, "even fixed prompts fail")
 
 
-def test_a_rank_that_keeps_the_gil_dies_with_its_parent(checkpoints, tmp_path, background):
-    with FaultyServer(tmp_path, checkpoints["llama"]) as server:
+def test_sglangs_variables_reach_a_rank_that_dies_with_its_parent_even_if_it_hangs(checkpoints, tmp_path, background):
+    variables = dict(
+        SGLANG_HEALTH_CHECK_TIMEOUT="1", SGLANG_RETURN_ORIGINAL_LOGPROB="1", SGLANG_REQ_RUNNING_TIMEOUT="9"
+    )
+    with FaultyServer(tmp_path, checkpoints["llama"], **variables) as server:
+        assert "SGLANG_REQ_RUNNING_TIMEOUT has no effect" in server.errors
+        [[logprob, token, _]] = server.generate(1, temperature=0.001).json()["meta_info"]["output_token_logprobs"]
+        [expected] = logprobs(load_reference(checkpoints["llama"]), [4, 5], [token])
+        assert logprob == pytest.approx(expected, abs=1e-4)
+
+        slow = server.fault("slow 4")
+        running = background(server.generate)
+        wait_for(lambda: not slow.exists())
+        assert "within 1 s" in server.http.get("/health_generate").text
+        assert running.result().status_code == 200
+
         hang = server.fault("gil")
         background(server.generate)
         wait_for(lambda: not hang.exists())

@@ -11,7 +11,7 @@ from megatron_rollout.serve.args import make_settings, make_spec, option_problem
 from megatron_rollout.serve.ignored_flags import DIFFERENCES
 from megatron_rollout.serve.supervisor import Rank, _checked_spec
 
-TUNING = """disable-decode-cuda-graph disable-prefill-cuda-graph max-loaded-loras lora-eviction-policy
+TUNING = """disable-cuda-graph-padding cuda-graph-max-bs-decode max-loaded-loras lora-eviction-policy
     flashinfer-allreduce-fusion-backend decode-attention-backend enable-torch-compile enable-mixed-chunk hicache-ratio"""
 SEMANTIC = "quantization enable-watermark preferred-sampling-params disaggregation-mode lora-paths ssl-keyfile"
 
@@ -68,6 +68,26 @@ def test_ranks_take_every_second_gpu_with_a_step_of_two(checkpoints, monkeypatch
     monkeypatch.setattr("torch.cuda.is_available", lambda: True)
     with pytest.raises(ConfigError, match="GPU 3 is not among the 3"):
         _checked_spec(args, 2)
+
+
+@pytest.mark.parametrize(
+    ("flag", "field", "value"),
+    [
+        ("--cuda-graph-backend-decode=disabled", "cuda_graph_impl", "none"),
+        ("--cuda-graph-backend-decode=breakable", "cuda_graph_impl", "local"),
+        ("--cuda-graph-backend-prefill=disabled", "use_cuda_graphs_for_non_decode_steps", False),
+        ("--cuda-graph-backend-prefill=full", "use_cuda_graphs_for_non_decode_steps", True),
+    ],
+)
+def test_a_disabled_graph_backend_turns_graphs_off(checkpoints, flag, field, value):
+    assert getattr(make_spec(parse(["--model-path", str(checkpoints["qwen3"]), flag])).engine, field) == value
+
+
+@pytest.mark.parametrize("value", ["0", "-1", "nan", "inf"])
+def test_an_impossible_timeout_gets_a_warning_and_the_default(checkpoints, value, caplog):
+    args = parse(["--model-path", str(checkpoints["qwen3"]), f"--watchdog-timeout={value}", f"--dist-timeout={value}"])
+    assert (args.watchdog_timeout, args.dist_timeout) == (330, 1800)
+    assert "--watchdog-timeout must be a finite number > 0" in caplog.text
 
 
 @pytest.mark.parametrize("flag", SEMANTIC.split())
