@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests/fast/support"))
 
 #: The results are written after this many schedules.
 PIECE = 100
-#: One slow schedule in this many has the default heartbeats. The others have rarer ones, which save most of the time.
+#: One slow schedule in this many has the default heartbeats. The others have one in 20 s, which saves most of the time.
 DEFAULT_HEARTBEATS_EVERY = 100
 #: The tests have the seeds below this one.
 FIRST_SEED = 10_000
@@ -50,16 +50,16 @@ def minutes_of(hangs: Mapping[str, Any], seeds: Sequence[int], options: Mapping[
 
 
 def measure_hangs(count: int, quick: bool) -> dict[str, Any]:
-    from simulation.stalls import FALSE_ALARM, HANGS, LONG_HANGS, RARE_HEARTBEATS
+    from simulation.stalls import FALSE_ALARM, HANGS, LONG_HANGS, SLOWER_HEARTBEATS
 
     seeds = range(FIRST_SEED, FIRST_SEED + count)
-    table = minutes_of(HANGS, seeds, RARE_HEARTBEATS if quick else {})
+    table = minutes_of(HANGS, seeds, SLOWER_HEARTBEATS if quick else {})
     return {
         "worst_detection_min": max(row["detection_min"] for name, row in table.items() if name != "save"),
         "save_detection_min": table["save"]["detection_min"],
         "hangs": table,
-        "long_limit": minutes_of(LONG_HANGS, seeds[:1], RARE_HEARTBEATS),
-        "false_alarm": minutes_of({"five minutes in an unknown compiler": FALSE_ALARM}, seeds[:1], RARE_HEARTBEATS),
+        "long_limit": minutes_of(LONG_HANGS, seeds[:1], SLOWER_HEARTBEATS),
+        "false_alarm": minutes_of({"five minutes in an unknown compiler": FALSE_ALARM}, seeds[:1], SLOWER_HEARTBEATS),
         "seeds_per_hang": count,
         "hangs_commit": commit(),
     }
@@ -67,7 +67,8 @@ def measure_hangs(count: int, quick: bool) -> dict[str, Any]:
 
 def add_slow_schedules(seeds: Sequence[int], earlier: Mapping[str, Any]) -> dict[str, Any]:
     """Run the schedules of `seeds`, and add them to the `earlier` figures."""
-    from simulation.stalls import RARE_HEARTBEATS, simulate_slowness
+    from simulation.plan import RARE_HEARTBEATS
+    from simulation.stalls import simulate_slowness
 
     counts = Counter(earlier.get("slowness"))
     failing = dict(earlier.get("failing_seeds", {}))
@@ -95,7 +96,7 @@ def add_slow_schedules(seeds: Sequence[int], earlier: Mapping[str, Any]) -> dict
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--hangs", type=int, default=3, metavar="SEEDS", help="Seeds for each hang; 0 leaves them out")
+    parser.add_argument("--hangs", type=int, default=2, metavar="SEEDS", help="Seeds for each hang; 0 leaves them out")
     parser.add_argument("--slow", type=int, default=2000, metavar="SCHEDULES", help="Fault-free schedules in all")
     parser.add_argument("--quick", action="store_true", help="One seed for each hang, rare heartbeats and 20 schedules")
     parser.add_argument("--output", type=Path, help="A JSON file to update")

@@ -13,6 +13,8 @@ from trainer_hooks.frameworks.settings import option
 _PROGRESS_MARGIN = 1
 _MANAGER_MARGIN = 2
 _SAVE_MARGIN = 5
+#: Seconds that every compilation gets. They begin to count once the cell's other ranks have ended their micro-batch.
+_COMPILE_S = 310.0
 
 
 def cell_timeouts(args: Namespace) -> CellTimeouts:
@@ -35,7 +37,7 @@ def cell_timeouts(args: Namespace) -> CellTimeouts:
         save_stall_s=save_s or LONG_SAVE_S,
         progress_margin_s=_margin_s(args, args.cell_progress_timeout, _PROGRESS_MARGIN),
         save_margin_s=_margin_s(args, save_s, _SAVE_MARGIN),
-        compile_s=min(CellTimeouts.compile_s, progress_s),
+        compile_s=min(_COMPILE_S, progress_s),
     )
 
 

@@ -29,7 +29,6 @@ from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
-from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
@@ -66,7 +65,6 @@ class FrameworkRank(StatefulRank):
     tracker: RankTracker
     padding: Padding
     record: CheckpointRecord
-    _guard: EngineGuard
 
     #: The framework's current optimizer step.
     step: Position = (-1, -1)
@@ -156,9 +154,9 @@ class FrameworkRank(StatefulRank):
 
     @ray.method(concurrency_group="health")
     def abort_update(self, reason: str) -> None:
-        """Stop waiting for the engines in the current weight update, if there is one."""
+        """Stop waiting for the engines in the current weight update, if there is one. Each subclass has an `EngineGuard`."""
         if "refit" in self._phases:
-            self._guard.fail(TimeoutError(reason))
+            self._guard.fail(TimeoutError(reason))  # type: ignore[attr-defined]
 
     def _get_rollout_data(self, *arguments: object) -> Batch:
         data = super()._get_rollout_data(*arguments)  # type: ignore[misc]

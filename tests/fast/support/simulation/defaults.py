@@ -11,6 +11,7 @@ DIFFERENCES = {
     "heartbeat_misses": "It shrinks as the interval grows.",
     "max_cell_restarts": "Schedules also draw 1 and 2, with which a few faults use up the budget.",
     "on_cell_failure": "One schedule in four tests `wait`.",
+    "deterministic": "Three schedules in ten test it, because it fixes the shares.",
     "no_warm_spares": "A spare only shortens a start, whose duration is drawn.",
 }
 #: The launcher's options that say what runs, and not how it recovers.

@@ -38,7 +38,7 @@ _LONGEST_MICRO_BATCH_S = 600.0
 _SHORT_GENERATE_S = 120.0
 _RARE_ROUND_S = 30.0
 #: Options with which a silent cell is found after the default 60 s, in a twentieth of the heartbeats.
-RARE_HEARTBEATS = dict(heartbeat_interval=10.0, heartbeat_misses=6)
+SLOWER_HEARTBEATS = dict(heartbeat_interval=10.0, heartbeat_misses=6)
 
 
 @dataclass(frozen=True)
