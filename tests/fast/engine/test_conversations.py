@@ -14,6 +14,7 @@ from engine_scenarios import gpu_like_engine
 from megatron_ranks import build_rank, drain
 from tiny_models import make_model
 
+from megatron_rollout.engine import conversations
 from megatron_rollout.engine.cache.prefix_cache import extend_hashes
 from megatron_rollout.engine.conversations import HoldRule, Turns
 from megatron_rollout.engine.step_costs import StepCosts
@@ -154,35 +155,30 @@ def _request(name, prompt, tokens):
 
 
 def _run_agents(engine, agents=24, turns=12, rewrite=False, each_step=lambda step: None):
-    """Return the prefilled tokens over the least possible. The conversations reach 900 tokens each.
-
-    Tools take time, and not steps. A step takes as long as prefilling eight tokens, plus its own prefill.
-    """
+    """Return the prefilled tokens over the least possible. The conversations reach 900 tokens each."""
     rng = random.Random(1)
     away = [(0, number, _text(rng, 150)) for number in range(agents)]
     left, least = dict.fromkeys(range(agents), turns), 150 * agents
     for step in range(20_000):
-        now = 8 * step + engine.prefill_counts.tokens
-        for _, number, prompt in (one for one in away if one[0] <= now):
+        for _, number, prompt in (one for one in away if one[0] <= step):
             engine.add(_request(number, prompt, rng.randint(4, 20)))
-        away = [one for one in away if one[0] > now]
+        away = [one for one in away if one[0] > step]
         if not (away or engine.has_work):
             return engine.prefill_counts.tokens / least
-        finished = engine.step().finished
-        now = 8 * step + engine.prefill_counts.tokens
-        for output in finished:
+        for output in engine.step().finished:
             number = int(output.request_id)
             left[number] -= 1
             if left[number]:
                 new = _text(rng, 50 + len(output.output_ids) * rewrite)
                 history = output.prompt_ids + (() if rewrite else output.output_ids)
-                away.append((now + rng.randint(0, 400), number, history + new))
+                away.append((step + rng.randint(0, 8), number, history + new))
                 least += len(new)
         each_step(step)
     raise AssertionError("the engine has stalled")
 
 
-def _with_and_without(rank, world, checkpoint, size, rewrite, options):
+def _with_and_without(rank, world, checkpoint, size, rewrite, options, margin=1):
+    """These tools take steps, which are long while the cache thrashes, so the default margin would delay the rule."""
     from group_scenarios import AsTheLeader
 
     found = []
@@ -190,7 +186,8 @@ def _with_and_without(rank, world, checkpoint, size, rewrite, options):
         engine = _engine(checkpoint, size, **options, **setting)
         if size:  # Contexts as short as these would not be worth so small a batch.
             engine.scheduler._rule.costs = StepCosts(1)
-        found.append(_run_agents(AsTheLeader(engine) if world > 1 else engine, 24 * world, rewrite=rewrite))
+        with mock.patch.object(conversations, "_MARGIN", margin):
+            found.append(_run_agents(AsTheLeader(engine) if world > 1 else engine, 24 * world, rewrite=rewrite))
     return found
 
 
@@ -202,6 +199,13 @@ def _assert_gain(with_rule, without):
 @pytest.mark.parametrize("rewrite", [False, pytest.param(True, marks=pytest.mark.e2e)])
 def test_agents_that_exceed_the_cache_repeat_little_prefill(one_rank, checkpoints, rewrite):
     _assert_gain(*one_rank.run(_with_and_without, str(checkpoints["qwen3"]), None, rewrite, {})[0])
+
+
+@pytest.mark.e2e
+def test_the_default_margin_saves_two_thirds_of_the_prefill(one_rank, checkpoints):
+    arguments = str(checkpoints["qwen3"]), None, False, {}, conversations._MARGIN
+    [(with_rule, without)] = one_rank.run(_with_and_without, *arguments)
+    assert without >= 3 * with_rule
 
 
 @pytest.mark.e2e
