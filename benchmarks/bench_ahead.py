@@ -4,19 +4,23 @@
 
 Each run is added to --output, and those that are there already are not repeated.
 
-speed/K runs slime with two real servers of a tiny model. Response lengths are log-normal with a sigma of 1, and come from a
-hash of the sample, so that all runs make the same number of tokens. An engine step lasts at least as long as `COSTS` says:
-20 times a model of Qwen3-4B at TP 2 on H200s with contexts of 3,000 tokens, which was fitted to measured decode steps.
-Every prefilled token is charged, also when a sample continues after a weight update. In the synchronous run, training and
-the weight update are stretched to a quarter of a step, and the other run gets the same seconds for them.
-`serial_steps_ratio` compares the engine steps of each rollout's busiest server, and `speedup` the time of whole steps. Both
-include the first rollout, which gains nothing. On a busy machine, real work outlasts the pacing and distorts `speedup`.
-`charged_speedup` counts only what `COSTS` charges for the steps that were taken.
+speed/K runs slime with two real servers of a tiny model, behind a round-robin router because the prompts are alike.
+Response lengths are log-normal with a sigma of 1, and come from a hash of the sample, so that all runs make the same number
+of tokens. An engine step lasts at least as long as `COSTS` says: 20 times a model of Qwen3-4B at TP 2 on H200s with
+contexts of 3,000 tokens, which was fitted to measured decode steps. Every prefilled token is charged, also when a sample
+continues after a weight update. In the synchronous run, training and the weight update are stretched to a quarter of a
+step, and the other run gets the same seconds for them. `serial_steps_ratio` compares the engine steps of each rollout's
+busiest server, and `speedup` the time of whole steps. Both include the first rollout, which gains nothing. On a busy
+machine, real work outlasts the pacing and distorts `speedup`. `charged_speedup` counts only what `COSTS` charges for the
+steps that were taken.
 
 model runs slime's rollout functions against a model of eight such servers on a virtual clock (see ahead/modelled.py), so
 the load of the machine does not matter. Each of `CASES` compares whole steps with those at K = 0, of which training takes a
 quarter. `filtered_speedup` is the lowest with a filter, `worst_ratio` the lowest of all, and `worst_silent_ratio` the lowest
 in a run that did not warn. `save_pause_ratio` compares the caller's CPU time in a save of open samples with plain pickling.
+A response that starts again is a new draw, as it is without seeds. `length_ratio` is the lowest mean length of the trained
+responses over the policy's own, and `loop_ratio` the lowest rate of trained loops over the policy's. The figures that end in
+`_alone` are those of K = 0, at which slime drops the slowest groups of its surplus.
 
 learning/K/SEED runs the main job with --use-rollout-logprobs in one process (see ahead/local_job.py), and records its
 held-out reward. tis/K/SEED does the same with --use-tis. At K = 0 neither option has anything to correct, so one baseline
@@ -51,13 +55,18 @@ AHEAD, ROLLOUTS, SAMPLES, SEEDS = 2, 12, 64, range(1, 6)
 COSTS = {"step_s": 0.06, "request_s": 0.0011, "prefill_token_s": 0.0002}
 LENGTHS = {"mean_length": 16, "limit": 128}
 MODEL = dict(servers=8, groups=16, group_size=8, rollouts=24, sigma=1.0, seed=0, aheads=[AHEAD], over_sampling=1)
-MODEL |= dict(passing=1.0, agents=False, reward_s=0.0, cache_tokens=10**9)
+MODEL |= dict(passing=1.0, agents=False, reward_s=0.0, cache_tokens=10**9, distribution="independent")
+#: The cases with other distributions of the lengths, which modelled.py describes.
+LONGER = dict(over_sampling=2, passing=0.6, rollouts=60, limit=512, seed=11)
 #: The changes to `MODEL`. slime's scripts with a filter draw twice the batch. A rollout has about 2,800 tokens.
 CASES: dict[str, dict[str, Any]] = {
     "plain": {},
     "filter, 80% pass": dict(over_sampling=2, passing=0.8, aheads=[AHEAD, 3]),
     "filter, 60% pass": dict(over_sampling=2, passing=0.6),
     "filter, 40% pass": dict(over_sampling=2, passing=0.4),
+    "filter, reasoning": dict(LONGER, distribution="reasoning"),
+    "filter, two tasks": dict(LONGER, distribution="two_tasks"),
+    "filter, loops": dict(LONGER, distribution="loops"),
     "slow rewards, 60% pass": dict(over_sampling=2, passing=0.6, reward_s=5.0),
     "agents, 80% pass": dict(over_sampling=2, passing=0.8, agents=True, rollouts=6),
     "surplus without a filter": dict(over_sampling=2),
@@ -88,7 +97,8 @@ def speed(slime: Slime, directory: Path, ahead: int, train_s: float) -> dict[str
     options = f"""--max-rollouts-ahead {ahead} --use-tis --num-rollout {ROLLOUTS} --num-trainer-cells 1
         --rollout-batch-size {SAMPLES // 4} --global-batch-size {SAMPLES} --rollout-max-response-len {LENGTHS["limit"]}
         --rollout-python {python} --prompt-data {prompts} --rollout-max-requests 128 --rollout-kv-cache-gb 0.05
-        --use-dynamic-batch-size --max-tokens-per-gpu 512 --update-weight-buffer-size 536870912"""
+        --use-dynamic-batch-size --max-tokens-per-gpu 512 --update-weight-buffer-size 536870912
+        --router-policy round_robin"""
     settings = COSTS | LENGTHS | {"train_s": train_s, "directory": str(directory)}
     environment = slime._variables() | {"PYTHONPATH": path, "BENCH_AHEAD": json.dumps(settings)}
     with TrainerRun(directory, options.split(), slime._program(directory / "job", "train_host"), environment) as run:
@@ -172,6 +182,10 @@ def summarize(runs: dict[str, Any]) -> dict[str, Any]:
         figures["filtered_speedup"] = min(run["speedup"] for name, run in cases.items() if name.startswith("filter"))
         figures["worst_ratio"] = min(run["speedup"] for run in cases.values())
         figures["worst_silent_ratio"] = min(run["speedup"] for run in cases.values() if not run["warning"])
+        for figure in ("length_ratio", "loop_ratio"):
+            for ahead, suffix in ((AHEAD, ""), (0, "_alone")):
+                found = (case[str(ahead)] for name, case in modelled["cases"].items() if name.startswith("filter"))
+                figures[figure + suffix] = min(run[figure] for run in found if figure in run)
         figures["save_pause_ratio"] = modelled["saving"]["pause_s"] / modelled["saving"]["plain_s"]
     for figure, series in SERIES.items():
         rewards = [run["after"] for name, run in runs.items() if name.startswith(f"{series}/")]

@@ -2,8 +2,7 @@
 
 Policy p is the weights after p trained rollouts. Under it, rollouts p to p + K are open. Rollout p runs to its end and is
 trained, and each sample of a later rollout gets a quota of tokens. With a filter, all open groups are candidates for rollout
-p, and those that it does not use are carried into the next. Where the framework would drop its slowest groups, they are set
-aside instead, and are generated together later. See docs/rollouts_ahead.md.
+p, and those that it does not use are carried into the next. See docs/rollouts_ahead.md.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain, pairwise
-from statistics import median
+from statistics import fmean
 from typing import Any, Protocol
 
 from megatron_rollout.compat._adapters import old_members
@@ -25,8 +24,6 @@ logger = logging.getLogger(__name__)
 
 #: The quota and the draws follow so many trained rollouts.
 _RECENT = 4
-#: With over-sampling, a group is set aside if it is this many times as long as the median one.
-_LONG = 2.0
 #: A filter keeps this share of K further batches open. With more, groups that have passed would get too old.
 _OPEN_SHARE = 0.75
 
@@ -56,8 +53,6 @@ class OpenRollouts[S: Response]:
         #: The longest response in each recent step, and in each recently closed group. That of a dropped group is None.
         self.longest: list[int] = []
         self.closed: list[int | None] = []
-        #: The groups that were set aside, by the index of their first sample. Their second try runs to its end.
-        self.late: list[int] = []
         self._open_before = 0
 
     def changes(self, saved: Mapping[str, Any]) -> list[str]:
@@ -72,7 +67,7 @@ class OpenRollouts[S: Response]:
             logger.warning("The open samples are drawn again, because of changes to %s.", ", ".join(flags))
             saved = {}
         self.history = saved.get("history", {})
-        for name in ("groups", "longest", "closed", "late"):
+        for name in ("groups", "longest", "closed"):
             setattr(self, name, saved.get(name, []))
 
     def begin(self, policy: int, num_rollout: int, draw: Callable[[int], list[list[S]]]) -> None:
@@ -88,39 +83,13 @@ class OpenRollouts[S: Response]:
     def groups_to_draw(self, passed: int, unfinished: int) -> int:
         """Return how many groups a filter lacks for a batch and most of K more, at the recent rate of passing."""
         _, size, per_draw = self.sizes
-        missing = math.ceil((size * (1 + self.ahead * _OPEN_SHARE) - passed) / self._passing_rate) - unfinished
+        passing_rate = (len(self.closed) - self.closed.count(None) + 1) / (len(self.closed) + per_draw / size)
+        missing = math.ceil((size * (1 + self.ahead * _OPEN_SHARE) - passed) / passing_rate) - unfinished
         return min(missing, (self.ahead + 1) * per_draw)
 
     @property
-    def _passing_rate(self) -> float:
-        _, size, per_draw = self.sizes
-        return (len(self.closed) - self.closed.count(None) + 1) / (len(self.closed) + per_draw / size)
-
-    @property
-    def sets_aside(self) -> bool:
-        """Whether the run has a filter and a surplus, with which the framework would drop its slowest groups."""
-        _, size, per_draw = self.sizes
-        return per_draw > size and self.digest.get("dynamic_sampling_filter_path", "null") != "null"
-
-    @property
     def quota(self) -> int:
-        longest: float = max(self.longest, default=self.limit)
-        if self.sets_aside and (lengths := list(filter(None, self.closed))):
-            longest = min(longest, _LONG * median(lengths))
-        return math.ceil(longest / (self.ahead + 1))
-
-    def must_end(self, group: list[S]) -> bool:
-        """Return whether a candidate for the filter runs to its end in this step, instead of getting a quota."""
-        return self.age(group) >= self.ahead and (not self.sets_aside or group[0].index in self.late)
-
-    def waiting(self, groups: Iterable[list[S]]) -> list[list[S]]:
-        """Return the groups that stay set aside. They start again when there are enough for a batch, and no more."""
-        unstarted = list(filter(self._is_set_aside, groups)) if self.sets_aside else []
-        enough = min(int(self.sizes[1] / self._passing_rate), self.sizes[2])
-        return unstarted[enough:] if len(unstarted) >= enough else unstarted
-
-    def _is_set_aside(self, group: list[S]) -> bool:
-        return group[0].index in self.late and not any(sample.response_length for sample in group)
+        return math.ceil(max(self.longest, default=self.limit) / (self.ahead + 1))
 
     def length_after_turn(self, sample: S) -> int:
         """Return the length up to which a sample of a later rollout may grow in this step."""
@@ -135,9 +104,8 @@ class OpenRollouts[S: Response]:
         """
         opened = [[rollout_id, _indices(groups)] for rollout_id, groups in enumerate(self.groups, policy)]
         record = dict(limit=self.ahead, opened=opened[self._open_before :], abandoned=sorted(abandoned))
-        for group in chain(*self.groups):
-            for sample in () if self._is_set_aside(group) else group:  # Those do not age.
-                self.history.setdefault(str(sample.index), []).append(sample.response_length)
+        for sample in chain(*chain(*self.groups)):
+            self.history.setdefault(str(sample.index), []).append(sample.response_length)
         due = self.groups.pop(0)
         self.longest = [*self.longest, max(1, *(sample.response_length for sample in chain(*due)))][-_RECENT:]
         if carried is not None:
@@ -145,7 +113,6 @@ class OpenRollouts[S: Response]:
             record |= {"carried": _indices(carried), "group_size": self.sizes[0]}
             staying = set(_indices(carried))
             due = [group for group in due if group[0].index not in staying]
-            self.late = [index for index in self.late if index in staying]
         closed = [None if group[0].index in abandoned else max(one.response_length for one in group) for group in due]
         self.closed = [*self.closed, *closed][-2 * _RECENT * self.sizes[1] :]
         trained = []
@@ -169,11 +136,19 @@ class OpenRollouts[S: Response]:
             logger.warning("A rollout has %d tokens, but the KV caches hold %d, so %s.", tokens, cache_tokens, remedy)
 
     def warn_if_dropping_is_faster(self, policy: int) -> None:
-        """Warn in every tenth step if a draw of the framework has a whole batch that ends within one quota."""
-        short = sum(length is not None and length < self.quota for length in self.closed)
-        if policy % 10 == 5 and short * self.sizes[2] > self.sizes[1] * len(self.closed):
+        """Warn in every tenth step if the framework's draws would have filled their batches within one quota."""
+        if policy % 10 != 5:
+            return
+        _, size, per_draw = self.sizes
+        draws = max(1, len(self.closed) // per_draw)
+        steps = []
+        for draw in range(draws):
+            passed = sorted(length for length in self.closed[draw::draws][:per_draw] if length is not None)
+            steps.append(passed[size - 1] if len(passed) >= size else max(self.longest))
+        if fmean(steps) < self.quota:
             cause = "dropping the slowest groups of --over-sampling-batch-size takes fewer decode steps"
-            logger.warning("--max-rollouts-ahead gains little or nothing, because %s; raise it or set it to 0.", cause)
+            remedy = "raise it, or set it to 0 if you accept training on shorter responses than the policy's"
+            logger.warning("--max-rollouts-ahead gains little or nothing, because %s; %s.", cause, remedy)
 
 
 def _indices(groups: Iterable[Iterable[Response]]) -> list[int]:

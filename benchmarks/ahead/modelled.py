@@ -20,9 +20,11 @@ import tempfile
 import time
 import warnings
 from argparse import Namespace
+from collections import Counter
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 from unittest import mock
 
@@ -61,6 +63,39 @@ class Bytes:
         return bytes(ids).decode()
 
 
+def independent(case: Namespace, of_prompt: random.Random, rng: random.Random) -> float:
+    """Draw a log-normal length that does not depend on the prompt."""
+    return case.mean_length * math.exp(case.sigma * rng.gauss() - case.sigma**2 / 2)
+
+
+def reasoning(case: Namespace, of_prompt: random.Random, rng: random.Random) -> float:
+    """Draw a log-normal length. Harder prompts get longer responses."""
+    return 50 * math.exp(0.65 * of_prompt.gauss() + 0.45 * rng.gauss())
+
+
+def two_tasks(case: Namespace, of_prompt: random.Random, rng: random.Random) -> float:
+    """Draw a length. Three prompts in ten belong to a task whose responses are six times as long."""
+    typical = 150 if of_prompt.random() < 0.3 else 25
+    return typical * math.exp(0.3 * of_prompt.gauss() + 0.3 * rng.gauss())
+
+
+def loops(case: Namespace, of_prompt: random.Random, rng: random.Random) -> float:
+    """Draw a length. Any response falls into a loop with a chance of 3 %, and is cut at the limit."""
+    if rng.random() < 0.03:
+        return case.limit + 1
+    return 50 * math.exp(0.3 * of_prompt.gauss() + 0.3 * rng.gauss())
+
+
+DISTRIBUTIONS = {draw.__name__: draw for draw in (independent, reasoning, two_tasks, loops)}
+
+
+def length_of(case: Namespace, prompt: list[int], seed: int, number: int) -> int:
+    """Return the length of a response's try `number`. The first, 0, is the same in all runs, and the others are new."""
+    of_prompt = random.Random(f"{case.seed}/{prompt}")
+    rng = random.Random(f"{case.seed}/{prompt}/{seed}" + "/again" * number)
+    return math.ceil(DISTRIBUTIONS[case.distribution](case, of_prompt, rng))
+
+
 @dataclass(eq=False)
 class Request:
     prompt: int
@@ -76,6 +111,8 @@ class Servers:
     def __init__(self, case: Namespace) -> None:
         self.case = case
         self.requests: list[Request] = []
+        #: How often each response was begun, by its prompt and its seed.
+        self.tries: Counter[tuple[bytes, int]] = Counter()
         self.stepping: asyncio.Future[None] | None = None
 
     async def get(self, url: str) -> dict[str, Any]:
@@ -83,8 +120,10 @@ class Servers:
 
     async def post(self, url: str, body: dict[str, Any], **_: object) -> dict[str, Any]:
         case, ids, params = self.case, body["input_ids"], body["sampling_params"]
-        normal = case.sigma * random.Random(f"{case.seed}/{ids[:PROMPT_TOKENS]}/{params['sampling_seed']}").gauss()
-        left = math.ceil(case.mean_length * math.exp(normal - case.sigma**2 / 2)) - (len(ids) - PROMPT_TOKENS)
+        prompt, seed = ids[:PROMPT_TOKENS], params["sampling_seed"]
+        if ids == prompt:
+            self.tries[bytes(prompt), seed] += 1
+        left = length_of(case, prompt, seed, self.tries[bytes(prompt), seed] - 1) - (len(ids) - PROMPT_TOKENS)
         request = Request(len(ids), min(left, params["max_new_tokens"]), asyncio.Future())
         self.requests.append(request)
         if self.stepping is None or self.stepping.done():
@@ -125,8 +164,13 @@ async def reward(args: Namespace, sample: Any) -> float:
     return 0.0
 
 
+def passes(case: Namespace, prompt: str) -> bool:
+    """Return the filter's verdict, which does not depend on the lengths."""
+    return bool(random.Random(f"{case.seed}/{prompt}").random() < case.passing)
+
+
 def keeps_a_share(args: Namespace, group: list[Any]) -> bool:
-    return bool(random.Random(f"{args.case.seed}/{group[0].prompt}").random() < args.case.passing)
+    return passes(args.case, group[0].prompt)
 
 
 async def episode(args: Namespace, sample: Any, sampling_params: dict[str, Any]) -> Any:
@@ -150,7 +194,7 @@ def parse(job: Path, case: Namespace, ahead: int) -> Namespace:
 
 
 def run(job: Path, case: Namespace, ahead: int) -> dict[str, Any]:
-    """Return the seconds of generation, the mean length of the trained responses, and the warnings about K."""
+    """Return the seconds of generation, the warnings about K, and `compare_lengths`."""
     clock, servers = VirtualClock(), Servers(case)
     loop = asyncio.SelectorEventLoop(clock)
     loop.time = lambda: clock.now  # type: ignore[method-assign]
@@ -172,7 +216,18 @@ def run(job: Path, case: Namespace, ahead: int) -> dict[str, Any]:
     loop.close()
     said = [str(one.message) for one in warned] + [call.args[0] % call.args[1:] for call in logged.call_args_list]
     warning = next((line for line in said if "--max-rollouts-ahead" in line), None)
-    return {"generate_s": round(clock.now, 2), "mean_length": round(sum(lengths) / len(lengths), 2), "warning": warning}
+    return {"generate_s": round(clock.now, 2), "warning": warning} | compare_lengths(case, lengths, servers)
+
+
+def compare_lengths(case: Namespace, trained: list[int], servers: Servers) -> dict[str, float]:
+    """Compare the `trained` lengths with the policy's own, which are the whole first tries of the prompts that pass."""
+    begun = [(list(prompt), seed) for prompt, seed in servers.tries if passes(case, prompt.decode())]
+    own = [min(case.limit, length_of(case, prompt, seed, 0)) for prompt, seed in begun]
+    figures = {"mean_length": round(fmean(trained), 2), "length_ratio": round(fmean(trained) / fmean(own), 3)}
+    if case.distribution == "loops":
+        rate, own_rate = (lengths.count(case.limit) / len(lengths) for lengths in (trained, own))
+        figures["loop_ratio"] = round(rate / own_rate, 3)
+    return figures
 
 
 def saving(job: Path, case: Namespace) -> dict[str, float]:
@@ -199,7 +254,7 @@ def main(output: str, settings: str) -> None:
         module.load_tokenizer, module.load_processor = lambda *_, **__: Bytes(), lambda *_, **__: None
     with tempfile.TemporaryDirectory() as directory:
         job = make_job(Path(directory, "job"), rollouts=0)
-        prompts = (json.dumps({"prompt": f"q{i:05d}", "answer": ""}) for i in range(5000))
+        prompts = (json.dumps({"prompt": f"q{i:05d}", "answer": ""}) for i in range(10000))
         (job / "many.jsonl").write_text("\n".join(prompts))
         logging.disable(logging.INFO)
         results: dict[str, Any] = {}

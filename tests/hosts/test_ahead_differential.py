@@ -13,7 +13,6 @@ import fake_rollouts
 import pytest
 from fake_rollouts import Run, write_prompts
 
-from trainer_hooks.ahead import OpenRollouts
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.rollouts.ahead import _Step
 
@@ -192,26 +191,13 @@ class LongTrial(Trial):
 
 
 @pytest.mark.parametrize("seed", [201, 204])
-def test_the_slowest_groups_are_set_aside_and_then_trained(seed, dense, tmp_path, monkeypatch):
-    """One response in fifteen is far longer than the others."""
-
-    def response_of(prompt, seed):
-        rng = random.Random(f"{prompt}/{seed}")
-        return b"a" * (40 if rng.random() < 1 / 15 else rng.randrange(2, 6)) + fake_rollouts.END
-
-    def waiting(rollouts, groups):
-        found = find_waiting(rollouts, groups)
-        set_aside.update(group[0].group_index for group in found)
-        return found
-
-    set_aside, find_waiting = set(), OpenRollouts.waiting
-    monkeypatch.setattr(fake_rollouts, "response_of", response_of)
-    monkeypatch.setattr(OpenRollouts, "waiting", waiting)
+def test_the_slowest_groups_are_trained_too(seed, dense, tmp_path, monkeypatch):
+    monkeypatch.setattr(fake_rollouts, "response_of", fake_rollouts.long_tailed)
     trial = LongTrial(seed, dense, tmp_path, monkeypatch)
     trial.context, trial.surplus = 999, 6
     run = check_with_filter(trial, keeps_by_chance)
-    still_open = {group[0].group_index for group in chain(*run.source.rollouts.groups)}
-    assert set_aside - still_open, "no group was set aside and closed later"
+    rollouts = run.source.rollouts
+    assert max(map(rollouts.age, chain(*rollouts.groups))) <= 3 and max(rollouts.longest) == 24
 
 
 @pytest.mark.parametrize("bug", ["rewards twice", "ignores changes", "loses the surplus"])

@@ -11,6 +11,7 @@ import tracemalloc
 from itertools import chain
 from pathlib import Path
 
+import fake_rollouts
 import numpy as np
 import pytest
 import torch
@@ -239,6 +240,45 @@ def test_the_samples_that_5eb94af_saved_are_drawn_again_after_a_change(start, tm
     assert all(is_shaped_by_its_options(run, sample) for sample in samples)
     drawn = start(f"{MODES[mode]} {change}", mode).resume(1).source.get_samples(len(saved))
     assert [group[0].group_index for group in drawn] == sorted(saved) and not any(group[0].tokens for group in drawn)
+
+
+def unpack_24cfd57(mode, directory):
+    """Put the files that 24cfd57 saved into `directory`. Return their rollout and the saved `vars` of `OpenRollouts`."""
+    with tarfile.open(Path(__file__).with_name("stored") / f"24cfd57-{no_gpu.FRAMEWORK}.tar.xz") as tar:
+        tar.extractall(directory, filter="data")
+    (path,) = (directory / mode).glob("rollout/open_samples_*.pickle")
+    stream, arrays = pickle.loads(path.read_bytes())["samples"]
+    groups, rollouts, _ = pickle.loads(stream, buffers=arrays)
+    return int(path.stem.rpartition("_")[2]), rollouts | {"groups": rollouts["groups"] or [list(groups.values())]}
+
+
+@pytest.mark.only("slime", "miles-rl")
+@pytest.mark.parametrize("mode", MODES)
+def test_the_samples_that_24cfd57_saved_are_continued(start, tmp_path, warnings, mode):
+    number, rollouts = unpack_24cfd57(mode, tmp_path)
+    saved = {sample.index: sample for sample in chain(*chain(*rollouts["groups"]))}
+    run = start(MODES[mode], mode).resume(number)
+    samples = list(chain(*run.source.buffer)) or run.rollout(2)
+    begun = [(one, saved[one.index]) for one in samples if one.index in saved and saved[one.index].response_length]
+    assert begun and all(new.rollout_log_probs[: old.response_length] == old.rollout_log_probs for new, old in begun)
+    assert not any("drawn again" in line for line in warnings)
+    run.rollouts(2 if run.source.buffer else 3, 6)
+
+
+@pytest.mark.only("slime", "miles-rl")
+def test_no_group_that_24cfd57_had_set_aside_is_lost(start, tmp_path, monkeypatch, warnings):
+    monkeypatch.setattr(fake_rollouts, "response_of", fake_rollouts.long_tailed)
+    number, rollouts = unpack_24cfd57("set_aside", tmp_path)
+    (groups,) = rollouts["groups"]
+    late = [group for group in groups if group[0].index in rollouts["late"]]
+    assert {any(sample.response_length for sample in group) for group in late} == {False, True}  # Both kinds.
+    run = start(f"{FILTERED} --num-rollout 50", "set_aside").resume(number)
+    trained = [row[0] for batch in run.rollouts(number + 1, number + 5) for row in batch]
+    passing = {sample.index for group in groups if fake_rollouts.keeps_some(run.args, group) for sample in group}
+    saved = {sample.index for sample in chain(*groups)}
+    assert sorted(index for index in trained if index in saved) == sorted(passing)
+    assert passing & set(rollouts["late"]) and saved <= set(fake_rollouts.REWARDED) | passing
+    assert not any("drawn again" in line for line in warnings)
 
 
 @pytest.mark.only("slime", "miles-rl")

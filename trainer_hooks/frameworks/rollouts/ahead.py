@@ -136,15 +136,14 @@ class _Step:
         """
         args, rollouts, passed = self.args, self.rollouts, self.source.passed_groups
         keeps, size = self.module.load_function(args.dynamic_sampling_filter_path), args.rollout_batch_size
-        for group in (group for group in queue if rollouts.age(group) > rollouts.ahead):
-            if passed.pop(group[0].index, None) is None:  # Otherwise the batches could not take it in time.
-                rollouts.late.append(group[0].index)
-            group[:] = copy.deepcopy(self.source.drawn_groups[group[0].index])
-            rollouts.history |= {str(sample.index): [] for sample in group}
-        waiting = {group[0].index for group in rollouts.waiting(queue)}
+        for group in queue:
+            if rollouts.age(group) > rollouts.ahead:  # The batches could not take it in time, so it starts again.
+                passed.pop(group[0].index, None)
+                group[:] = copy.deepcopy(self.source.drawn_groups[group[0].index])
+                rollouts.history |= {str(sample.index): [] for sample in group}
         dropped: dict[int, Any] = {}
         while True:
-            resting = waiting.union(passed, dropped)
+            resting = passed.keys() | dropped.keys()
             queue += self._draw(rollouts.groups_to_draw(len(passed), len(queue) - len(resting)))
             running = {group[0].index: group for group in queue if group[0].index not in resting}
             for index, group in zip(running, await asyncio.gather(*map(self._advance, running.values())), strict=True):
@@ -162,7 +161,7 @@ class _Step:
 
     async def _advance(self, group: list[Sample]) -> Any:
         """Return a group with its rewards if it ends within its turn or cannot wait any longer, and otherwise None."""
-        if not self.rollouts.must_end(group) and all(map(_can_continue, group)):
+        if self.rollouts.age(group) < self.rollouts.ahead and all(map(_can_continue, group)):
             await self._take_turn(group)
             if any(sample.status == sample.Status.ABORTED for sample in group):
                 return None
