@@ -9,7 +9,8 @@ its samples.
 2. Membership. A cell leaves a quorum only when it is dead or suspended, and joins only after a heal. Quorum ids
 increase.
 3. Weights. All cells report the same checksum for the same model and version. Versions never decrease. Every trained
-sample comes from a version that the run allows. Rollouts that run ahead open in order, and lose no prompt.
+sample comes from a version that the run allows. Rollouts that run ahead open in order, and lose no prompt. In slime
+and Miles, a resume loads a checkpoint that the run has written, or the one that it began with.
 4. Faults. Every injected fault was observed and had its effect. In a run with injected faults, no other cell died.
 """
 

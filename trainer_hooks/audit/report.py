@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from trainer_hooks.audit.checkpoints import CheckpointRules
 from trainer_hooks.audit.faults import FaultRules
 from trainer_hooks.audit.membership import MembershipRules
 from trainer_hooks.audit.rules import RunRules
@@ -41,7 +42,7 @@ def audit(
     """
     counts: Counter[str] = Counter()
     problems: list[str] = []
-    kinds = (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, AheadRules, FaultRules)
+    kinds = (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, AheadRules, CheckpointRules, FaultRules)
     groups = [rules(counts) for rules in kinds]
     for event in events:
         counts[event.kind] += 1

@@ -35,6 +35,8 @@ class Settings:
     given_data_source_path = ""
     given_megatron_init_path = ""
     given_tis_function_path = ""
+    #: A random name of the driver. Its checkpoints hold `args`, and so carry it.
+    checkpoint_identity = ""
     dashboard_samples_dir = ""
     gpus_to_grow = 0
     resumes_run = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import itertools
 import logging
 import os
@@ -17,6 +18,7 @@ from megatron_rollout.config import ConfigError
 from megatron_rollout.directories import set_aside, write_atomically
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, finish_times, is_complete, is_torn, track, tracked
+from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.settings import roles as role_names
 from trainer_hooks.ledger import Ledger
@@ -59,12 +61,28 @@ class History:
         self.excluded_gpus = self.ledger.excluded
         self.excluded_gpus.update(excluded_gpus)
         self._uncommitted: Counter[int] = Counter()  # Samples of the last rollout, once for each role.
+        #: The identity of each driver, and of the one that has trained each rollout. Up to 24cfd57, it is "".
+        self._drivers: set[str] = set()
+        self._trained_by: dict[int, str] = {}
+        #: The rollout and the identity of the checkpoint that each role began with.
+        self._origins: dict[str, tuple[int | None, str | None]] = {}
+        self._identity_of = functools.cache(identity_of)
+        driver = ""
         for event in events:
             self.ledger.see(event)
             self.first = self.first or event
             self.version = max(self.version, event.get("version", 0))
-            if event.kind == "accepted":
+            if event.kind == "run_started":
+                driver = ""
+            elif event.kind == "loaded":
+                driver = event["saves_as"]
+                self._drivers.add(driver)
+                if not self.accepted:
+                    self._origins[event["role"]] = event["rollout_id"], event["identity"]
+            elif event.kind == "accepted":
                 self.accepted.add(event["rollout_id"])
+                self._drivers.add(driver)
+                self._trained_by[event["rollout_id"]] = driver
                 self._uncommitted = Counter({event["rollout_id"]: len(event["samples"]) * len(event["roles"])})
             elif event.kind == "committed":
                 self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
@@ -96,29 +114,53 @@ class History:
         """Return the rollouts of the complete checkpoints that this run has written to `directory`."""
         if self.first is None or directory is None:
             return set()
-        trained = self._covered
-        began = self.first.time
-        own = {rollout for rollout, time in finish_times(directory).items() if rollout in trained and time >= began}
+        times = finish_times(directory)
         latest = tracked(directory)
         if latest is None:  # A save may have stopped while it rewrote the tracker.
-            own = {rollout for rollout in own if is_complete(directory, rollout)}
-        elif latest in trained and Path(directory, TRACKER).stat().st_mtime >= began:
-            own = {latest} | {rollout for rollout in own if rollout < latest}
+            rollouts = {rollout for rollout in times if is_complete(directory, rollout)}
         else:
+            times[latest] = Path(directory, TRACKER).stat().st_mtime
+            rollouts = {rollout for rollout in times if rollout <= latest}
+        own = {rollout for rollout in rollouts & self._covered if self._wrote(directory, rollout, times[rollout])}
+        if latest is not None and latest not in own:  # Whoever has saved since may have changed the dataset positions.
             return set()
         return {rollout for rollout in own if not is_torn(directory, rollout)}
 
+    def _wrote(self, directory: str, rollout: int, finished: float) -> bool:
+        """Return whether a checkpoint comes from the driver that has trained its rollout. `finished` is its file time."""
+        identity = self._identity_of(directory, rollout)
+        if identity is not None and identity != self._trained_by.get(rollout, ""):
+            return False
+        if identity:
+            return True
+        return self.first is not None and finished >= self.first.time  # Without an identity, only the time can tell.
+
     def started_from(self, args: Namespace) -> set[int]:
         """Return the rollouts of the training checkpoints in --load that this run continues."""
-        loaded = None if option(args, "finetune") else tracked(option(args, "load"))
+        loaded = loaded_rollout(args)
         if loaded is None:
             return set()
-        loaded = option(args, "ckpt_step") or loaded
         if not self.accepted:
             return {loaded}
+        origin = min(self.accepted) - 1
         # A run that saves in place has since moved the tracker.
         in_place = _same_directory(args.load, option(args, "save")) and self.saved(args.load)
-        return {min(self.accepted) - 1} & (set(finish_times(args.load)) if in_place else {loaded})
+        is_there = origin in (finish_times(args.load) if in_place else [loaded])
+        return {origin} if is_there and self._began_with(args.load, origin) else set()
+
+    def _began_with(self, directory: str, rollout: int) -> bool:
+        """Return whether a role began with this checkpoint, as far as the log and the checkpoint can tell."""
+        identity = self._identity_of(directory, rollout)
+        if identity is None or not self._origins:
+            return True
+        return any(origin in ((rollout, identity), (rollout, None)) for origin in self._origins.values())
+
+    def _foreign_latest(self, directory: str | None) -> int | None:
+        """Return the rollout of the latest checkpoint in `directory`, if its identity shows that another run wrote it."""
+        latest = tracked(directory)
+        if directory is None or latest is None or self._identity_of(directory, latest) in (None, *self._drivers):
+            return None
+        return latest
 
     def resume_point(self, args: Namespace) -> int | None:
         """Return the latest rollout after which every role can be restored, or None if there is none.
@@ -131,7 +173,9 @@ class History:
         if _overwrite_each_other(roles) and saved["actor"]:
             return None
         found = {role: saved[role] | self.started_from(own) for role, own in roles.items()}
-        if "critic" in found:
+        loaded = loaded_rollout(roles["actor"])
+        has_initial_actor = loaded is None or saved["actor"] or self._began_with(roles["actor"].load, loaded)
+        if "critic" in found and has_initial_actor:
             found["actor"] |= {rollout for rollout in found["critic"] if rollout < args.num_critic_only_steps}
         return max(set.intersection(*found.values()), default=None)
 
@@ -156,6 +200,9 @@ class History:
         roles = _roles(args)
         if _overwrite_each_other(roles):
             return f"There is no usable checkpoint, and {lost}. {_SHARED_SAVE}"
+        for own in roles.values():
+            if (foreign := self._foreign_latest(option(own, "save"))) is not None:
+                return self._explain_foreign(own.save, foreign)
         if "critic" in roles and any(self.saved(own.save) for own in roles.values()):
             directories = " and ".join(str(own.save) for own in roles.values())
             return f"The actor and the critic have no checkpoint of the same rollout in {directories}, and {lost}."
@@ -174,6 +221,20 @@ class History:
             f"There is no checkpoint, and {lost}. Set --save DIRECTORY and --save-interval N to resume automatically."
         )
 
+    def _explain_foreign(self, directory: str, latest: int) -> str:
+        """Say that another run has saved the `latest` checkpoint in `directory`, and what can be done."""
+        times = finish_times(directory)
+        complete = (rollout for rollout in times.keys() & self._covered if is_complete(directory, rollout))
+        left = [rollout for rollout in complete if self._wrote(directory, rollout, times[rollout])]
+        problem = f"The latest checkpoint in --save {directory}, of rollout {latest}, belongs to another run"
+        if left:
+            remedy = (
+                f"To go on from this run's checkpoint of rollout {max(left)}, write that number into {TRACKER} there"
+            )
+        else:
+            remedy = "None of this run's is left there. If you have a copy of them, pass that as --save"
+        return f"{problem}. {remedy}. Give each experiment its own --save."
+
 
 def ledger_of_earlier_logs(path: Path) -> Ledger:
     """Return the ledger that a run had when it last started over and set its event log aside."""
@@ -191,6 +252,8 @@ def ledger_of_earlier_logs(path: Path) -> Ledger:
 def prepare_resume(args: Namespace) -> bool:
     """If `args.output_dir` holds an earlier run, make the framework load that run's last checkpoint.
 
+    It also draws the identity that this driver's checkpoints carry.
+
     Returns:
         Whether the run resumes from a checkpoint.
 
@@ -198,15 +261,17 @@ def prepare_resume(args: Namespace) -> bool:
         ConfigError: That run is still active, its log is damaged, or --save has only checkpoints that it cannot use.
     """
     path = Path(args.output_dir) / "events.jsonl"
+    Settings(args).checkpoint_identity = uuid.uuid4().hex[:12]
     roles = _roles(args)
     for warning in {_weakness(own) for own in roles.values() if option(own, "save")} - {""}:
         logger.warning(warning)
     if not path.exists():
         if _overwrite_each_other(roles):
             logger.warning("This run will not be able to resume. %s", _SHARED_SAVE)
+        _warn_about_other_runs(roles, History(()))
         return False
     prefix = f"--output-dir {args.output_dir} cannot be resumed"
-    remedy = "To start over, name a new directory."
+    remedy = "To start over, name a new directory, and a new --save."
     try:
         with EventLog(path) as log:
             history = History(log.recovered)
@@ -222,7 +287,9 @@ def prepare_resume(args: Namespace) -> bool:
             # A job that is requeued before its first checkpoint starts over, as it would without cells.
             set_aside(path)
             logger.warning("%s, so the run starts over in a new event log. %s", prefix, history.explain_loss(args))
+        _warn_about_other_runs(roles, history)
         return False
+    _warn_about_other_runs(roles, history)
     for role, own in roles.items():
         _select_checkpoint(own, history, rollout)
         _resumed[path.parent.resolve(), role] = own
@@ -241,6 +308,18 @@ def prepare_resume(args: Namespace) -> bool:
         )
     args.load = position
     return True
+
+
+def _warn_about_other_runs(roles: dict[str, Namespace], history: History) -> None:
+    """Warn if a role is about to save in a directory that has only the checkpoints of other runs."""
+    for own in roles.values():
+        directory = option(own, "save")
+        if not _holds_checkpoints(directory) or history.saved(directory):
+            continue
+        warning = f"--save {directory} has the checkpoints of another run. {SHARED_DIRECTORY}"
+        if _same_directory(option(own, "load"), directory) and loaded_rollout(own) is not None:
+            warning += " This run also continues from them, because --load names that directory too."
+        logger.warning(warning)
 
 
 def _weakness(args: Namespace) -> str:

@@ -17,7 +17,8 @@ from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
+from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,10 @@ class _Save:
 
 
 class Saver:
-    """Runs the framework's `save_model` for the role of `cells`. `args` are that role's options."""
+    """Runs the framework's `save_model` for the role of `cells`. `args` are that role's options.
+
+    Create it once the cells have started, because it logs which checkpoint they have loaded.
+    """
 
     def __init__(self, args: Namespace, cells: Membership) -> None:
         self._args = args
@@ -49,12 +53,19 @@ class Saver:
             with contextlib.suppress(OSError):  # A restart can then tell missing storage from a missing checkpoint.
                 Path(args.save).mkdir(parents=True, exist_ok=True)
                 self._had_directory = True
+        self._identity = Settings(args).checkpoint_identity
+        rollout = loaded_rollout(args)
+        loaded = None if rollout is None else identity_of(args.load, rollout)
+        cells.log.append("loaded", role=cells.role, rollout_id=rollout, identity=loaded, saves_as=self._identity)
+        #: The identities in --save that need no warning, or no further one.
+        self._known = {None, self._identity, loaded}
 
     def save(self, rollout_id: int, force_sync: bool) -> list[object]:
         """Save on one cell, or on the next if it dies. Return the results by rank. Raises NoLiveCells."""
         directory = self._args.save
         self._await_log()
         if directory and rollout_id != self._last_rollout:
+            self._warn_if_shared(directory)
             checkpoint_dirs.mark_incomplete(directory, rollout_id)  # The run may have been here before a restart.
 
         def begin(cell: Cell) -> list[ObjectRef]:
@@ -129,8 +140,17 @@ class Saver:
             steps={self._cells.role: save.step},
             version=self._cells.version,
             seconds=time.monotonic() - save.began,
+            identity=identity_of(directory, save.rollout_id),
         )
         return True
+
+    def _warn_if_shared(self, directory: str) -> None:
+        """Warn if another run was the last to save in `directory`. It may have begun after this one."""
+        latest = checkpoint_dirs.tracked(directory)
+        identity = None if latest is None else identity_of(directory, latest)
+        if identity not in self._known:
+            self._known.add(identity)
+            logger.warning("Another run has saved rollout %d in --save %s. %s", latest, directory, SHARED_DIRECTORY)
 
     def _report_loss(self, save: _Save) -> None:
         name = checkpoint_dirs.path_of("", save.rollout_id).name

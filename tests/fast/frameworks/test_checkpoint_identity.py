@@ -1,0 +1,270 @@
+"""Experiments that share --save. The launcher, the saver and the audit are real, and the weights are a list of steps."""
+
+import os
+import random
+import shutil
+from argparse import Namespace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import ray
+import torch
+
+from megatron_rollout.config import ConfigError
+from trainer_hooks import run_base
+from trainer_hooks.audit import audit
+from trainer_hooks.cells.quorum import Step
+from trainer_hooks.frameworks.checkpoints import resume
+from trainer_hooks.frameworks.checkpoints.directories import path_of, track, tracked
+from trainer_hooks.frameworks.checkpoints.identity import identity_of
+from trainer_hooks.frameworks.checkpoints.saves import Saver
+from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.log import read_events
+
+
+@pytest.fixture(autouse=True)
+def no_ray(monkeypatch):
+    monkeypatch.setattr(run_base, "StoreServer", lambda host: None)
+    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+
+
+def write_checkpoint(args, rollout, weights):
+    path = path_of(args.save, rollout)
+    path.mkdir(parents=True, exist_ok=True)
+    torch.save({"args": Namespace(**vars(args)), "weights": weights}, path / "common.pt")
+    (path / "metadata.json").write_text("{}")
+    track(args.save, rollout)
+    for file in (path / "metadata.json", Path(args.save, "latest_checkpointed_iteration.txt")):
+        os.utime(file, (4e9, 4e9))  # The file system's clock is too coarse.
+
+
+def run_baseline(directory, rollouts):
+    """Save as the framework does without cells."""
+    for rollout in range(rollouts):
+        write_checkpoint(Namespace(save=str(directory)), rollout, ["baseline"])
+
+
+class Killed(Exception):
+    pass
+
+
+class Experiment:
+    """`weights` has what the run should hold after each rollout. -1 is the initial model."""
+
+    def __init__(self, root, name, *, in_place=False):
+        self.name, self.in_place = name, in_place
+        self.output, self.save = root / name, root / "save"
+        self.weights = {}
+
+    def options(self):
+        loads = self.in_place and tracked(self.save) is not None
+        return SimpleNamespace(
+            output_dir=str(self.output), save=str(self.save), save_interval=1, no_save_optim=False, no_save_rng=False,
+            load=str(self.save) if loads else "initial", finetune=not loads,
+        )  # fmt: skip
+
+    def launch(self, rollouts, killed="", after_check=lambda: None):
+        """Train further rollouts, and return the first one's number. The last can be `killed` around its save."""
+        resume._resumed.clear()
+        args = self.options()
+        resume.prepare_resume(args)
+        after_check()
+        run = Run(args.output_dir, 1, False, ())
+        last = -1 if args.finetune else tracked(args.load)
+        weights = [] if last < 0 else torch.load(path_of(args.load, last) / "common.pt", weights_only=False)["weights"]
+        if not run.history.accepted:
+            self.weights = {last: weights}
+        self.is_right = weights == self.weights.get(last)
+
+        def save_on_one(*_, **__):
+            if killed != "before" or rollout < last + rollouts:
+                write_checkpoint(args, rollout, weights)
+            if killed and rollout == last + rollouts:
+                raise Killed
+            return None, []
+
+        with run.log as log:
+            cells = SimpleNamespace(role="actor", log=log, version=0, arbiter=run.arbiter, save_on_one=save_on_one)
+            saver = Saver(args, cells)
+            run.roll_back(last + 1)
+            quorum = run.arbiter.quorum_ids.get("actor", 0) + 1
+            log.append("heal", cell=0, incarnation=1, source=None, version=0)
+            log.append("quorum", role="actor", quorum_id=quorum, members=[[0, 1]])
+            for rollout in range(last + 1, last + 1 + rollouts):
+                self._train(run, rollout, quorum)
+                weights = self.weights[rollout] = [*weights, (self.name, log.path.stat().st_size)]
+                try:
+                    saver.save(rollout, force_sync=True)
+                except Killed:
+                    break
+        return last + 1
+
+    def _train(self, run, rollout, quorum):
+        samples = [f"{rollout}.0"]
+        run.log.append("accepted", rollout_id=rollout, samples=samples, roles=["actor"])
+        attempt = run.arbiter.begin(Step("actor", rollout, 0), quorum, [0])
+        run.log.append("trained", **attempt.to_dict(), cell=0, samples=samples)
+        run.arbiter.decide(attempt, {0: ""})
+        run.log.append("committed", **attempt.to_dict(), samples=samples)
+        run.arbiter.committed["actor"] = (rollout, 0)
+
+    def problems(self):
+        return audit(read_events(self.output / "events.jsonl"), unfinished=True).problems
+
+
+@pytest.mark.parametrize("killed", ["", "before", "after"])
+@pytest.mark.parametrize("other", ["cells", "baseline"])
+def test_a_checkpoint_that_another_run_has_overwritten_is_refused(tmp_path, other, killed):
+    first = Experiment(tmp_path, "a")
+    first.launch(2, killed)
+    Experiment(tmp_path, "b").launch(2) if other == "cells" else run_baseline(first.save, 2)
+    with pytest.raises(ConfigError, match="of rollout 1, belongs to another run. None of this run's is left"):
+        first.launch(1)
+
+
+def test_a_checkpoint_that_was_complete_but_not_logged_is_loaded(tmp_path):
+    run = Experiment(tmp_path, "a")
+    run.launch(2, "after")
+    assert run.launch(1) == 2 and run.is_right and run.problems() == []
+
+
+def test_a_copy_with_other_file_times_is_loaded(tmp_path, caplog):
+    run = Experiment(tmp_path, "a")
+    run.launch(2)
+    run.save = shutil.copytree(run.save, tmp_path / "copy")
+    for file in run.save.rglob("*"):
+        os.utime(file, (0, 0))
+    assert run.launch(1) == 2 and run.is_right and run.problems() == [] and "another" not in caplog.text.lower()
+
+
+def test_the_error_names_a_checkpoint_that_is_left_and_how_to_use_it(tmp_path):
+    run = Experiment(tmp_path, "a")
+    run.launch(3)
+    Experiment(tmp_path, "b").launch(1)
+    with pytest.raises(ConfigError, match="checkpoint of rollout 2, write that number into latest_checkpointed"):
+        run.launch(1)
+    track(run.save, 2)
+    assert run.launch(1) == 3 and run.is_right
+
+
+def test_the_checkpoint_that_a_run_began_with_is_refused_once_it_is_replaced(tmp_path):
+    run_baseline(tmp_path / "save", 2)
+    run = Experiment(tmp_path, "a", in_place=True)
+    assert [run.launch(1, "before"), run.launch(1, "before")] == [2, 2] and run.problems() == []
+    Experiment(tmp_path, "b").launch(2)
+    with pytest.raises(ConfigError, match="belongs to another run"):
+        run.launch(1)
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_new_run_warns_about_the_checkpoints_that_are_there(tmp_path, caplog, in_place):
+    run_baseline(tmp_path / "save", 2)
+    Experiment(tmp_path, "a", in_place=in_place).launch(0)
+    (warning,) = caplog.messages
+    assert "has the checkpoints of another run" in warning and ("also continues from them" in warning) == in_place
+
+
+def test_a_run_warns_once_about_another_that_began_to_save_later(tmp_path, caplog):
+    run = Experiment(tmp_path, "a")
+    run.launch(3, after_check=lambda: run_baseline(run.save, 1))
+    assert [message.partition(" in --save")[0] for message in caplog.messages] == ["Another run has saved rollout 0"]
+
+
+def test_the_audit_notices_a_checkpoint_that_was_replaced_after_the_check(tmp_path):
+    run = Experiment(tmp_path, "a")
+    run.launch(2)
+    run.launch(1, after_check=lambda: run_baseline(run.save, 2))
+    (problem,) = run.problems()
+    assert not run.is_right and "has loaded a checkpoint of rollout 1 that another run has written" in problem
+
+
+def test_a_run_of_an_earlier_release_resumes_but_not_from_a_later_releases_run(tmp_path, monkeypatch):
+    run = Experiment(tmp_path, "a")
+    with monkeypatch.context() as patched:
+        patched.setattr(resume, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex="")))
+        run.launch(2)
+    assert identity_of(run.save, 1) == "" and run.launch(1, "before") == 2 and run.is_right and run.problems() == []
+    Experiment(tmp_path, "b").launch(2)
+    with pytest.raises(ConfigError, match="belongs to another run"):
+        run.launch(1)
+
+
+def wrong_resumes(root, seed):
+    """Interleave three experiments and a baseline. Return how many launches went on from other weights than their own."""
+    rng = random.Random(seed)
+    runs = [Experiment(root, name, in_place=rng.random() < 0.5) for name in "abc"]
+    wrong, previous = 0, None
+    for _ in range(8):
+        if rng.random() < 0.15:
+            run_baseline(root / "save", rng.randint(1, 3))
+            previous = None
+            continue
+        run = rng.choice(runs)
+        try:
+            run.launch(rng.randint(2, 3), rng.choice(["", "before", "after"]))
+        except ConfigError:
+            assert run is not previous, "a run whose checkpoint is the latest was refused"
+            continue
+        wrong += not run.is_right
+        assert bool(run.problems()) != run.is_right
+        previous = run
+    return wrong
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_no_order_of_launches_makes_a_run_load_other_weights(tmp_path, seed):
+    assert wrong_resumes(tmp_path, seed) == 0
+
+
+def test_those_orders_and_the_audit_catch_a_launcher_that_trusts_file_times(tmp_path, monkeypatch):
+    monkeypatch.setattr(resume, "identity_of", lambda directory, rollout: None)
+    assert any(wrong_resumes(tmp_path / str(seed), seed) for seed in range(12))
+
+
+def test_an_actor_that_has_not_trained_yet_returns_only_to_its_initial_weights(tmp_path):
+    actor = SimpleNamespace(load=str(tmp_path / "actor"), save=str(tmp_path / "actor"), finetune=True)
+    critic = SimpleNamespace(save=str(tmp_path / "critic"))
+    args = SimpleNamespace(
+        **vars(actor), use_critic=True, num_critic_only_steps=2, critic_load=None, critic_save=critic.save
+    )
+    Settings(critic).checkpoint_identity = "driver"
+    write_checkpoint(critic, 0, [])
+    events = [
+        ("loaded", dict(role="actor", rollout_id=None, identity=None, saves_as="driver")),
+        ("accepted", dict(rollout_id=0, samples=["0.0"], roles=["critic"])),
+        ("committed", dict(role="critic", rollout_id=0, step_index=0, samples=["0.0"])),
+    ]
+    events = [resume.Event(at, 1.0, kind, fields) for at, (kind, fields) in enumerate(events)]
+    assert resume.History(events).resume_point(args) == 0
+    run_baseline(actor.save, 4)
+    args.finetune = False  # The framework finds a checkpoint in --load.
+    assert resume.History(events).resume_point(args) is None
+
+
+def test_the_identity_is_read_from_the_legacy_format_and_damage_hides_it(tmp_path, caplog):
+    args = Namespace()
+    Settings(args).checkpoint_identity = "driver"
+    (file := path_of(tmp_path, 0) / "mp_rank_00/model_optim_rng.pt").parent.mkdir(parents=True)
+    torch.save({"args": args}, file)
+    assert identity_of(tmp_path, 0) == "driver"
+    file.write_bytes(file.read_bytes()[:50])
+    assert identity_of(tmp_path, 0) is None and "Cannot tell which run" in caplog.text
+
+
+def _save_with_megatron(rank, world, directory):
+    from megatron.core import dist_checkpointing
+
+    args = Namespace()
+    Settings(args).checkpoint_identity = "driver"
+    weight = dist_checkpointing.ShardedTensor.from_rank_offsets("weight", torch.ones(2))
+    path_of(directory, 0).mkdir()
+    dist_checkpointing.save({"args": args, "weight": weight}, str(path_of(directory, 0)))
+
+
+@pytest.mark.e2e
+def test_the_identity_is_read_from_a_checkpoint_of_this_megatron_core(one_rank, tmp_path):
+    one_rank.run(_save_with_megatron, str(tmp_path))
+    assert identity_of(tmp_path, 0) == "driver"

@@ -1,0 +1,64 @@
+"""A run of the framework's own script resumes only from its own checkpoints, also if an earlier release wrote them."""
+
+import shutil
+import tarfile
+from pathlib import Path
+
+import pytest
+from framework_runs import LIMIT_S, running
+
+from trainer_hooks.audit import audit
+from trainer_hooks.log import read_events
+
+pytestmark = pytest.mark.timeout(5 * LIMIT_S)
+#: The run ends in its third rollout, with checkpoints of the first two.
+INTERRUPTED = "--enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:0@2 --max-run-restarts 0"
+
+
+def launch(job, directory, name, more=""):
+    """Run the experiment `name`, and return its exit status and its output."""
+    options = f"""--num-rollout 3 --num-trainer-cells 1 --output-dir {directory}/{name} --save {directory}/save
+        --save-interval 1 --disable-rollout-global-dataset {more}"""
+    with running(job, log := directory / "log", *options.split()) as run:
+        return run.wait(LIMIT_S), log.read_text()
+
+
+def check_resumed(directory, status, output):
+    """Check that a run has gone on after rollout 1, and return its events."""
+    assert status == 0, output[-4000:]
+    events = read_events(directory / "events.jsonl")
+    assert audit(events).problems == [] and "another run" not in output.lower()
+    assert [event["lost_rollouts"] for event in events if event.kind == "restored"] == [[2]]
+    return events
+
+
+def test_two_experiments_with_one_save_directory(dense, tmp_path):
+    status, output = launch(dense, tmp_path, "a", INTERRUPTED)
+    assert status == 1 and "another run" not in output.lower(), output[-4000:]
+    shutil.copytree(tmp_path / "save", tmp_path / "copy", copy_function=shutil.copy)
+
+    status, output = launch(dense, tmp_path, "b", f"{INTERRUPTED} --entropy-coef 5")
+    assert status == 1 and f"--save {tmp_path}/save has the checkpoints of another run" in output, output[-4000:]
+
+    before = (tmp_path / "a/events.jsonl").read_bytes()
+    status, output = launch(dense, tmp_path, "a")
+    assert status != 0 and "of rollout 1, belongs to another run" in output, output[-4000:]
+    assert (tmp_path / "a/events.jsonl").read_bytes() == before
+
+    events = check_resumed(tmp_path / "a", *launch(dense, tmp_path, "a", f"--save {tmp_path}/copy"))
+    first, second = (event for event in events if event.kind == "loaded")
+    assert second["identity"] == first["saves_as"] != second["saves_as"]
+    saved = [event["identity"] for event in events if event.kind == "checkpoint" and event.get("seconds")]
+    assert saved == [first["saves_as"], first["saves_as"], second["saves_as"]]
+
+    status, output = launch(dense, tmp_path, "c", f"--load {tmp_path}/save")  # As in slime's scripts.
+    assert status == 0 and "This run also continues from them" in output, output[-4000:]
+
+
+@pytest.mark.only("slime")
+def test_a_run_of_24cfd57_resumes(dense, tmp_path):
+    """That release has run `launch` with `INTERRUPTED`. Its first checkpoint is left out."""
+    with tarfile.open(Path(__file__).with_name("stored") / "24cfd57-slime-run.tar.xz") as tar:
+        tar.extractall(tmp_path, filter="data")
+    events = check_resumed(tmp_path / "a", *launch(dense, tmp_path, "a"))
+    assert [(event["rollout_id"], event["identity"]) for event in events if event.kind == "loaded"] == [(1, "")]

@@ -1,0 +1,50 @@
+"""Audit rules that a run of slime or Miles continues only from its own checkpoints, or from the one that it began with."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from trainer_hooks.audit.rules import Problems, Rules
+from trainer_hooks.log import Event
+
+
+class CheckpointRules(Rules):
+    """The identities of the checkpoints that were saved and loaded. None stands for one that could not be read."""
+
+    def __init__(self, counts: Counter[str]) -> None:
+        super().__init__(counts)
+        #: The identity of the present driver. Those of releases up to 24cfd57 have "".
+        self._driver = ""
+        #: The driver that has trained each rollout that no restore has voided.
+        self._trained_by: dict[int, str] = {}
+        #: The rollout and the identity of the checkpoint that each role began with.
+        self._origins: dict[str, tuple[int | None, str | None]] = {}
+
+    def on_run_started(self, event: Event) -> None:
+        self._driver = ""
+
+    def on_accepted(self, event: Event) -> None:
+        self._trained_by[event["rollout_id"]] = self._driver
+
+    def on_restored(self, event: Event) -> None:
+        for rollout in event["lost_rollouts"]:
+            self._trained_by.pop(rollout, None)
+
+    def on_checkpoint(self, event: Event) -> Problems:
+        if event.get("identity") not in (None, self._driver):
+            yield f"{event['checkpoint']} was overwritten by another run while it was saved"
+
+    def on_loaded(self, event: Event) -> Problems:
+        self._driver = event["saves_as"]
+        role, rollout, identity = event["role"], event["rollout_id"], event["identity"]
+        if not self._trained_by:
+            self._origins[role] = rollout, identity
+            return
+        if identity is None or identity == self._trained_by.get(rollout):
+            return
+        if role in self._origins:
+            is_foreign = self._origins[role] not in ((rollout, identity), (rollout, None))
+        else:  # An earlier release has begun the run.
+            is_foreign = rollout in self._trained_by
+        if is_foreign:
+            yield f"the {role} has loaded a checkpoint of rollout {rollout} that another run has written"

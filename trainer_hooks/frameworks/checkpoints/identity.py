@@ -1,0 +1,59 @@
+"""Tell which driver has written a checkpoint, from its contents.
+
+Each driver draws an identity and puts it into its options, which Megatron saves in every checkpoint. It therefore stays with
+a checkpoint that is moved or copied, and goes when any other program overwrites it.
+"""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from argparse import Namespace
+from pathlib import Path
+from typing import Any
+
+from trainer_hooks.frameworks.checkpoints.directories import path_of, tracked
+from trainer_hooks.frameworks.settings import Settings, option
+
+logger = logging.getLogger(__name__)
+
+SHARED_DIRECTORY = (
+    "Runs that save in one directory overwrite each other's checkpoints, and then cannot resume. Give each experiment its "
+    "own --save."
+)
+
+
+def identity_of(directory: str, rollout: int) -> str | None:
+    """Return a checkpoint's identity, or None if its options cannot be read.
+
+    It is "" for a checkpoint of the framework alone, or of a release up to 24cfd57.
+    """
+    path = path_of(directory, rollout)
+    try:
+        options = _common_state(path).get("args")
+    except Exception as error:  # A save may have been cut off anywhere. Megatron reports damage if it loads the file.
+        logger.warning("Cannot tell which run has written %s: %r", path, error)
+        return None
+    return None if options is None else Settings(options).checkpoint_identity
+
+
+def loaded_rollout(args: Namespace) -> int | None:
+    """Return the rollout of the training checkpoint that a role's options select, or None if they select only weights."""
+    latest = None if option(args, "finetune") else tracked(option(args, "load"))
+    if latest is None:
+        return None
+    return int(option(args, "ckpt_step") or latest)
+
+
+def _common_state(path: Path) -> dict[str, Any]:
+    """Read the part of a checkpoint that is not sharded, or return {} if there is none."""
+    for file in (*path.glob("common.pt"), *path.glob("mp_rank_00*/model_optim_rng.pt")):
+        import torch
+
+        return dict(torch.load(file, map_location="cpu", weights_only=False, mmap=True))
+    if (path / ".metadata").exists():  # Newer releases of megatron-core store it among the shards.
+        from megatron.core.dist_checkpointing import load_common_state_dict
+
+        with warnings.catch_warnings(action="ignore"):  # torch says that this process is in no process group.
+            return dict(load_common_state_dict(str(path)))
+    return {}
