@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import difflib
 import logging
+import os
 import sys
 import tempfile
 import traceback
@@ -29,7 +30,11 @@ def reject(error: Exception) -> int:
 def reject_usage(parser: argparse.ArgumentParser, message: str) -> NoReturn:
     """Exit with one line instead of argparse's usage text. This replaces `parser.error`."""
     if message.startswith("unrecognized arguments"):
-        message += suggestion(message.split(), parser._option_string_actions)
+        words = message.split()[2:]
+        if all(map(os.path.exists, words)):
+            message += "; an option takes one path, so put a glob in quotes"
+        else:
+            message += suggestion(words, parser._option_string_actions)
     raise SystemExit(reject(ValueError(message)))
 
 

@@ -63,7 +63,8 @@ def warn_about_prompts(args: argparse.Namespace, tokenizer: Any, data: PromptDat
         if (reward := by_type(args, sample)) < 1:
             remedy = "Check --label-key, --rollout-max-response-len and the tokenizer."
             if isinstance(answer, dict) and answer:
-                remedy = f"Give --label-key one of {', '.join(f'{args.label_key}.{key}' for key in answer):.200}."
+                parent = args.label_key if answer is prompt.label else f"{args.label_key}.0"
+                remedy = f"Give --label-key one of {', '.join(f'{parent}.{key}' for key in answer):.200}."
             logger.warning("%s: repeating the label %.80r earns only %g. %s", data.option, prompt.label, reward, remedy)
             return
 

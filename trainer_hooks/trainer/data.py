@@ -12,6 +12,7 @@ import logging
 import random
 import re
 import warnings
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -24,7 +25,7 @@ from typing import Any
 from megatron_rollout.compat._adapters import old_arguments, old_members
 from trainer_hooks.compat import _adapters as _old
 from trainer_hooks.trainer.prompt_files import read_records
-from trainer_hooks.trainer.prompt_values import column_of, decoded
+from trainer_hooks.trainer.prompt_values import column_of, decoded, fields_of
 
 logger = logging.getLogger(__name__)
 
@@ -148,6 +149,9 @@ class PromptData:
         if tokenizer is not None and not getattr(tokenizer, "chat_template", None):
             raise ValueError("--apply-chat-template: the tokenizer of --hf-checkpoint has no chat template")
         self.option = option
+        self.path = str(path)
+        #: The number of prompts from each file, in their order.
+        self.counts: Counter[str] = Counter()
         self.n_samples_per_prompt = n_samples_per_prompt
         self.shuffle = shuffle
         self.seed = seed
@@ -158,7 +162,9 @@ class PromptData:
         keys = [input_key, label_key] if label_key else [input_key]
         optional = [metadata_key, tool_key, *(metadata_columns or ())]
         takes_all = metadata_columns is None and not legacy_reading
-        records = read_records(path, option, keys, optional=optional, further=takes_all, legacy=legacy_reading)
+        records = read_records(
+            path, option, keys, optional=optional, further=takes_all, legacy=legacy_reading, counts=self.counts
+        )
         for name in metadata_columns or ():
             if records and not any(name in record for _, record in records):
                 raise ValueError(f"{option} {path}: no record has the column {name!r} (--metadata-columns)")
@@ -265,8 +271,8 @@ def on_day(chat_template: str, day: datetime) -> str:
 
 def _value(record: Mapping[str, Any], key: str, option: str, where: str) -> Any:
     if key not in record:
-        inner = decoded(record.get(column := column_of(key)))
-        known = [f"{column}.{name}" for name in inner] if isinstance(inner, dict) else record
+        column = column_of(key)
+        known = [f"{column}.{name}" for name in fields_of(record.get(column))] or list(record)
         raise ValueError(f"{where}: no key {key!r} ({option}); it has {', '.join(sorted(known)) or 'none'}")
     return record[key]
 

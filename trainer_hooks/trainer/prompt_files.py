@@ -9,9 +9,9 @@ import codecs
 import glob
 import gzip
 import json
-import logging
 import re
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
@@ -23,11 +23,9 @@ from typing import Any
 from trainer_hooks.trainer.prompt_tables import SUFFIXES, read_table, respelled
 from trainer_hooks.trainer.prompt_values import column_of, conversation, is_empty, nested_values
 
-logger = logging.getLogger(__name__)
-
 _SLICE = re.compile(r"(?P<path>.*)@\[(?P<start>-?\d*):(?P<stop>-?\d*)\]")
 _IN_FOLDER = re.compile(r"[^._].*\.(jsonl?|parquet|csv|tsv)(\.gz)?", re.IGNORECASE)
-_HELD_OUT = re.compile(r"(.*[\W_])?(test|eval|val(id|idation)?)[\W_]", re.IGNORECASE)
+FOLDER_RULE = "a folder stands for its own .jsonl, .json, .parquet, .csv and .tsv files; a quoted glob reads any others"
 _JSON = re.compile(rb'\s*(\{\s*["}]|\[\s*[{\]])')
 #: Files that were joined keep their byte order marks, and DOS ends a file with Ctrl-Z.
 _VALUE_START = re.compile(r"[^\s\ufeff\x1a]")
@@ -72,6 +70,16 @@ def files_of(path: str | Path) -> list[str]:
     return sorted(file for file in found if Path(file).is_file())
 
 
+def skipped_in(path: str | Path) -> list[str]:
+    """List the files and subfolders of a folder that `files_of` leaves out, except for hidden ones."""
+    name = split_slice(path)[0]
+    if not (name and Path(name).is_dir()):
+        return []
+    read = set(files_of(path))
+    others = (file for file in Path(name).iterdir() if str(file) not in read and not file.name.startswith("."))
+    return sorted(f"{file}/" if file.is_dir() else str(file) for file in others)
+
+
 def read_records(
     path: str | Path,
     option: str,
@@ -80,14 +88,17 @@ def read_records(
     optional: Sequence[str] = (),
     further: bool = True,
     legacy: bool = False,
+    counts: Counter[str] | None = None,
 ) -> list[tuple[str, dict[str, Any]]]:
     """Return each record of `files_of(path)` with its location for errors, such as "--prompt-data FILE, line 3".
 
     Args:
         keys: The columns that must not be empty, the prompt's first. They match in any case, as do the `optional` ones.
-            A key such as "a.b" is a column of that name, or else the field "b" of the column "a".
+            A key such as "a.b" is a column of that name, or else the field "b" of the column "a", and "a.0" is
+            the first item of a list.
         further: Whether the other columns are needed too. If not, they may be missing from the records.
         legacy: Whether to skip the checks and corrections that 31bfec3 lacked, so that its runs keep their prompts.
+        counts: Receives the number of records from each file, in their order.
 
     Raises:
         OSError: The file cannot be read.
@@ -95,19 +106,23 @@ def read_records(
     """
     name, part = split_slice(path)
     files = files_of(path) or [name]
-    if len({bool(_HELD_OUT.match(Path(file).name)) for file in files}) > 1:
-        logger.warning("%s %s mixes held-out files with others. A glob can choose among them.", option, name)
     request = _Request(option, part if len(files) == 1 else slice(None), keys, optional, further, legacy)
 
-    def joined() -> Iterator[tuple[str, object]]:
+    def joined() -> Iterator[tuple[str, str, object]]:
         for name in files:
             request.source = f"{option} {name}"
+            may_be_table = name.lower().removesuffix(".gz").endswith(SUFFIXES)
             with open(name, "rb") as file:
-                yield from _read(file, request, may_be_table=name.lower().removesuffix(".gz").endswith(SUFFIXES))
+                yield from ((name, where, record) for where, record in _read(file, request, may_be_table=may_be_table))
 
+    counts = Counter() if counts is None else counts
+    counts.update(dict.fromkeys(files, 0))
+    records = []
     try:
-        records = joined() if len(files) == 1 else _sliced(joined(), part)
-        return [(where, _checked(record, where, request)) for where, record in records]
+        for name, where, record in joined() if len(files) == 1 else _sliced(joined(), part):
+            records.append((where, _checked(record, where, request)))
+            counts[name] += 1
+        return records
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
         raise ValueError(f"{request.source}: the gzip file is damaged or incomplete: {error}") from error
     except OSError as error:

@@ -49,15 +49,25 @@ def column_of(key: str) -> str:
     return key.partition(".")[0]
 
 
+def fields_of(value: object) -> dict[str, object]:
+    """Return the fields of an object, or the items of a list by their position. Anything else has none."""
+    value = decoded(value)
+    if isinstance(value, list):
+        return {str(position): item for position, item in enumerate(value)}
+    return value if isinstance(value, dict) else {}
+
+
 def nested_values(record: dict[str, object], keys: Iterable[str]) -> dict[str, object]:
-    """Return the values of the dotted `keys` that lead somewhere in `record`."""
+    """Return the values of the dotted `keys` that lead somewhere in `record`. Names match in any case."""
     found = {}
     for key in keys:
         value: object = record
         for name in key.split("."):
-            if not isinstance(value := decoded(value), dict) or name not in value:
+            fields = fields_of(value)
+            matches = [name] if name in fields else [one for one in fields if one.casefold() == name.casefold()]
+            if len(matches) != 1:
                 break
-            value = value[name]
+            value = fields[matches[0]]
         else:
             found[key] = value
     return found

@@ -29,16 +29,17 @@ def inputs(tmp_path_factory):
     (root / "shards").mkdir()
     for name, prompts in {
         "p": [f"{i}+1=" for i in range(40)],
-        "long": ["1+" * (40 if i else 1) for i in range(40)],
+        "long": ["1+" * (40 if i else 1) + str(i) for i in range(40)],
         "sharegpt": [[{"from": "human", "value": "1+1="}]] * 2,
-        "sft": [chat] * 2,
+        "sft": [chat, [{"role": "user", "content": "2+0="}, chat[1]]],
         "shards/0": ["1+1="],
         "shards/1": ["2+0="],
     }.items():
         (root / f"{name}.jsonl").write_text("".join(json.dumps({"prompt": p, "answer": "12"}) + "\n" for p in prompts))
-    (root / "typed.jsonl").write_text('{"prompt": "1+1=", "answer": "2", "metadata": {"rm_type": "math"}}\n' * 2)
-    verl = {"prompt": chat[:1], "reward_model": {"style": "rule", "ground_truth": "2"}, "extra_info": {"index": 0}}
-    pyarrow.parquet.write_table(pyarrow.Table.from_pylist([verl] * 4), root / "verl.parquet")
+    (root / "typed.jsonl").write_text('{"prompt": "0+2=", "answer": "2", "metadata": {"rm_type": "math"}}\n')
+    verl = {"reward_model": {"style": "rule", "ground_truth": "2"}, "extra_info": {"index": 0}}
+    rows = [verl | {"prompt": [{"role": "user", "content": f"{i}+1="}]} for i in range(4)]
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), root / "verl.parquet")
     (root / "my_reward.py").write_text("def right(args, sample): return 1\ndef trl(completions, **more): return [1]\n")
     (root / "file").touch()
     return root

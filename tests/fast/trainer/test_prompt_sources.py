@@ -3,6 +3,7 @@
 import csv
 import gzip
 import json
+from pathlib import Path
 
 import pyarrow.parquet
 import pytest
@@ -44,9 +45,26 @@ def test_an_error_names_the_file_and_its_line(shards):
         prompts(shards)
 
 
-def test_a_held_out_split_among_the_files_gets_a_warning(shards, caplog):
-    (shards / "test-00000.jsonl").write_text('{"input": "t"}')
-    assert prompts(shards)[-1] == "t" and "mixes held-out files" in caplog.text
+def test_the_prompts_of_each_file_are_counted_after_the_slice(shards):
+    counts = PromptData(f"{shards}@[1:4]", input_key="input").counts
+    assert [(Path(file).name, count) for file, count in counts.items()] == [
+        ("a.jsonl", 1),
+        ("b.csv", 2),
+        ("c.jsonl.gz", 0),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("key", "label"), [("A.b.TEXT", "x"), ("a.list.1.text", "z"), ("a.Twice", 2), ("a.TWICE", None), ("a.list.2", None)]
+)
+def test_nested_keys_match_in_any_case_and_index_lists(tmp_path, key, label):
+    nested = {"b": {"Text": "x"}, "list": [{"text": "y"}, {"text": "z"}], "twice": 1, "Twice": 2}
+    (path := tmp_path / "rows.jsonl").write_text(json.dumps({"input": "q", "a": nested}))
+    if label is None:
+        with pytest.raises(ValueError, match="no key .* it has a.Twice, a.b, a.list, a.twice"):
+            PromptData(path, input_key="input", label_key=key)
+    else:
+        assert PromptData(path, input_key="input", label_key=key).prompts[0].label == label
 
 
 @pytest.mark.parametrize("name", ["rows.jsonl", "rows.parquet", "rows.csv"])

@@ -1,0 +1,69 @@
+"""Say which prompt files a run has read and skipped, and which of their prompts repeat."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator, Sequence
+
+from trainer_hooks.trainer.data import PromptData
+from trainer_hooks.trainer.prompt_files import FOLDER_RULE, skipped_in, split_slice
+
+logger = logging.getLogger(__name__)
+
+#: A longer list of files is cut off.
+_LISTED = 10
+
+
+def print_files(data: PromptData) -> None:
+    """Print how many prompts each file has given, and what else is in their folder."""
+    lines = [f"{data.option} {data.path}: {len(data.prompts)} prompts"]
+    if list(data.counts) != [split_slice(data.path)[0]]:
+        lines += _cut([f"  {count} from {file}" for file, count in data.counts.items() if count])
+        lines += _cut([f"  0 from {file}" for file, count in data.counts.items() if not count])
+    if skipped := skipped_in(data.path):
+        lines += _cut([f"  skipped {file}" for file in skipped])
+        lines.append(f"  ({FOLDER_RULE})")
+    print("\n".join(lines), file=sys.stderr)
+
+
+def warn_about_duplicates(data: PromptData) -> None:
+    """Warn if a prompt occurs twice, which gives it twice the weight."""
+    first_files: dict[int, str] = {}
+    repeats = []
+    for content, text, file in _contents(data):
+        if content in first_files:
+            repeats.append((text, first_files[content], file))
+        else:
+            first_files[content] = file
+    if repeats:
+        text, first, again = repeats[0]
+        logger.warning(
+            "%s: %d of %d prompts repeat an earlier one, such as %.80r in %s and again in %s.",
+            data.option, len(repeats), len(data.prompts), text, first, again,
+        )  # fmt: skip
+
+
+def warn_about_overlap(held_out: PromptData, trained: PromptData) -> None:
+    """Warn if held-out prompts are among the `trained` ones."""
+    files = {content: file for content, _, file in _contents(trained)}
+    shared = [(text, files[content]) for content, text, _ in _contents(held_out) if content in files]
+    if shared:
+        logger.warning(
+            "%s: %d of %d held-out prompts are also in %s, such as %.80r in %s. Remove them there, or the evaluation "
+            "overstates what was learned.",
+            held_out.option, len(shared), len(held_out.prompts), trained.option, *shared[0],
+        )  # fmt: skip
+
+
+def _contents(data: PromptData) -> Iterator[tuple[int, str, str]]:
+    """Yield each prompt as a hash that ignores its spacing, its text and its file."""
+    files = (file for file, count in data.counts.items() for _ in range(count))
+    for prompt, file in zip(data.prompts, files, strict=True):
+        yield hash(" ".join(prompt.prompt.split())), prompt.prompt, file
+
+
+def _cut(lines: Sequence[str]) -> list[str]:
+    if len(lines) <= _LISTED + 1:
+        return list(lines)
+    return [*lines[:_LISTED], f"  and {len(lines) - _LISTED} more such files"]
