@@ -14,9 +14,11 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from contextlib import suppress
 from copy import copy, deepcopy
 from itertools import chain
 from pathlib import Path
+from typing import Any
 
 from megatron_rollout.directories import write_atomically
 from trainer_hooks.ahead import OpenRollouts
@@ -74,6 +76,8 @@ class Checkpoints:
         self._writing: Future[None] | None = None
         self._failures = 0
         self._abandoned = False
+        #: The first checkpoint that was loaded, and its state, which has the digests of its files.
+        self._origin: tuple[Path, dict[str, Any]] | None = None
         for unfinished in self.directory.glob("rollout-*.partial"):  # Left by a driver that died.
             shutil.rmtree(unfinished)
         self.open_rollouts: OpenRollouts[Sample] = OpenRollouts(args, args.rollout_batch_size, prompts=prompts.prompts)
@@ -130,10 +134,16 @@ class Checkpoints:
             raise RunLost(f"{error}; {_hint(found)}") from error
 
     def _resumable(self) -> list[Path]:
-        """List this run's checkpoints, or those in `--load` if it has not saved one yet."""
+        """List this run's checkpoints or, if it has not saved one yet, the one that it began with."""
         saves = self.args.save or self.args.save_interval  # Otherwise the directory belongs to another run.
-        found = complete(self.directory) if saves else []
-        return complete(Path(self.args.load)) if not found and self.args.load is not None else found
+        if saves and (found := complete(self.directory)):
+            return found
+        if self._origin is not None:  # Its own run may have gone on, and saved later ones or replaced it.
+            checkpoint, state = self._origin
+            with suppress(OSError, CheckpointDamaged):
+                if read_state(checkpoint)["files"] == state["files"]:
+                    return [checkpoint]
+        return []
 
     def _await_spill(self) -> None:
         """Wait for the spill, or raise RunLost. The run cannot go on without it, because its thread also saves."""
@@ -156,6 +166,7 @@ class Checkpoints:
                 logger.warning("skipping %s: %s", checkpoint, first_line(damage))
                 if checkpoint == found[0]:
                     raise
+        self._origin = self._origin or (checkpoint, state)
         self.actor.version = max(self.actor.version, state["version"])  # Rollout cells may hold a later version.
         # Rollouts accepted after the checkpoint are read from the spill, or generated again if they are missing.
         lost = sorted(r for r in self._accepted if r > state["rollout_id"] and self.spill.read(r) is None)
@@ -242,6 +253,7 @@ class Checkpoints:
             "format": CHECKPOINT_FORMAT,
             "run": self.run,
             **{name: getattr(self.args, name) for name in sorted(KEPT_OPTIONS)},
+            "warmed_up": getattr(self.args, "warmed_up", None),
             "model": model_dimensions(self.args),
             "shards": shards(self.args),
             "rollout_id": rollout_id,

@@ -25,6 +25,7 @@ from trainer_hooks.compat.stored_runs import migrate_data_position, migrate_rank
 from trainer_hooks.formats import CHECKPOINT_FORMAT, check_format
 from trainer_hooks.log import iter_events
 from trainer_hooks.trainer.data import PromptData
+from trainer_hooks.trainer.options import training_dtype
 from trainer_hooks.trainer.spill import Spill
 
 logger = logging.getLogger(__name__)
@@ -69,6 +70,13 @@ def read_state(checkpoint: Path) -> dict[str, Any]:
 def loaded_state(args: argparse.Namespace) -> dict[str, Any]:
     """Return the newest readable driver state in `--load`, or raise ValueError."""
     return _newest(args, verify=False)[1]
+
+
+def has_reference(args: argparse.Namespace) -> bool:
+    """Return whether the newest checkpoint in `--load` holds a reference model."""
+    checkpoint, state = _newest(args, verify=False)
+    files = state["files"].get("actor")
+    return bool(files and _mapped_rank(checkpoint / "actor" / min(files))["reference"])
 
 
 def _newest(args: argparse.Namespace, *, verify: bool) -> tuple[Path, dict[str, Any]]:
@@ -170,7 +178,8 @@ def _check_load(args: argparse.Namespace, prompts: PromptData) -> None:
     if args.use_critic and "critic" not in state["files"]:
         raise ValueError(f"--load: {checkpoint} has no critic, but this run needs one; use the saved run's options")
     settings = _settings_of_ranks(checkpoint, state) | state.get("model", {})
-    current = model_dimensions(args) | {"use_distributed_optimizer": args.use_distributed_optimizer}
+    current: dict[str, Any] = model_dimensions(args) | {"use_distributed_optimizer": args.use_distributed_optimizer}
+    current["dtype"] = training_dtype(args)
     if changed := [f"{name} {old} (now {current[name]})" for name, old in settings.items() if old != current[name]]:
         raise ValueError(f"--load: {checkpoint} was saved with {', '.join(changed)}; use its model and options")
     for role in ("actor", "critic") if args.use_critic else ("actor",):
@@ -230,7 +239,9 @@ def _settings_of_ranks(checkpoint: Path, state: dict[str, Any]) -> dict[str, Any
     if not (files := state["files"].get("actor")):
         return {}
     rank = _mapped_rank(checkpoint / "actor" / min(files))
-    return {
-        "hidden_size": rank["model"]["embedding.word_embeddings.weight"].shape[1],
-        "use_distributed_optimizer": "inner" in rank["optimizer"][0],
-    }
+    embedding = rank["model"]["embedding.word_embeddings.weight"]
+    is_distributed = "inner" in rank["optimizer"][0]
+    settings = {"hidden_size": embedding.shape[1], "use_distributed_optimizer": is_distributed}
+    if not is_distributed:  # This optimizer has master weights only in bfloat16.
+        settings["dtype"] = str(embedding.dtype).removeprefix("torch.")
+    return settings

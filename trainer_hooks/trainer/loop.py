@@ -16,6 +16,7 @@ from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.failures import save_traceback
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
+from trainer_hooks.trainer.initial_policy import keep_initial_policy
 from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rollout import (
     as_step,
@@ -87,6 +88,7 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
     runtime.finish_generation()
     if start == 0 and job.warmup:
         warm_up(job, runtime, report)
+    keep_initial_policy(args, runtime.group)
 
     rollout_id, refitted = start, False
     while True:

@@ -17,7 +17,7 @@ from typing import Any
 from safetensors import SafetensorError
 
 from megatron_rollout.config import EXPERTS_OVER_TP
-from megatron_rollout.device import runs_triton
+from megatron_rollout.device import on_gpu, runs_triton
 from megatron_rollout.flags import Number, count, natural, option_group, positive
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.exact.coverage import exact_problems
@@ -28,7 +28,7 @@ from trainer_hooks import arguments
 from trainer_hooks.arguments import BACKENDS, add_cell_arguments, add_engine_arguments, amount, fraction, out_of_range
 from trainer_hooks.failures import reject_usage
 from trainer_hooks.faults import parse_fault
-from trainer_hooks.trainer.prompt_files import files_of
+from trainer_hooks.trainer.prompt_files import FOLDER_RULE, files_of, skipped_in
 from trainer_hooks.trainer.rewards import REWARDS
 from trainer_hooks.trainer.step.advantages import ADVANTAGE_ESTIMATORS
 from trainer_hooks.trainer.step.losses import KL_LOSS_TYPES
@@ -275,6 +275,16 @@ def rollout_ranks(args: argparse.Namespace) -> int:
     return 1 if args.rollout_backend == "sglang" else int(ranks)
 
 
+def needs_reference(args: argparse.Namespace) -> bool:
+    """Return whether the run computes the KL to its initial policy."""
+    return bool(args.use_kl_loss or args.kl_loss_coef > 0 or args.kl_coef > 0)
+
+
+def training_dtype(args: argparse.Namespace) -> str:
+    """Return the dtype of weights and activations for both training and generation."""
+    return "bfloat16" if args.bf16 or (on_gpu() and not args.fp32) else "float32"
+
+
 def processes(args: argparse.Namespace) -> int:
     """Return the number of processes in all cells. The cell counts must already be resolved."""
     count = args.trainer_cell_size * args.num_trainer_cells * (2 if args.use_critic else 1)
@@ -317,7 +327,11 @@ def _files(parser: argparse.ArgumentParser, args: argparse.Namespace) -> Iterato
             yield f"{action.option_strings[0]} is empty: name a directory"
     data = {"prompt": args.prompt_data, "eval-prompt": args.eval_prompt_data, "warmup": args.warmup_data}
     for name, path in data.items():
-        if path is not None and not files_of(path):
+        if path is None or files_of(path):
+            continue
+        if skipped := skipped_in(path):
+            yield f"--{name}-data {path} has only {', '.join(skipped):.200}, but {FOLDER_RULE}"
+        else:
             yield f"--{name}-data {path}: no such file, and no folder or glob of prompt files"
     if args.load and not Path(args.load).is_dir():
         yield f"--load {args.load}: no such directory"

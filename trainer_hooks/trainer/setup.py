@@ -29,7 +29,16 @@ from trainer_hooks.trainer.checkpoint_files import (
     resume_interrupted,
 )
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
-from trainer_hooks.trainer.options import model_problems, processes, rollout_ranks, validate
+from trainer_hooks.trainer.initial_policy import find_initial_policy
+from trainer_hooks.trainer.options import (
+    model_problems,
+    needs_reference,
+    processes,
+    rollout_ranks,
+    training_dtype,
+    validate,
+)
+from trainer_hooks.trainer.prompt_summary import print_files, warn_about_duplicates, warn_about_overlap
 from trainer_hooks.trainer.rewards import RewardProcess, check_types
 from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
@@ -79,6 +88,7 @@ def prepare(args: argparse.Namespace) -> Job:
         tokenizer = read_tokenizer(args)
         prompts, held_out, warmup = read_prompts(args, tokenizer)
         check_checkpoints(args, prompts)
+        find_initial_policy(args)
         for data in filter(None, (prompts, held_out)):
             check_types(args, data.prompts, data.option)
             warn_about_prompts(args, tokenizer, data)
@@ -260,7 +270,7 @@ def read_tokenizer(args: argparse.Namespace) -> Any:
 
 
 def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, PromptData | None, list[Prompt]]:
-    """Read the training, evaluation and warm-up prompts. Raise OSError or ValueError for unusable files."""
+    """Read and summarize the training, evaluation and warm-up prompts. Raise OSError or ValueError for unusable files."""
     read = partial(
         PromptData,
         input_key=args.input_key,
@@ -284,7 +294,16 @@ def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, 
         raise ValueError(f"--prompt-data {args.prompt_data}: every prompt is longer than the context of {limit} tokens")
     held_out = read(args.eval_prompt_data, option="--eval-prompt-data") if args.eval_prompt_data else None
     warms_up = args.warmup_data and args.warmup_steps and args.num_rollout
-    return prompts, held_out, read(args.warmup_data, option="--warmup-data").prompts if warms_up else []
+    warmup = read(args.warmup_data, option="--warmup-data") if warms_up else None
+    for name, data in dict(prompt_data=prompts, eval_prompt_data=held_out, warmup_data=warmup).items():
+        if data is not None and name in args.given:  # The others belong to the built-in task.
+            print_files(data)
+    for data in filter(None, (prompts, held_out)):  # A warm-up may give one prompt several answers.
+        warn_about_duplicates(data)
+    if held_out is not None and args.num_rollout:
+        for data in filter(None, (prompts, warmup)):
+            warn_about_overlap(held_out, data)
+    return prompts, held_out, [] if warmup is None else warmup.prompts
 
 
 def train_spec(args: argparse.Namespace) -> TrainSpec:
@@ -294,9 +313,9 @@ def train_spec(args: argparse.Namespace) -> TrainSpec:
         tp=args.tensor_model_parallel_size,
         pp=args.pipeline_model_parallel_size,
         cp=args.context_parallel_size,
-        dtype=_dtype(args),
+        dtype=training_dtype(args),
         max_sequence_length=args.rollout_max_context_len + 1,
-        with_reference=args.use_kl_loss or args.kl_loss_coef > 0 or args.kl_coef > 0,
+        with_reference=needs_reference(args),
         temperature=args.rollout_temperature,
         loss=PolicyLossConfig(**{k: v for k, v in _same_names(PolicyLossConfig, args).items() if v is not None}),
         optimizer=OptimizerSpec(
@@ -327,7 +346,7 @@ def critic_spec(args: argparse.Namespace) -> TrainSpec:
 def rollout_config(args: argparse.Namespace) -> RolloutConfig:
     """Build the configuration of the rollout cells. Raise ConfigError for invalid options."""
     settings = field_values(ENGINE_FLAGS, args, "trainer")
-    settings |= dict(max_sequence_length=args.rollout_max_context_len, dtype=_dtype(args))
+    settings |= dict(max_sequence_length=args.rollout_max_context_len, dtype=training_dtype(args))
     if args.check_weights:  # The audit compares the rollout's checksums with the trainer's.
         settings["fp8_weights"] = "dequantize"
     chunk_size = settings.pop("max_tokens", None)
@@ -346,11 +365,6 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
         max_failed_fraction=args.max_failed_fraction,
         trust_remote_code=args.trust_remote_code,
     )
-
-
-def _dtype(args: argparse.Namespace) -> str:
-    """Return the dtype of weights and activations for both training and generation."""
-    return "bfloat16" if args.bf16 or (on_gpu() and not args.fp32) else "float32"
 
 
 def _same_names(spec: Any, args: argparse.Namespace) -> dict[str, Any]:

@@ -168,6 +168,25 @@ def test_a_damaged_checkpoint_is_skipped(tmp_path: Path) -> None:
     assert again.checkpoints.resume() == 2 and again.group.weight.tolist() == [2.0] * 4
 
 
+@pytest.mark.parametrize("change", ["goes on", "starts over"])
+def test_a_recovery_returns_only_to_the_checkpoint_that_the_run_was_told_to_load(tmp_path: Path, change: str) -> None:
+    first, second = tmp_path / "first", tmp_path / "second"
+    first.mkdir()
+    second.mkdir()
+    parent = Run(first)
+    parent.rollout(0)
+    parent.written()
+    run = Run(second, load=str(first))
+    assert run.checkpoints.resume() == 1
+    parent.rollout(1 if change == "goes on" else 0)
+    parent.written()
+    if change == "goes on":
+        assert run.checkpoints.recover(NoLiveCells("all dead")) == 1 and run.group.weight.tolist() == [1.0] * 4
+    else:
+        with pytest.raises(RunLost, match="there is no checkpoint"):
+            run.checkpoints.recover(NoLiveCells("all dead"))
+
+
 def test_a_failed_save_is_retried_and_three_failures_end_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,7 +97,6 @@ class TrainerRank:
         self.reference: torch.nn.Module | None = None
         if spec.with_reference:
             self.reference = self._build(config)
-            load_hf(self.reference, self.weight_map, spec.hf_checkpoint)
             self.reference.requires_grad_(False)
         wrapped: torch.nn.Module = Float16Module(config, self.model) if self.dtype == torch.bfloat16 else self.model
         self.ddp = DistributedDataParallel(
@@ -109,6 +108,8 @@ class TrainerRank:
             wrapped,
         )
         self.use_optimizer(spec.optimizer)
+        if self.reference is not None and spec.reference_checkpoint:
+            load_hf(self.reference, self.weight_map, spec.reference_checkpoint)
 
     def _build(self, config: TransformerConfig) -> GPTModel:
         """Build this rank's model, without weights or DDP."""
