@@ -89,12 +89,27 @@ STEPS = (
     Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", "--skip-logprobs", deep_gemm=True), 300, ""),
     Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 300, ""),
     Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", "--skip-logprobs"), 420, ""),
+    # The targets are a verdict, no warning about logprobs, and a ratio like that of `agent` above.
+    Step(
+        "compare",
+        'benchmarks/run_compare.py qwen3-4b --sglang-python "env SGLANG_ENABLE_JIT_DEEPGEMM=0 {sglang}"'
+        " --sglang-mem-fraction-static 0.4 --repeats 2 --time-budget 420 --report {out}/compare.json",
+        600,
+        "benchmarks/run_compare.py tiny-cpu --quick",
+    ),
     # These tests spend most of their time compiling kernels, so they share the GPU.
     Step("engine", _tests(_ENGINE, "-n 10 -m 'not alone'"), 420),
     Step("engine-alone", _tests(_ENGINE, "-m alone"), 120),
     Step("devices", _tests("devices prompt_scores"), 180),
     # The target is the verdict PASSED within a few minutes.
     Step("doctor", "benchmarks/run_doctor.py qwen3-4b --colocate --enable-lora --mem-fraction-static 0.7", 420, ""),
+    # This covers routed experts, and the flags that turn off graphs and overlapping steps.
+    Step(
+        "doctor-experts",
+        "benchmarks/run_doctor.py mixture --enable-return-routed-experts --disable-cuda-graph --disable-overlap-schedule",
+        240,
+        "",
+    ),
     # The target is a `speedup` of 1.5.
     Step(
         "speculation",

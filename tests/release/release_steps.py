@@ -67,7 +67,7 @@ def _hosts(environment: str, tests: str) -> str:
 
 
 def _slow(tests: str) -> str:
-    return f"{_RUN} pytest {tests} -n 2 --dist loadfile -m slow"
+    return f'RANDOM_MIX_SEED="$SEED" {_RUN} pytest {tests} -n 2 --dist loadfile -m slow'
 
 
 def _simulated_gpu(initials: str) -> str:
@@ -110,8 +110,9 @@ STEPS = (
         f'{_UV} build -q --wheel --out-dir "$OUT"' + _installed('"$OUT"/*.whl'),
     ),
     Step("install-git", 20, _SOURCE, _installed('"git+file://$repository"')),
-    Step("slime-shared", 60, _HOSTS, _hosts("slime", "tests/hosts --ignore tests/hosts/slime_only")),
+    Step("slime-shared", 80, _HOSTS, _hosts("slime", "tests/hosts --ignore tests/hosts/slime_only")),
     Step("slime-only", 90, (*_HOSTS, "tests/simulated_gpu/"), _hosts("slime", "tests/hosts/slime_only")),
+    Step("slime-slow", 40, (*_HOSTS, "docs/trial.md"), _hosts("slime", "tests/hosts -m slow")),
     Step("slime-te", 30, _HOSTS, _hosts("slime", "tests/hosts --transformer-engine")),
     Step("slime-0.20", 30, _HOSTS, _hosts("slime-0.20", "tests/hosts/test_cells.py")),
     Step("slime-0.20-te", 20, _HOSTS, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
@@ -131,6 +132,7 @@ STEPS = (
         for initials in ("a-d", "e-f", "g-r", "s-z")
     ),
     Step("schedules", 15, _BENCHMARKS, _benchmarks('simulate.py --schedules 2000 --first-seed "$SEED"')),
+    Step("stalls", 15, _BENCHMARKS, _benchmarks(f"bench_stalls.py --hangs 1 --slow 200 {_TO_FILE}")),
     Step(
         "differential",
         30,
@@ -150,6 +152,7 @@ STEPS = (
         _BENCHMARKS,
         _benchmarks(
             f"bench_agents.py --parts drawn --workloads 2 --crowded 0 {_TO_FILE}",
+            'bench_compare_client.py --quick --output "$OUT/client.json"',
             "bench_cpu_decode.py --concurrency 8 --prompt 16 --steps 1",
             "bench_fp8_cache.py --tokens 4",
             "bench_host.py --quick",
@@ -179,6 +182,12 @@ STEPS = (
         )
         + '\n"$ENVS/slime/bin/python" benchmarks/bench_host_cells.py --quick'
         + '\n"$ENVS/slime/bin/python" benchmarks/bench_driver.py --quick',
+    ),
+    Step(
+        "benchmarks-compare",
+        40,
+        (*_BENCHMARKS, "docs/recipes/"),
+        'SLIME_ROOT="$SLIME_ROOT" SLIME_PYTHON="$ENVS/slime/bin/python" ' + _benchmarks(f"bench_compare.py {_TO_FILE}"),
     ),
     Step(
         "recipe-sums",
