@@ -51,7 +51,7 @@ def test_servers_of_two_ranks_compute_nan_stop_and_hang(tmp_path):
 @pytest.mark.only("slime")
 def test_a_trainer_rank_hangs_and_the_rollout_manager_stops(tmp_path):
     events = survive(tmp_path, "trainer-hangs manager-stopped", 8, f"--save {tmp_path}/saved --save-interval 2")
-    (hung,) = [event for event in events if event.kind == "cell_dead"]
+    (hung,) = [event for event in events if event.kind == "cell_dead" and event["cause"] == "hang"]
     assert "before_step" in hung["stacks"]
     assert sum(event.kind == "manager_dead" for event in events) == 1
 

@@ -1,7 +1,8 @@
 """Where the runs of the chaos tests recover differently from the README's command with the framework's defaults.
 
 A kinder router, health check or restart budget would hide the faults that users meet. So a test rejects each such option
-in this package that is not listed here, and each function of `timing.py`.
+in this package that is not listed here, and each function of `timing.py`. The simulation's list is in
+`tests/fast/support/simulation/defaults.py`.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from trainer_hooks.chaos.testbed.differences import TIME_VARIABLE
 TIMES = (
     "heartbeat_misses", "cross_cell_timeout", "rollout_silence_timeout", "sglang_watchdog_timeout",
     "rollout_health_check_interval", "rollout_health_check_timeout", "distributed_timeout_minutes",
-    "cell_start_timeout", "cell_progress_timeout", "cell_save_timeout",
+    "cell_start_timeout", "cell_progress_timeout", "cell_save_timeout", "rollout_manager_timeout",
 )  # fmt: skip
 _ROUTER_S = 120.0
 _SERVER_S = 120.0
