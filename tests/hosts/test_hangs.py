@@ -65,7 +65,9 @@ def test_a_server_of_miles_computes_nan_and_another_hangs(tmp_path):
 @pytest.mark.only("slime", "miles")
 def test_the_frameworks_own_health_check_does_no_harm(tmp_path):
     """Miles' development version replaces servers only with this option."""
-    assert len(server_deaths(survive(tmp_path, "server-nan server-hangs", 5, "--use-fault-tolerance"))) == 2
+    events = survive(tmp_path, "server-nan server-hangs", 5, "--use-fault-tolerance")
+    last = [event for event in events if event.kind == "refit" and event["ok"]][-2:]
+    assert {(event["version"], event["rollout_cell"]) for event in last} == {(6, 0), (6, 1)}
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):

@@ -30,6 +30,7 @@ from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes
 from trainer_hooks.chaos.testbed.train_host import live_options
+from trainer_hooks.frameworks.miles.version import has_rollout_manager
 from trainer_hooks.log import Event, read_events
 
 _WAIT_S = 600.0
@@ -163,7 +164,8 @@ class Scenarios(GatedRun):
         processes = [victim, *victim.children()]
         server_faults.inflict(victim, fault)
         self._advance()
-        expect("deaths", self._deaths(), ["rollout"])
+        logs_servers = FRAMEWORK == "slime" or has_rollout_manager()  # Miles' own controller writes no events.
+        expect("deaths", self._deaths(), ["rollout"] if logs_servers else [])
         self._expect_gone(processes)
         self._expect_engine_back()
         self._expect_no_harm()

@@ -6,15 +6,16 @@ suits a server that is busy, paused or offloaded.
 
 from __future__ import annotations
 
+import contextlib
+import http.client
 import math
 import time
 from argparse import Namespace
 from concurrent.futures import Future
+from urllib.parse import urlsplit
 
 from megatron_rollout.threads import in_daemon_thread
-from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.launcher.args import wants_megatron
-from trainer_hooks.frameworks.servers.process import server_client
 
 #: Seconds between an answer and the next request, and for one request.
 PING_S = 5.0
@@ -25,8 +26,7 @@ class Pinger:
     """Keeps asking one server for a reply, of any status. No method blocks."""
 
     def __init__(self, url: str, args: Namespace) -> None:
-        self._url = url
-        self._token = token_of(args)
+        self._address = urlsplit(url).netloc
         # SGLang's /health may generate, which an offloaded server does not survive.
         self._route = "/health" if wants_megatron(args) else "/model_info"
         self._reply: Future[None] | None = None
@@ -43,5 +43,7 @@ class Pinger:
         return self._reply is not None
 
     def _ping(self) -> None:
-        with server_client(self._url, self._token, _REPLY_S) as client:
-            client.get(self._route)
+        """httpx would write each request into the framework's log."""
+        with contextlib.closing(http.client.HTTPConnection(self._address, timeout=_REPLY_S)) as connection:
+            connection.request("GET", self._route)
+            connection.getresponse().read()
