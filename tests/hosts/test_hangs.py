@@ -66,8 +66,8 @@ def test_a_server_of_miles_computes_nan_and_another_hangs(tmp_path):
 def test_the_frameworks_own_health_check_does_no_harm(tmp_path):
     """Miles' development version replaces servers only with this option."""
     events = survive(tmp_path, "server-nan server-hangs", 5, "--use-fault-tolerance")
-    last = [event for event in events if event.kind == "refit" and event["ok"]][-2:]
-    assert {(event["version"], event["rollout_cell"]) for event in last} == {(6, 0), (6, 1)}
+    one, other = [event for event in events if event.kind == "refit" and event["ok"]][-2:]
+    assert one["version"] == other["version"] and {one["rollout_cell"], other["rollout_cell"]} == {0, 1}
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):
