@@ -69,6 +69,36 @@ def test_attention(heads, key, value):
         assert error(out[token], (q[token].float() @ keys.T * key**-0.5).softmax(-1) @ keys[:, :value]) < TOLERANCE
 
 
+def _rope_at_zero(width):
+    return torch.ones(1, width // 2, device="cuda").bfloat16(), torch.zeros(1, width // 2, device="cuda").bfloat16()
+
+
+def _last_place(blocks):
+    """Return the position 0, and the last place of the cache."""
+    return torch.tensor([[0], [blocks * 64 - 1]], device="cuda", dtype=torch.int32).unbind()
+
+
+def test_keys_and_values_are_written_at_the_end_of_a_large_cache():
+    from megatron_rollout.kernels.kv_append import append_kv
+
+    blocks = 2**31 // (2 * 64 * 128) + 2
+    keys, values = (torch.zeros(blocks, 2, 64, 128, device="cuda", dtype=torch.bfloat16).transpose(1, 2) for _ in "kv")
+    q, k, v = random(1, 2, 4, 128), random(1, 2, 128), random(1, 2, 128)
+    append_kv((q, k, v), (keys, values), _rope_at_zero(128), *_last_place(blocks))
+    assert keys[-1, -1].equal(k[0]) and values[-1, -1].equal(v[0])
+
+
+def test_latents_are_written_at_the_end_of_a_large_cache():
+    from megatron_rollout.kernels.kv_append import append_latent
+
+    blocks = 2**31 // (64 * 576) + 2
+    cache = torch.zeros(blocks, 64, 1, 576, device="cuda", dtype=torch.bfloat16)
+    down, norm = random(1, 576), random(512)
+    append_latent(random(1, 4, 64), down, random(1, 4, 576), cache, _rope_at_zero(64), *_last_place(blocks), norm, 1e-6)
+    latent = torch.nn.functional.rms_norm(down[0, :512].float(), [512], norm.float(), 1e-6)
+    assert error(cache[-1, -1, 0, :512], latent) < TOLERANCE and cache[-1, -1, 0, 512:].equal(down[0, 512:])
+
+
 @pytest.mark.real_gpu("real sizes")
 @pytest.mark.parametrize(("total", "here", "hidden", "size"), EXPERTS.values(), ids=EXPERTS)
 def test_experts(total, here, hidden, size):

@@ -27,6 +27,17 @@ _AT_TEMPERATURE_1 = """\
             inside += tl.where(_order(bits) > edge, tl.exp2((_value(bits) - top) * scale), 0.0)
 """
 _GROUPS = "test_devices.py::test_every_kind_of_group_uses_the_own_gpu"
+_COMBINED = "test_combinations.py::test_logprobs_are_about_as_accurate_as_those_of_transformers"
+_SCORE = """\
+        if batch.to_score:
+            self._score_prompts(step, self._all_tokens(hidden) if self.model.post_process else hidden)
+"""
+_SAMPLE = """\
+        self._sample(step, hidden)
+        step.routing = self._recorded(self.forward.routing, len(batch.tokens))
+        step.selections = self._recorded(self.forward.selections, len(batch.tokens))
+        step.done.record()
+"""
 CI_FAULTS = {
     "a group without a device": Fault(
         ("patches/process_groups.py", 'options["device_id"] = device()', "pass"),
@@ -75,6 +86,34 @@ CI_FAULTS = {
     "the queries' norm for keys": Fault(
         ("kernels/kv_append.py", "_norm_and_rotate(key, dims < D, K_NORM,", "_norm_and_rotate(key, dims < D, Q_NORM,"),
         "test_engine_scenarios.py::test_long_shared_prompts_are_as_accurate_as_the_plain_forward[delta]",
+    ),
+    "keys at a 32-bit offset": Fault(
+        ("kernels/kv_append.py", "place = tl.load(PLACES + token).to(tl.int64)\n", "place = tl.load(PLACES + token)\n"),
+        "test_real_shapes.py::test_keys_and_values_are_written_at_the_end_of_a_large_cache",
+        "_append accesses byte",
+    ),
+    "one FP8 scale for all KV heads": Fault(
+        ("kernels/kv_append.py", "place % BLOCK * c_place + kv_head * c_head) // D", "place % BLOCK * c_place) // D"),
+        f"{_COMBINED}[qwen2_moe]",
+    ),
+    "a grammar reads tokens before they arrive": Fault(
+        ("engine/grammar/constraints.py", "        step.done.synchronize()\n", ""),
+        "test_speculation_gpu.py::test_grammars_hold_with_overlapping_steps[options0]",
+        "before it has waited",
+    ),
+    "scores are copied after the step's event": Fault(
+        ("engine/runner.py", _SCORE + _SAMPLE, _SAMPLE + _SCORE),
+        "test_prompt_scores.py::test_prompt_logprobs_are_about_as_accurate_as_those_of_transformers[qwen3]",
+        "before it has waited",
+    ),
+    "the nuclei's stream is on GPU 0": Fault(
+        ("engine/sampler/draws.py", "return torch.cuda.Stream()", "return torch.cuda.Stream(0)"),
+        f"{_COMBINED}[qwen2_moe]",
+        r"0: '\S+/sampler/draws\.py",  # The line that has touched GPU 0.
+    ),
+    "padding tokens write to stale places": Fault(
+        ("engine/forward.py", "padded(batch.places, size, self._padding_place)", "batch.places"),
+        f"{_COMBINED}[qwen2_moe]",
     ),
 }
 
