@@ -3,6 +3,7 @@
 In reading order:
     supervision/          starts, monitors, kills and replaces cells; begin with `fleet`. `relocation` moves them
     membership            heals and quorums
+    member_calls          calls to the cells outside a step
     connectivity          stalled exchanges and cells that are cut off
     train_group, quorum   optimizer steps; votes and commits
     retries               whether an error stays with a cell or follows its samples

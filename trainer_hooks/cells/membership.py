@@ -1,4 +1,4 @@
-"""The membership of one role's trainer cells: healing replacements, forming quorums and calling the live cells."""
+"""The membership of one role's trainer cells: healing replacements and forming quorums."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from weakref import WeakSet
 
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.connectivity import DeadlockWatch, StallWatch, largest_connected, probe_limit_s
-from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
-from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collect
+from trainer_hooks.cells.member_calls import MemberCalls
+from trainer_hooks.cells.quorum import Arbiter
+from trainer_hooks.cells.supervision.calls import Call, Failed
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
-from trainer_hooks.cells.supervision.errors import death_by, first_error, rank_of
+from trainer_hooks.cells.supervision.errors import death_by, rank_of
 from trainer_hooks.cells.supervision.fleet import OF_LINKS, Cell, Fleet, State
 from trainer_hooks.cells.supervision.health import (
     DeathCause,
     DeathKind,
-    death_of,
     first_line,
     is_interrupted,
     is_link_error,
@@ -101,7 +101,7 @@ class Membership(Fleet):
         self._cannot_link: dict[int, set[frozenset[str]]] = {}
         self._is_outage = False  # Whether no pair of several cells could connect, and no cell has healed since.
         self._served: Counter[int] = Counter()
-        self._last_loss: Cell | None = None
+        self._calls = MemberCalls(self)
         super().__init__(
             "trainer",
             range(num_cells),
@@ -132,7 +132,7 @@ class Membership(Fleet):
         if cell.cause is not None and cell.cause.kind in OF_LINKS and cell.cause.may_be_gpu:
             self._cannot_link[cell.index] = self._cannot_link.pop(cell.index, set()) | {self._nodes_of(cell)}
         if cell.ready_at and cell.cause is not None:
-            self._last_loss = cell
+            self._calls.last_loss = cell
         if cell in self.members:
             self._abort(f"cell {cell.index} is dead: {why}")
         self.on_down(cell, why)
@@ -266,7 +266,7 @@ class Membership(Fleet):
             self.heal_replacements()
             self.settle()
             if not self.live:
-                raise self._lost_state()
+                raise self._calls.lost_state()
             with self.changed:
                 missing = self.coming(soon=soon) or self._empty()  # One may have just started.
                 awaited = [] if soon else self._recently_lost()
@@ -275,13 +275,6 @@ class Membership(Fleet):
                 # A try costs nothing while the step would wait for that cell anyway.
                 with self._waiting_for([cell for cell in missing if cell not in awaited]):
                     self.changed.wait(0.5)
-
-    def _lost_state(self) -> NoLiveCells:
-        """Return the error for the loss of the last live cell, with the cause of its death."""
-        message = f"no {self.role} cell holds the run's state any more"
-        if self._last_loss is not None:
-            message += f" (cell {self._last_loss.index} was the last: {self._last_loss.cause})"
-        return NoLiveCells(message)
 
     def _recently_lost(self) -> list[Cell]:
         if not self.replaces:
@@ -416,20 +409,7 @@ class Membership(Fleet):
 
         If a connection breaks, this returns only once the cell answers again or is dead.
         """
-
-        def request(cell: Cell) -> Requests:
-            return {rank: call(cell, actor) for rank, actor in enumerate(cell.actors)}
-
-        results, errors = {}, {}
-        for cell, answers in collect(cells, request, timeout_s, failed=failed, died=self.mark_dead).items():
-            error = first_error(answers)
-            if error is None:
-                results[cell.index] = answers
-            else:
-                errors[cell.index] = error
-            if is_interrupted(error):
-                self.died(cell)
-        return results, errors
+        return self._calls.by_cell(cells, call, timeout_s, failed)
 
     def work(
         self, cells: Sequence[Cell], call: Call, timeout_s: float, *, again: Call | None = None
@@ -440,35 +420,11 @@ class Membership(Fleet):
         counts as a death, and raises NoLiveCells if it takes the last live cell. A cell whose connection breaks gets
         the call `again`, by default the same one.
         """
-        results, failed = self.by_cell(cells, call, timeout_s)
-        for cell in cells:
-            if cell.index not in failed:
-                continue
-            error = failed[cell.index]
-            if is_interrupted(error):
-                results |= self.work([cell], again or call, timeout_s) if cell.alive else {}
-                continue
-            if diagnose(error) != Diagnosis():
-                self.mark_dead(cell, death_by(DeathKind.EXCEPTION, error))
-                if not self.live:
-                    raise self._lost_state() from error
-                continue
-            if cell.cause and cell.cause.kind is DeathKind.EXCEPTION and death_of(error) is None:
-                raise error  # The cell was killed because its other ranks waited for this one.
-            # The error may be the consequence of another rank dying after it had replied.
-            if cell.alive and (len(cell.actors) == 1 or not self.died(cell)):
-                raise error
-        return results
+        return self._calls.work(cells, call, timeout_s, again or call)
 
     def died(self, cell: Cell) -> bool:
         """Ping every rank after a failed call, and return whether the cell is dead."""
-
-        def ping(cell: Cell) -> Requests:
-            return {rank: actor.beat.remote() for rank, actor in enumerate(cell.actors)}
-
-        collect([cell], ping, self.timeouts.attempt_s, failed=lambda *_: None, died=self.mark_dead, repeat=True)
-        self.settle()
-        return not cell.alive
+        return self._calls.died(cell)
 
     def on_all(self, call: Callable[[Any], Any], timeout_s: float) -> dict[int, list[Any]]:
         """Run `call(actor)` on every live cell, and return the survivors' results by cell and rank."""
@@ -482,7 +438,7 @@ class Membership(Fleet):
         while live := self.live:
             if found := self.work(live[:1], lambda _, actor: call(actor), timeout_s):
                 return live[0], found[live[0].index]
-        raise self._lost_state()
+        raise self._calls.lost_state()
 
     def save_on_one(
         self,

@@ -1,0 +1,91 @@
+"""Call the ranks of trainer cells outside a step, and tell a cell's death from an error that any cell would raise."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collect
+from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
+from trainer_hooks.cells.supervision.errors import death_by, first_error
+from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
+from trainer_hooks.cells.supervision.health import DeathKind, death_of, is_interrupted
+
+
+class MemberCalls:
+    """The methods of `Membership` with the same names describe the arguments.
+
+    Attributes:
+        last_loss: The latest cell that has died with the run's state.
+    """
+
+    def __init__(self, fleet: Fleet) -> None:
+        self.last_loss: Cell | None = None
+        self._fleet = fleet
+
+    def lost_state(self) -> NoLiveCells:
+        """Return the error for the loss of the last live cell, with the cause of its death."""
+        message = f"no {self._fleet.role} cell holds the run's state any more"
+        if self.last_loss is not None:
+            message += f" (cell {self.last_loss.index} was the last: {self.last_loss.cause})"
+        return NoLiveCells(message)
+
+    def by_cell(
+        self, cells: Sequence[Cell], call: Call, timeout_s: float, failed: Failed = lambda cell, cause: None
+    ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
+        """Return the results of the cells on which a call has succeeded, and the errors of the others."""
+
+        def request(cell: Cell) -> Requests:
+            return {rank: call(cell, actor) for rank, actor in enumerate(cell.actors)}
+
+        results, errors = {}, {}
+        for cell, answers in collect(cells, request, timeout_s, failed=failed, died=self._fleet.mark_dead).items():
+            error = first_error(answers)
+            if error is None:
+                results[cell.index] = answers
+            else:
+                errors[cell.index] = error
+            if is_interrupted(error):
+                self.died(cell)
+        return results, errors
+
+    def work(self, cells: Sequence[Cell], call: Call, timeout_s: float, again: Call) -> dict[int, list[Any]]:
+        """Return the results of the cells that have survived a call, and raise the errors that are no deaths."""
+        results, failed = self.by_cell(cells, call, timeout_s)
+        for cell in cells:
+            if cell.index not in failed:
+                continue
+            error = failed[cell.index]
+            if is_interrupted(error):
+                if cell.alive:
+                    results |= self.work([cell], again, timeout_s, again)
+                continue
+            if diagnose(error) != Diagnosis():
+                self._fleet.mark_dead(cell, death_by(DeathKind.EXCEPTION, error))
+                if cell.ready_at and not self._fleet.those(State.READY):
+                    raise self.lost_state() from error
+                continue
+            if cell.cause and cell.cause.kind is DeathKind.EXCEPTION and death_of(error) is None:
+                raise error  # The cell was killed because its other ranks waited for this one.
+            # The error may be the consequence of another rank dying after it had replied.
+            if cell.alive and (len(cell.actors) == 1 or not self.died(cell)):
+                raise error
+        return results
+
+    def died(self, cell: Cell) -> bool:
+        """Return whether a cell is dead, once all its ranks have answered a ping or one has died."""
+
+        def ping(cell: Cell) -> Requests:
+            return {rank: actor.beat.remote() for rank, actor in enumerate(cell.actors)}
+
+        collect(
+            [cell],
+            ping,
+            self._fleet.timeouts.attempt_s,
+            failed=lambda *_: None,
+            died=self._fleet.mark_dead,
+            repeat=True,
+        )
+        self._fleet.settle()
+        return not cell.alive
