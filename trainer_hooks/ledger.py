@@ -28,6 +28,8 @@ _CHANCE = 0.001
 _TOGETHER_S = 120.0
 #: Deaths within this many seconds may have one passing cause, so they are no independent events.
 _PASSING_S = 1200.0
+#: A place's deaths are nothing special if the other cells have meanwhile had this share of as many, on average.
+_COMMON = 1 / 3
 #: Seconds after which a move no longer counts, and a place that was unreachable is no longer avoided.
 _MEMORY_S = 24 * 3600.0
 #: Seconds after which a cell that cannot start or link goes back to a place that it has left.
@@ -214,10 +216,18 @@ class Ledger:
             tallies = {other: records[other].tally(self.now, tries=tries) for other in later}
             best = max(tallies, key=lambda other: tallies[other][1] / (tallies[other][0] + 1))
             chance = _chance(count, extent, *tallies[best])
-            if chance < _CHANCE:
+            if chance < _CHANCE and (tries or not self._were_common(owner, records[place])):
                 here, there = records[place].describe(self.now), records[best].describe(self.now)
                 return Verdict(place - best, chance, f"{here} there, against {there} on {records[best].gpus}")
         return None
+
+    def _were_common(self, owner: Owner, record: Record) -> bool:
+        """Return whether the other cells of the owner's role, on other nodes, died nearly as often at the same time."""
+        own = record.own_failures(tries=False)
+        peers = [records for other, records in self.records.items() if other != owner and other[0] == owner[0]]
+        deaths = [one for records in peers for record in records.values() for one in record.failures if not one.is_try]
+        count = sum(own[0].time <= one.time <= own[-1].time and one.nodes.isdisjoint(own[0].nodes) for one in deaths)
+        return count > 0 and count / len(peers) >= _COMMON * len(own)
 
     def _followed(self, records: Sequence[Record], *, tries: bool) -> set[int]:
         """Return the positions of the places from which and to which repeated failures have followed their owner.

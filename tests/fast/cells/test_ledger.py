@@ -145,6 +145,15 @@ def test_failures_that_other_cells_share_are_no_evidence():
     assert ledger.verdict(OWNER, place("a")) is None
 
 
+@pytest.mark.parametrize(("of_other_cell", "is_named"), [(1, True), (4, False)])
+def test_a_place_is_not_named_for_hours_in_which_the_other_cells_failed_in_turn(of_other_cell, is_named):
+    own = [entry(0, "a", "serving"), *crashes("a", range(600, 4200, 600)), entry(3600, "a", "abandoned")]
+    other = [entry(0, "z", "serving", 1), *crashes("z", range(900, 3600, 600)[:of_other_cell], 1)]
+    ledger = Ledger([*sorted(own + other, key=lambda event: event.time), entry(3700, "b", "serving")])
+    ledger.now = 100 * HOUR
+    assert (ledger.verdict(OWNER, place("a")) is not None) == is_named
+
+
 def test_failed_starts_are_counted_in_tries_instead_of_time():
     ledger = Ledger([*(entry(time, "a", "failed") for time in range(6)), entry(9, "b", "serving")])
     ledger.now = 100 * HOUR

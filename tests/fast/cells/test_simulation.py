@@ -124,7 +124,7 @@ REVERTED = {
     "exclude only on evidence": (
         (ledger, "_CHANCE", 1.0),
         {"cell_crashes"},
-        "named as faulty although the spare fails as often",
+        "named as faulty although",
     ),
     "outlast a full disk": ((run, "EventLog", lambda path, **_: EventLog(path)), {"log_full", "kill"}, "No space left"),
     "repeat a change that the router has lost": (

@@ -63,10 +63,10 @@ BUGS = {
         "self._has_trained = True",
         "pass",
     ),
-    "a place is named although the spare fails as often": (
+    "a place is named although the failures have followed the cell": (
         "ledger.py",
-        "if chance < _CHANCE:",
-        "if True:",
+        "if at in self._followed(list(records.values()), tries=tries):",
+        "if False:",
         "cell_crashes",
     ),
     "the smallest connected part goes on": (

@@ -55,7 +55,7 @@ class RecoveryRules:
         self._started_at = {}
         self._down_since = {}
         #: By cell, how often it was killed for an error in this batch.
-        self._errors = Counter()
+        self.errors_in_batch = Counter()
         self._failed_servers = set()
         self._versions_sent = self._earlier_versions = self._versions_sent if resumes else 0
 
@@ -109,7 +109,7 @@ class RecoveryRules:
             self._down_since.setdefault(event["cell"], kernel.now())
         if event.kind == "cell_dead" and event["side"] == "trainer":
             self.note_failure(owner)
-            self._errors[event["cell"]] += event["cause"] in ("exception", "non_finite_gradients")
+            self.errors_in_batch[event["cell"]] += event["cause"] in ("exception", "non_finite_gradients")
         elif event.kind == "place" and event["side"] == "rollout" and event["outcome"] == "failed":
             self._failed_servers.add(event["cell"])
         elif event.kind == "cell_given_up" and event["side"] == "rollout":
@@ -145,17 +145,26 @@ class RecoveryRules:
         if not any(fault.kind == "suspend" for fault in self.plan.faults):
             since = kernel.now() - self.plan.args(self.world.storage).cell_start_timeout
             early = [cell for cell in missing if self._down_since.get(cell, -math.inf) > since + 1.0]
-            early = [cell for cell in early if self._errors[cell] < 2]  # One that fails again stays out of the batch.
+            early = [
+                cell for cell in early if self.errors_in_batch[cell] < 2
+            ]  # One that fails again stays out of the batch.
             self._violate_if(early, f"a step does not wait for the cells {early} for the documented time")
 
     def _check_control(self, owner, places):
-        """Some later place must have failed less than half as often as the one that is named."""
+        """Some later place must have failed less than half as often as the one that is named.
+
+        And the failures must not have followed the owner to the next place, whatever has happened since.
+        """
         stays = self._stays[owner]
         ends = [stay.since for stay in stays[1:]] + [kernel.now()]
         rates = [stay.failures / max(1.0, end - stay.since) for stay, end in zip(stays, ends, strict=True)]
         named = [at for at, stay in enumerate(stays) if not places.isdisjoint(stay.places)]
         has_control = any(2 * rate < rates[at] for at in named for rate in rates[at + 1 :])
         self._violate_if(named and not has_control, "GPUs are named as faulty although the spare fails as often")
+        has_followed = sum(stay.failures > 2 for stay in stays) > 1
+        self._violate_if(
+            named and has_followed, "GPUs are named as faulty although the failures have followed the cell"
+        )
 
     def count_verdicts(self, events):
         """Count what the log names as faulty at the end of the calm day."""
@@ -196,7 +205,7 @@ class RecoveryRules:
             self._fault_ends = kernel.now() + fault.delay_s + fault.duration_s
 
     def note_training(self, seconds):
-        self._errors.clear()
+        self.errors_in_batch.clear()
         if self._trained_at is not None:
             self._period_s = max(self._period_s, kernel.now() - self._trained_at)
         self._trained_at = kernel.now()

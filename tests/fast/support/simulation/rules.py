@@ -125,6 +125,9 @@ class Rules:
                 return not is_last and self._is_cut_off(state)
             case "node_lost":
                 return not is_last and "lost or excluded" in cause.detail and self._has_moved(state)
+        has_bad_sample = world.bad_row is not None or world.bad_input is not None
+        if has_bad_sample and world.recovery.errors_in_batch[state.index] > 1:
+            return not is_last  # A replacement that fails stays out of the batch, even if its share is to blame.
         if "sending weights" in cause.detail:
             return not is_last and state.lies_on("server_pushes_fail")
         return "InjectedError" in cause.detail
