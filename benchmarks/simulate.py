@@ -16,7 +16,8 @@ Every schedule then goes on for a calm day, in which the clock skips the time be
 its full size, unless a GPU is broken and has no spare. Training may have ended only for bad samples, with its restarts used
 up, or without a checkpoint. A start, a first weight update or a write that fails may end the run, as it does without cells.
 
-The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s.
+The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s. Nine
+schedules in ten skip the polls of the servers while all of those are well.
 
 The simulation does not cover the critic, resuming on fewer GPUs, the built-in trainer's loop, the frameworks' own code,
 or what ranks do with tensors, such as the checkpoint's record and the weights of padding.

@@ -37,6 +37,8 @@ _TRIES = 3
 #: Failures of a quorum's links after which its cells are probed in pairs, and after which it shrinks in any case.
 _PROBE_AFTER = 2
 _SHRINK_AFTER = 4
+#: Seconds between two looks at the clock while a step waits for replacements. Any news ends such a pause.
+_POLL_S = 0.5
 
 
 def last_result(cell: Cell, actor: Any) -> Any:
@@ -274,7 +276,7 @@ class Membership(Fleet):
                     return
                 # A try costs nothing while the step would wait for that cell anyway.
                 with self._waiting_for([cell for cell in missing if cell not in awaited]):
-                    self.changed.wait(0.5)
+                    self.changed.wait(_POLL_S)
 
     def _recently_lost(self) -> list[Cell]:
         if not self.replaces:

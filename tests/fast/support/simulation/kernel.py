@@ -14,6 +14,10 @@ PREEMPTION = 0.1
 #: A schedule in which so many threads run without the clock advancing is spinning.
 MAX_SWITCHES_PER_INSTANT = 200_000
 
+#: The threads that only poll the servers, and how rarely they do so while `Kernel.is_quiet()`.
+POLLING = "server-supervisor", "server-pool", "manager-watch"
+DOZE_S = 600.0
+
 #: The running kernel. The product's modules are patched once for many schedules.
 current = None
 
@@ -51,6 +55,9 @@ class Kernel:
         self.stopped = False
         #: The first exception that ended a thread.
         self.error = None
+        #: Returns whether the polls of the servers can find nothing new. Only a callback or `end_doze` may change that.
+        self.is_quiet = lambda: False
+        self._dozing = []
         self._ready = []
         self._timers = []
         self._order = itertools.count()
@@ -83,6 +90,18 @@ class Kernel:
             due = self.now + max(timeout_s, 0.0) + 1e-6
             heapq.heappush(self._timers, (due, next(self._order), task, task.wakeups))
         self._scheduler.switch()
+
+    def poll(self, waiters, timeout_s):
+        """Like `block`, but skip the polls that can find nothing."""
+        if self.task.local.get("polls") and self.is_quiet():
+            self.block([waiters, self._dozing], DOZE_S)
+        else:
+            self.block([waiters], timeout_s)
+
+    def end_doze(self):
+        """Let the threads that skip their polls go on, unless all is still quiet."""
+        if self._dozing and not self.is_quiet():
+            self.wake(self._dozing)
 
     def wake(self, waiters):
         for task, wakeups in waiters:
@@ -124,6 +143,7 @@ class Kernel:
                 switches = 0
                 if wakeups is None:
                     target()
+                    self.end_doze()
                 else:
                     self.wake([(target, wakeups)])
             else:
@@ -270,7 +290,7 @@ class Event:
 
     def wait(self, timeout=None):
         if not self._is_set:
-            current.block([self._waiters], timeout)
+            current.poll(self._waiters, timeout)
         return self._is_set or timeout is None
 
 
@@ -292,12 +312,13 @@ class Queue:
 class Thread:
     def __init__(self, target=None, args=(), name="", daemon=False):
         self._work = lambda: target(*args)
+        self._name = name
         self._started = False
         self._ended = Future()
 
     def start(self):
         def work():
-            current.task.local["thread"] = self
+            current.task.local.update(thread=self, polls=self._name in POLLING)
             self._work()
             self._ended.finish()
 

@@ -54,7 +54,7 @@ def _common(kind, hours, *, step_s=120.0, wait=False, period_s=0.0, target=0.99,
     """A fault that begins in the fourth rollout. Rollouts generate for 300 s and train for `step_s` seconds."""
     plan = _plan(Fault(kind, "generate", 3, 1.0, 3600.0 * hours, target, period_s), **layout)
     plan.options.update(on_cell_failure="wait" if wait else "continue", **RARE_HEARTBEATS)
-    return replace(plan, step_s=step_s, samples_per_step=8 * plan.cells, watched_s=3600.0 * hours)
+    return replace(plan, step_s=step_s, samples_per_step=8 * plan.cells, watched_s=3600.0 * hours, skips_polls=True)
 
 
 #: Faults whose cause is not one node's hardware.

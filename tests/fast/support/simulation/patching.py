@@ -16,6 +16,7 @@ from megatron_rollout import ray_utils
 from megatron_rollout.threads import Threads
 from simulation import cluster, kernel, ranks, servers
 from trainer_hooks import log, run_base
+from trainer_hooks.cells import membership
 from trainer_hooks.cells.ranks import rank
 from trainer_hooks.cells.supervision import health, remote_exits, stacks, writes
 from trainer_hooks.cells.supervision.fleet import Fleet
@@ -105,6 +106,7 @@ def simulated(verbose=False):
             service_module, LinkServer=lambda service, *_: SimpleNamespace(link=service), hold_requests=lambda _: None
         )
         replace(service_module, ActorServer=servers.Server, _ROUND_S=3.0)
+        replace(membership, _POLL_S=10.0)
         replace(pool, _POLL_S=5.0)
         replace(supervisor, _COPY_S=100.0)
         for module in (Fleet.__module__, service_module.__name__, pool.__name__):

@@ -108,6 +108,8 @@ class Plan:
     replaces_gpus: bool = True
     #: For how long the run goes on once it is back at its full size after the last fault.
     calm_s: float = 24 * 3600.0
+    #: Whether the servers are polled only while there is something to find. The first poll then follows a fault at once.
+    skips_polls: bool = False
     _weights: list = field(default_factory=lambda: [INITIAL_WEIGHTS], init=False, repr=False)
 
     @property
@@ -249,6 +251,7 @@ def _draw(seed):
         faults=tuple(faults),
         overlaps=not colocate and rng.random() < 0.4,
         independent_senders=colocate or seed % 3 > 0,
+        skips_polls=mode > 0.1,
     )
     if 0.5 < mode < 0.5 + _CAUSES and 1 < cells <= 16:
         return _with_cause(plan, rng)

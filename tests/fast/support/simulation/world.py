@@ -62,6 +62,8 @@ class World:
         self.recovery = RecoveryRules(self)
         self.rules = Rules(self)
         self.kernel = kernel.Kernel(random.Random(seed))
+        if plan.skips_polls:
+            self.kernel.is_quiet = self._servers_are_quiet
         self.storage = Storage(root)
         nodes = math.ceil(plan.gpus / plan.gpus_per_node) + plan.spare_nodes
         self.cluster = cluster.Cluster(nodes, plan.gpus_per_node, self.rules.check_kill)
@@ -102,6 +104,20 @@ class World:
     @property
     def phase(self):
         return self._phase
+
+    def _servers_are_quiet(self):
+        if self.servers is None or self.group is None or self._phase not in ("generate", "train", "save"):
+            return False
+        router = self.servers.router
+        if router.killed or router.paused_until > kernel.now() or not self.supervisor.routing.settled:
+            return False
+        return all(
+            one.joined
+            and one.alive
+            and one.url in router.workers
+            and not (one.hangs or one.computes_nan or one.is_stale)
+            for one in self.servers.processes
+        )
 
     # The script, the launcher and the operator.
 
@@ -183,7 +199,7 @@ class World:
             error, SystemExit
         ):  # The launcher has said why, and the operator removes a cause that would recur.
             self.bad_row = self.bad_input = None
-            if all(state.has_faulty_gpu for state in self.cell_states.values()):
+            if "has had GPUs" in str(error) or all(state.has_faulty_gpu for state in self.cell_states.values()):
                 self._repair()
         if isinstance(error, ConfigError | SystemExit):
             return self.storage.newest is None or self.storage.has("absent") or self._log_was_behind
@@ -203,7 +219,9 @@ class World:
     def _repair(self):
         """Do what an operator does after a run has ended."""
         self.bad_row = self.bad_input = None
-        for node in self.cluster.machines:
+        for node in list(self.cluster.machines):
+            for _ in range(self.plan.nodes_per_cell if node.faulty else 0):  # The run may have excluded its GPUs.
+                self.cluster.add_node()
             node.repair()
         return True
 
@@ -318,6 +336,7 @@ class World:
     def _enter(self, phase):
         """Begin a phase of the script, and schedule the faults that belong to it."""
         self._phase = phase
+        self.kernel.end_doze()
         self.rules.note_phase()
         self.recovery.check_return()
         due = [fault for fault in self._unfired if (fault.phase, fault.occurrence) == (phase, self._phases[phase])]
