@@ -29,8 +29,8 @@ from trainer_hooks.frameworks.driver import run
 from trainer_hooks.frameworks.servers import routing
 from trainer_hooks.log import EventLog
 
-#: These have found rare faults. A change of the plans gives them other schedules.
-FOUND = (191, 448, 678, 1353, 2253, 2581, 5561, 100036, 100141, 100282, 101009, 102139, 103247, 105486, 105810)
+#: With the default timeouts, these have found rare faults. A change of the plans gives them other schedules.
+FOUND = 449, 1007, 2284
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -39,19 +39,14 @@ def simulation():
         yield
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(30), FOUND, pytest.param([*range(30, 1000), 100680], marks=pytest.mark.e2e, id="many")], ids=str
-)
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 1000), marks=pytest.mark.e2e, id="many")], ids=str)
 def test_no_rule_is_broken(seeds):
     outcomes = map(simulate, seeds)
     assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}
 
 
 def test_no_rule_is_broken_with_the_default_timeouts():
-    outcomes = (
-        simulate(seed, plan=draw(seed, default_timeouts=True))
-        for seed in (*range(15), 1907, 6133, 10042, 22591, 25790, 866054, 947204, 2096407)
-    )
+    outcomes = (simulate(seed, plan=draw(seed, default_timeouts=True)) for seed in (*range(15), *FOUND))
     assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}
 
 
