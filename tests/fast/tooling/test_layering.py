@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 LAYERS = {
     "megatron_rollout": [
         "seeds reasoning_tags lazy_exports patches types device directories ray_utils threads tracing "
-        "fault_injection process flags version",
+        "fault_injection process stacks flags version",
         "distributed placement",
         "config engine_config partitioning sharding packing",
         "kernels",
