@@ -178,7 +178,7 @@ class Runtime(RunBase[ModelGroup]):
             relocation=self.relocation,
             log=self.log,
         )
-        started.callback(self.fleet.close)
+        started.callback(self.fleet.shutdown)
 
     def _start_generation(self, make: Callable[[int], list[Any]], started: ExitStack) -> None:
         """Start the rollout cells on the actors that `make(cell)` returns."""
