@@ -9,6 +9,7 @@ train actor.
 
 import importlib
 import importlib.machinery
+import inspect
 import json
 import sys
 import traceback
@@ -28,7 +29,7 @@ from trainer_hooks.doctor.framework_names import read_record, recorded_names  # 
 
 
 def _module_name(file):
-    return file.removesuffix(".py").replace("/", ".")
+    return file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
 def _classes(owner):
@@ -46,10 +47,13 @@ def _remove(removed):
             assert holders, f"the tested {FRAMEWORK} has no {name} in {file}"
             for owner in holders:
                 delattr(owner, member)
+                if inspect.isabstract(owner):  # The later release has merged it with its subclasses.
+                    owner.__abstractmethods__ = frozenset()
     modules = [_module_name(file) for file in removed["files"]]
     for name in modules:
         parent, _, child = name.rpartition(".")
-        vars(importlib.import_module(parent)).pop(child, None)
+        if parent in sys.modules:
+            vars(sys.modules[parent]).pop(child, None)
         sys.modules.pop(name, None)
 
     def find_spec(name, *_):
