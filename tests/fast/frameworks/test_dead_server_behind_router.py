@@ -110,7 +110,7 @@ class ServingCluster:
     def _updatable_server(self):
         return self.servers["default"]
 
-    def dispose(self):
+    def dispose(self, timeout=None):
         self.router.kill()
         self.router.join()
 
@@ -129,7 +129,7 @@ def cluster(monkeypatch):
             wait_for(lambda: made._service.policy.routing.settled)
             yield made
         finally:
-            made.dispose()
+            made.dispose(60.0)
     finally:
         ray.shutdown()
 

@@ -51,9 +51,10 @@ class WatchingManager:
             super().__init__(args, *more, **named)  # type: ignore[call-arg]
         self._service = ServerService(self, self._layout, routers, self._restarts_servers, began)  # type: ignore[arg-type]
 
-    def dispose(self) -> None:
-        self._service.close()
-        super().dispose()  # type: ignore[misc]
+    def dispose(self, *given: object, **named: object) -> None:
+        if hasattr(self, "_service"):  # slime 0.4.0 also disposes of a start that has failed.
+            self._service.close()
+        super().dispose(*given, **named)  # type: ignore[misc]
 
 
 class SupervisingManager(WatchingManager):
