@@ -8,17 +8,19 @@ import pytest
 from framework_runs import LIMIT_S, running
 
 from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
 from trainer_hooks.log import read_events
 
 pytestmark = pytest.mark.timeout(5 * LIMIT_S)
 #: The run ends in its third rollout, with checkpoints of the first two.
 INTERRUPTED = "--enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:0@2 --max-run-restarts 0"
+SCRIPT = f"--script {Path(__file__).parent / 'support/miles_rl_train.py'}" if PACKAGED else ""
 
 
 def launch(job, directory, name, more=""):
     """Run the experiment `name`, and return its exit status and its output."""
     options = f"""--num-rollout 3 --num-trainer-cells 1 --output-dir {directory}/{name} --save {directory}/save
-        --save-interval 1 --disable-rollout-global-dataset {more}"""
+        --save-interval 1 --disable-rollout-global-dataset {SCRIPT} {more}"""
     with running(job, log := directory / "log", *options.split()) as run:
         return run.wait(LIMIT_S), log.read_text()
 
