@@ -96,7 +96,7 @@ def add_slow_schedules(seeds: Sequence[int], earlier: Mapping[str, Any]) -> dict
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--hangs", type=int, default=2, metavar="SEEDS", help="Seeds for each hang; 0 leaves them out")
+    parser.add_argument("--hangs", type=int, default=1, metavar="SEEDS", help="Seeds for each hang; 0 leaves them out")
     parser.add_argument("--slow", type=int, default=2000, metavar="SCHEDULES", help="Fault-free schedules in all")
     parser.add_argument("--quick", action="store_true", help="One seed for each hang, rare heartbeats and 20 schedules")
     parser.add_argument("--output", type=Path, help="A JSON file to update")

@@ -276,6 +276,8 @@ class TimedWorld(World):
         finally:
             self.kernel.close()
             self.storage.close_all()
+        if isinstance(error, KeyboardInterrupt):  # The kernel has caught it in one of its threads.
+            raise error
         if error is not None:
             return f"{type(error).__name__}: {error}", events
         if not self.finished:
