@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import faulthandler
 import functools
 import os
@@ -29,6 +30,7 @@ _COMPILERS = (
 )
 _DUMP_SIGNAL = signal.SIGUSR2
 _DUMP_S = 1.0
+_MFD_CLOEXEC = 1
 _MOST_CHARACTERS = 16384
 
 
@@ -52,7 +54,10 @@ class StackFile(NamedTuple):
 @functools.cache
 def offer_stacks() -> StackFile:
     """Let other processes on this node call `take_stacks`. That needs no GIL, so it works in a hung process."""
-    descriptor = os.memfd_create("stacks")
+    # A Python that was built for an old glibc, as conda's and uv's are, may lack `os.memfd_create`.
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"stacks", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "cannot create a file in memory for the stacks")
     faulthandler.register(_DUMP_SIGNAL, descriptor, all_threads=True)
     return StackFile(os.getpid(), descriptor)
 

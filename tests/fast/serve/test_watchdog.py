@@ -1,6 +1,8 @@
 """The watchdog's limits on a virtual clock, and the signal that begins a drain."""
 
 import signal
+import subprocess
+import sys
 
 import pytest
 
@@ -76,3 +78,17 @@ def test_only_the_first_sigterm_asks_for_a_drain(catch):
             assert len(ends) == 2 - catch
     finally:
         signal.signal(signal.SIGTERM, before)
+
+
+def test_stacks_are_offered_by_a_python_that_lacks_memfd_create():
+    program = """
+import os, signal
+vars(os).pop("memfd_create", None)
+from megatron_rollout.stacks import offer_stacks
+file = offer_stacks()
+signal.raise_signal(signal.SIGUSR2)
+path = f"/proc/self/fd/{file.descriptor}"
+print(os.get_inheritable(file.descriptor), os.readlink(path), open(path).read())
+"""
+    said = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=120)
+    assert said.startswith("False /memfd:stacks") and "line 6 in <module>" in said
