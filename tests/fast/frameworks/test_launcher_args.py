@@ -285,11 +285,20 @@ def test_slimes_engines_are_checked_whoever_owns_them(newer, external, owner, mo
     monkeypatch.setattr(slime, "is_v0_4", lambda: newer)
     monkeypatch.setattr(slime.importlib.util, "find_spec", lambda name: None)
     for launcher in (slime, v0_4):
-        monkeypatch.setattr(launcher, "derive_actor", lambda module, name, derive: derived.append(name))
+        monkeypatch.setattr(launcher, "derive_actor", lambda module, name, derive: derived.append((name, derive)))
     args = Namespace(rollout_external=external, deterministic=True, sglang_ep_size=8)
     slime.FRAMEWORK.for_installed_version().use_servers(args)
-    assert set(derived) == {owner}
+    assert [name for name, derive in derived if derive is slime.with_megatron_servers] == [owner]
     assert args.sglang_enable_deterministic_inference and args.sglang_ep_size == 1
+
+
+def test_streams_are_retried_in_the_manager_of_slime_0_4(monkeypatch):
+    derived, calls = {}, []
+    monkeypatch.setattr(v0_4, "derive_actor", lambda module, name, derive: derived.update({name: derive}))
+    monkeypatch.setattr(v0_4, "retry_streams", lambda: calls.append("retries"))
+    v0_4.adapt(slime.FRAMEWORK).use_servers(Namespace(rollout_external=False, deterministic=False))
+    derived["RolloutManager"](type("Manager", (), {"__init__": lambda _: calls.append("loads the function")}))()
+    assert calls == ["retries", "loads the function"]
 
 
 def test_the_framework_can_still_be_passed_as_host():

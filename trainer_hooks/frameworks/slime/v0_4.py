@@ -13,6 +13,7 @@ from dataclasses import replace
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor
 from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
+from trainer_hooks.frameworks.slime.request_migration import retry_streams
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
 
 
@@ -40,7 +41,19 @@ def _use_servers(args: Namespace) -> None:
         derive_actor("slime.ray.rollout", "RolloutManager", with_megatron_servers)
     else:
         watch_servers()
+        derive_actor("slime.ray.rollout", "RolloutManager", _with_stream_retries)
         derive_actor("slime.ray.serving", "ServingCluster", with_megatron_servers)
+
+
+def _with_stream_retries(manager: type) -> type:
+    """The rollout functions run in the manager, although it does not start the servers."""
+
+    class RetriesStreams(manager):
+        def __init__(self, *given: object, **named: object) -> None:
+            retry_streams()
+            super().__init__(*given, **named)
+
+    return RetriesStreams
 
 
 def watch_servers() -> None:
