@@ -37,9 +37,9 @@ def read_record(version: str) -> dict[str, Any]:
 
 
 def recorded_names(version: str) -> Names:
-    """Return the names that we use in a version. One that has never run is recorded as its differences from another."""
+    """Return the names that we use in a version. A record without a list of them gives its differences from another."""
     record = read_record(version)
-    if "like" not in record:
+    if "names" in record:
         return dict(record["names"])
     removed = record["removed"]
     names: Names = {}
