@@ -176,6 +176,7 @@ def test_a_resume_with_delays_and_deaths_changes_no_bit(tmp_path, interpreted_se
     options += f""" --custom-rm-path {__name__}.reward_with_delays --save-hf {tmp_path}/disturbed-{{rollout_id}}
         --inject-fault generate:SIGKILL:rollout:1@2 --inject-fault before_vote:SIGKILL:trainer:1@3
         --inject-fault generate:SIGKILL:rollout:0@3 --inject-fault generate:SIGKILL:rollout:1@3"""
+    options += " --router-policy round_robin"  # A server dies only once it gets a request.
     disturbed = train(tmp_path, options, launched.PYTHON)[len(calm) :]
     assert [event["lost_rollouts"] for event in disturbed if event.kind == "restored"] == [[2, 3, 4]]
     assert sorted(event["side"] for event in disturbed if event.kind == "cell_dead") == [*["rollout"] * 3, "trainer"]
