@@ -184,8 +184,9 @@ def _with_and_without(rank, world, checkpoint, size, rewrite, options, margin=1)
     found = []
     for setting in ({}, {"max_hold_steps": 0}):
         engine = _engine(checkpoint, size, **options, **setting)
-        if size:  # Contexts as short as these would not be worth so small a batch.
+        if size:  # Contexts as short as these would not be worth so small a batch, which also waits for the tools.
             engine.scheduler._rule.costs = StepCosts(1)
+            engine.scheduler._turns.gap_work = lambda share: 0
         with mock.patch.object(conversations, "_MARGIN", margin):
             found.append(_run_agents(AsTheLeader(engine) if world > 1 else engine, 24 * world, rewrite=rewrite))
     return found
