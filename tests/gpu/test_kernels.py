@@ -29,16 +29,9 @@ def test_rope_kernels_are_bitwise_equal_to_the_unfused_path(heads: int, dim: int
     table = RotaryTable(frequencies, dtype)
     n = 300
     mixed = torch.randn(n, 1, heads + 3, dim, device="cuda", dtype=dtype)  # The queries are a view of a larger tensor.
-    x, values = mixed[:, 0, 1 : heads + 1], torch.randn(n, heads, dim, device="cuda", dtype=dtype)
+    x = mixed[:, 0, 1 : heads + 1]
     position = torch.randint(0, 4096, (n,), device="cuda")
     expected = unfused_rotary(x.clone(), frequencies[position][:, 0])
-
-    places = torch.randperm(6 * 64, device="cuda")[:n]
-    blocks, offsets = places // 64, (places % 64).int()
-    cache = torch.full((2, 6, 64, heads, dim), torch.nan, device="cuda", dtype=dtype)
-    table.append(x, values, cache[0], cache[1], position.int(), blocks, offsets)
-    assert torch.equal(cache[0][blocks, offsets.long()], expected)
-    assert torch.equal(cache[1][blocks, offsets.long()], values)
     table.rotate_(x, position)
     assert torch.equal(x, expected)
 

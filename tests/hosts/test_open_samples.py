@@ -292,11 +292,11 @@ def test_the_surplus_that_5eb94af_saved_does_not_enlarge_a_batch_without_the_fil
 def test_open_rollouts_are_trained_when_no_prompt_can_run_ahead(start, tmp_path):
     saved = unpack("ahead", tmp_path)
     run = start(AHEAD, "ahead").resume(1)
-    with pytest.warns(DeprecationWarning):
-        lengths = run.source.rollouts.lengths
-    assert (
-        lengths == pickle.loads((tmp_path / "ahead/rollout/open_samples_1.pickle").read_bytes())["rollouts"]["lengths"]
-    )
+    stored = pickle.loads((tmp_path / "ahead/rollout/open_samples_1.pickle").read_bytes())["rollouts"]["lengths"]
+    rollouts = run.source.rollouts
+    for groups, steps in zip(rollouts.groups, stored, strict=True):
+        histories = [rollouts.history[str(sample.index)] for sample in chain(*groups)]
+        assert [list(step) for step in zip(*histories, strict=True)] == steps
     for prompt in run.source.dataset.samples:
         prompt.generate_function_path = f"{no_gpu.FRAMEWORK}.rollout.sglang_rollout.generate"
     assert [row[0] // 4 for batch in run.rollouts(2, 5) for row in batch[::4]] == [*sorted(saved), 16, 17, 18, 19]
