@@ -263,7 +263,7 @@ class Scenarios(GatedRun):
         expect("cells and engines", self._in_service(), (2, 2))
         expect("rolled back", [event["lost_rollouts"] for event in self._events("restored")], [[]])
 
-    def _lose_everything(self, victims: Callable[[], list[int]], how: int = signal.SIGKILL) -> None:
+    def _lose_everything(self, victims: Callable[[], list[int]], how: signal.Signals = signal.SIGKILL) -> None:
         """Kill or stop processes one rollout after a checkpoint, so that this rollout has to be trained again."""
         self._advance(3)
         lost, processes, pids = self.rollout - 1, self._nodes.job_processes(), victims()

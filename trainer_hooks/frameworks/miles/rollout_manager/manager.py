@@ -31,6 +31,8 @@ class _ReleaseLayout(GroupLayout):
 
     def store(self, group: ServerGroup, span: slice, actors: Sequence[ActorHandle | None]) -> None:
         for entry, actor in zip(group.all_engines[span], actors, strict=True):
+            if actor is not None and entry.is_allocated and entry.actor_handle == actor:
+                continue  # Miles may still be starting it, and marks it as alive itself.
             entry.mark_stopped()
             if actor is not None:
                 entry.mark_allocated_uninitialized(actor)
