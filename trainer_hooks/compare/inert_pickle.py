@@ -57,7 +57,7 @@ def load(path: Path) -> Any:
         with zipfile.ZipFile(path) as archive:
             (name,) = [name for name in archive.namelist() if name.endswith("/data.pkl")]
             with archive.open(name) as member:
-                return _Unpickler(io.BufferedReader(member, _BUFFER)).load()  # type: ignore[type-var]
+                return _Unpickler(io.BufferedReader(member, _BUFFER)).load()  # type: ignore[arg-type]
     except OSError:
         raise
     except Exception as error:  # A damaged pickle can raise almost anything.

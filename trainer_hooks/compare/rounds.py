@@ -244,8 +244,9 @@ class Comparison:
         progress = asyncio.create_task(show_progress())
         try:
             async with asyncio.timeout(limit_s):
-                options = dict(concurrency=engine.concurrency, keep=SCORED_SAMPLES, into=replay)
-                await client.replay(episodes, self.settings.sampling, **options)
+                await client.replay(
+                    episodes, self.settings.sampling, concurrency=engine.concurrency, keep=SCORED_SAMPLES, into=replay
+                )
         except TimeoutError:
             self._budget.after_overrun(limit_s or 0.0)
             self._tell(
