@@ -13,7 +13,6 @@ import argparse
 import asyncio
 import difflib
 import functools
-import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -24,7 +23,7 @@ from trainer_hooks.arguments import amount
 from trainer_hooks.compare.client import ServerError
 from trainer_hooks.compare.engines import Options, add_server_options, by_name, engines_of, is_passed_on, out_of_range
 from trainer_hooks.compare.recording import read_recording
-from trainer_hooks.compare.report import gpus_here, report_of, summary
+from trainer_hooks.compare.report import gpus_here, report_of, shared_text, summary
 from trainer_hooks.compare.rounds import Comparison, Settings
 from trainer_hooks.failures import needed_directory, reject, reject_usage
 
@@ -95,7 +94,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with needed_directory("--report", args.report.parent):
             args.report.parent.mkdir(parents=True, exist_ok=True)
-            args.report.write_text(json.dumps(report, indent=1) + "\n")
+            args.report.write_text(shared_text(report))
     except OSError as error:
         return reject(error)
     print(f"The report is in {args.report}.", file=sys.stderr)

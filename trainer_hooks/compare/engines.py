@@ -22,8 +22,12 @@ _ROUTER_FLAGS = (
     *("--balance-abs-threshold", "10", "--balance-rel-threshold", "1.2", "--request-timeout-secs", "14400"),
     *("--disable-circuit-breaker", "--disable-health-check"),
 )
-#: The starts of options that say where a run's servers listen and who may call them.
-_ABOUT_ADDRESSES = ("--sglang-router-", "--sglang-host", "--sglang-api-key", "--sglang-admin-api-key")
+#: The starts of options that say where a run's servers listen or store data, and who may call them.
+_ABOUT_ADDRESSES = (
+    *("--sglang-router-", "--sglang-host", "--sglang-api-key", "--sglang-admin-api-key", "--sglang-ssl-"),
+    *("--router-api-key", "--router-control-plane-", "--router-tls-", "--router-client-", "--router-prometheus-"),
+    *("--router-history-backend", "--router-oracle-", "--router-postgres-", "--router-redis-"),
+)
 _SEVERAL_KINDS_OF_SERVERS = ("--sglang-config", "--prefill-num-servers")
 
 #: Options by name, each with its values.

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import platform
+import re
 import shlex
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,6 +25,7 @@ _SERVER_FACTS = ("backend", "version", "plugin_version", "dtype", "tp_size", "pp
 #: A logprob difference is beyond rounding if it exceeds both this multiple of the engines' own and this value.
 _ROUNDING_FACTOR = 3.0
 _LEAST_DIFFERENCE = 1e-3
+_ABSOLUTE_PATH = re.compile(r"""(?<=[\s"'=])/[^\s"'\\]+""")
 
 
 def gpus_here() -> list[str]:
@@ -68,6 +71,13 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
         "versions": {"megatron-rollout": __version__, "python": platform.python_version()},
         "hardware": {"gpus": list(gpus), "cores": len(os.sched_getaffinity(0)), "architecture": platform.machine()},
     }
+
+
+def shared_text(report: Mapping[str, Any]) -> str:
+    """Return the report as JSON, with PATH1, PATH2 and so on in place of the paths in its options."""
+    names: dict[str, str] = {}
+    text = json.dumps(report, indent=1) + "\n"
+    return _ABSOLUTE_PATH.sub(lambda path: names.setdefault(path[0], f"PATH{len(names) + 1}"), text)
 
 
 def _engine_entry(comparison: Comparison, engine: Engine, times: Mapping[str, Sequence[float]]) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from dist_utils import wait_for
 from megatron_rollout.serve.args import parser as server_parser
 from trainer_hooks.compare.cli import main, parser
 from trainer_hooks.compare.engines import by_name, engines_of
+from trainer_hooks.compare.report import shared_text
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 
@@ -40,6 +41,16 @@ def test_each_engine_gets_the_scripts_options_and_a_variant_changes_only_its_own
         "--sglang-mem-fraction-static 0.8 --sglang-cuda-graph-bs 1 2 --router-policy round_robin "
         "--rollout-max-requests 64 --rollout-drafts"
     )
+
+
+def test_keys_and_paths_of_the_script_stay_out_of_the_report():
+    script = """--router-api-key SECRET --sglang-ssl-keyfile-password SECRET --router-prometheus-host 0.0.0.0
+        --rollout-python /home/me/python --sglang-chat-template /home/me/chat.jinja"""
+    both = engines(*script.split())
+    assert not both[0].router_flags and "SECRET" not in both[0].flags
+    shared = shared_text({one.name: " ".join(one.script_options) for one in both})
+    assert "SECRET" not in shared and "/home" not in shared
+    assert "--rollout-python PATH2" in shared and shared.count("--sglang-chat-template PATH1") == 2
 
 
 @pytest.mark.parametrize(
