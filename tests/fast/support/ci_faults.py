@@ -113,7 +113,7 @@ CI_FAULTS = {
     ),
     "padding tokens write to stale places": Fault(
         ("engine/forward.py", "padded(batch.places, size, self._padding_place)", "batch.places"),
-        f"{_COMBINED}[qwen2_moe]",
+        "test_random_features.py::test_requests_do_not_affect_each_other[4-2]",
     ),
 }
 
