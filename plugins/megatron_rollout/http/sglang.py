@@ -57,7 +57,7 @@ class SGLangSampling(SamplingFields):
 
 
 class RoutingReplayFields(RequestModel):
-    """The fields of routing and indexer replay. Records are returned by default, as sglang-router 0.3.2 drops these."""
+    """The fields of routing and indexer replay. A response has records by default, as sglang-router 0.3.2 drops these."""
 
     return_routed_experts: bool | None = None
     routed_experts_start_len: int = 0
@@ -276,6 +276,11 @@ def _reply(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str,
     return reply | {"prompt_token_ids": sample.request.prompt_ids} if asked.return_prompt_token_ids else reply
 
 
+def _wants_record(asked: bool | None, output: GenerationOutput) -> bool:
+    """Return whether to send a record. Scores have one only on request, since it is far larger than they are."""
+    return bool(output.output_ids) if asked is None else asked
+
+
 def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
     """Build the `meta_info` of a running or finished sample.
 
@@ -311,12 +316,12 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
         meta["decode_throughput"] = (len(sample.ids) - 1) / output.decode_s
     if output.cache_version is not None:
         meta["cache_weight_version"] = version_name(output.cache_version)
-    if output.routed_experts is not None and asked.return_routed_experts is not False:
+    if output.routed_experts is not None and _wants_record(asked.return_routed_experts, output):
         row = len(output.routed_experts) // max(1, len(prompt_ids) + len(output.output_ids) - 1)
         meta["routed_experts"] = Base64(sliced(output.routed_experts, asked.routed_experts_start_len * row))
         if asked.routed_experts_start_len:
             meta["routed_experts_start_len"] = asked.routed_experts_start_len
-    if output.indexer_topk is not None and asked.return_indexer_topk is not False:
+    if output.indexer_topk is not None and _wants_record(asked.return_indexer_topk, output):
         meta["indexer_topk"] = Base64(sliced(output.indexer_topk, 0))
         meta["indexer_topk_num_layers"] = frontend.client.architecture.num_layers
     if output.drafts.steps:

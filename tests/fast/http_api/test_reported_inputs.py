@@ -54,7 +54,8 @@ def test_routed_experts_cover_the_prompt_with_and_without_a_response(request, tm
             expected = torch.stack(routers, 1)[:-1].topk(top_k).indices.numpy()
             differing = np.sort(record.reshape(expected.shape)) != np.sort(expected)
             assert len(reply["output_ids"]) == new and differing.sum() <= differing.size // 1000  # Some are near ties.
-        assert "routed_experts" not in generate(http, IDS[:9], return_routed_experts=False)["meta_info"]
+        assert "routed_experts" not in generate(http, IDS[:9], 1, return_routed_experts=False)["meta_info"]
+        assert "routed_experts" not in generate(http, IDS[:9])["meta_info"], "scores have them only on request"
 
 
 def _retract_after(rank, world, steps):
