@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from argparse import Namespace
 from collections.abc import Iterator, Sequence
 
 from trainer_hooks.trainer.data import PromptData
@@ -13,6 +14,18 @@ logger = logging.getLogger(__name__)
 
 #: A longer list of files is cut off.
 _LISTED = 10
+
+
+def summarize(args: Namespace, prompts: PromptData, held_out: PromptData | None, warmup: PromptData | None) -> None:
+    """Print the files that the command names, and warn about repeated and held-out prompts."""
+    for name, data in dict(prompt_data=prompts, eval_prompt_data=held_out, warmup_data=warmup).items():
+        if data is not None and name in args.given:  # The others belong to the built-in task.
+            print_files(data)
+    for data in filter(None, (prompts, held_out)):  # A warm-up may give one prompt several answers.
+        warn_about_duplicates(data)
+    if held_out is not None and args.num_rollout:
+        for data in filter(None, (prompts, warmup)):
+            warn_about_overlap(held_out, data)
 
 
 def print_files(data: PromptData) -> None:

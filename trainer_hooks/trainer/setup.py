@@ -38,7 +38,7 @@ from trainer_hooks.trainer.options import (
     training_dtype,
     validate,
 )
-from trainer_hooks.trainer.prompt_summary import print_files, warn_about_duplicates, warn_about_overlap
+from trainer_hooks.trainer.prompt_summary import summarize
 from trainer_hooks.trainer.rewards import RewardProcess, check_types
 from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
@@ -86,7 +86,7 @@ def prepare(args: argparse.Namespace) -> Job:
         check_cells(args)
         add_dimensions(args)
         tokenizer = read_tokenizer(args)
-        prompts, held_out, warmup = read_prompts(args, tokenizer)
+        prompts, held_out, warmup = _read_prompt_sets(args, tokenizer)
         check_checkpoints(args, prompts)
         find_initial_policy(args)
         for data in filter(None, (prompts, held_out)):
@@ -103,8 +103,9 @@ def prepare(args: argparse.Namespace) -> Job:
         if not goes_on(args):
             for name in ("events.jsonl", "metrics.jsonl", "samples", "run.png", "timeline.json", "error.log"):
                 set_aside(Path(args.output_dir) / name)
+        summarize(args, prompts, held_out, warmup)  # A command that is rejected prints only its error.
         warn_about_options(args)
-        return Job(args, tokenizer, rewards, prompts, held_out, warmup, opened.pop_all())
+        return Job(args, tokenizer, rewards, prompts, held_out, warmup.prompts if warmup else [], opened.pop_all())
 
 
 def lock_directories(args: argparse.Namespace, opened: ExitStack) -> None:
@@ -270,7 +271,14 @@ def read_tokenizer(args: argparse.Namespace) -> Any:
 
 
 def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, PromptData | None, list[Prompt]]:
-    """Read and summarize the training, evaluation and warm-up prompts. Raise OSError or ValueError for unusable files."""
+    """Read the training, evaluation and warm-up prompts. Raise OSError or ValueError for unusable files."""
+    prompts, held_out, warmup = _read_prompt_sets(args, tokenizer)
+    return prompts, held_out, warmup.prompts if warmup else []
+
+
+def _read_prompt_sets(
+    args: argparse.Namespace, tokenizer: Any
+) -> tuple[PromptData, PromptData | None, PromptData | None]:
     read = partial(
         PromptData,
         input_key=args.input_key,
@@ -294,16 +302,7 @@ def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, 
         raise ValueError(f"--prompt-data {args.prompt_data}: every prompt is longer than the context of {limit} tokens")
     held_out = read(args.eval_prompt_data, option="--eval-prompt-data") if args.eval_prompt_data else None
     warms_up = args.warmup_data and args.warmup_steps and args.num_rollout
-    warmup = read(args.warmup_data, option="--warmup-data") if warms_up else None
-    for name, data in dict(prompt_data=prompts, eval_prompt_data=held_out, warmup_data=warmup).items():
-        if data is not None and name in args.given:  # The others belong to the built-in task.
-            print_files(data)
-    for data in filter(None, (prompts, held_out)):  # A warm-up may give one prompt several answers.
-        warn_about_duplicates(data)
-    if held_out is not None and args.num_rollout:
-        for data in filter(None, (prompts, warmup)):
-            warn_about_overlap(held_out, data)
-    return prompts, held_out, [] if warmup is None else warmup.prompts
+    return prompts, held_out, read(args.warmup_data, option="--warmup-data") if warms_up else None
 
 
 def train_spec(args: argparse.Namespace) -> TrainSpec:
