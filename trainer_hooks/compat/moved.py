@@ -116,6 +116,7 @@ NAMES = moved_names(
     chaos.testbed.no_gpu -> chaos.testbed.no_gpu: HOST=FRAMEWORK
     chaos.testbed.no_gpu -> compat.frozen.testbed_hooks: framework_module host_module=framework_module
     chaos.testbed.no_gpu -> chaos.testbed.call_logs: say_what_is_asked say_what_is_given_back
+    chaos.testbed.no_gpu -> chaos.testbed.timing: wait_for_the_router
     chaos.testbed.train_host -> compat.frozen.testbed_router: router
     compat.frozen.arguments -> megatron_rollout.compat.frozen.adapters: adapt
     compat.frozen.sample -> megatron_rollout.compat.frozen.adapters: adapt

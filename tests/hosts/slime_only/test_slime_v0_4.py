@@ -10,7 +10,7 @@ import pytest
 import ray
 from scripts import alone
 
-from trainer_hooks.chaos.testbed import no_gpu
+from trainer_hooks.chaos.testbed import timing
 from trainer_hooks.frameworks.launcher import launch as launcher
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.manager import WatchingManager
@@ -218,10 +218,10 @@ def test_slime_sees_the_same_options_after_a_restart_with_other_cells(v0_4):
 
 
 def test_the_testbed_waits_for_the_router_in_the_module_that_starts_it():
-    no_gpu.wait_for_the_router(ModuleType("rollout"))
+    timing.wait_for_the_router(ModuleType("rollout"))
     deployment = ModuleType("deployment")
     deployment._start_router = lambda: ("127.0.0.1", 1)
-    no_gpu.wait_for_the_router(deployment)
+    timing.wait_for_the_router(deployment)
     with mock.patch("socket.create_connection") as connect:
         assert deployment._start_router() == ("127.0.0.1", 1)
     connect.assert_called_once()

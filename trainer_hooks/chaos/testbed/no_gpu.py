@@ -19,7 +19,7 @@ from typing import Any
 import wrapt
 
 from megatron_rollout.patches import patch, patched
-from trainer_hooks.chaos.testbed.timing import wait_for_the_router  # noqa: F401  The import installs its hooks.
+from trainer_hooks.chaos.testbed import timing  # noqa: F401  The import installs its hooks.
 from trainer_hooks.frameworks.miles.version import is_package
 
 _slime = importlib.util.find_spec("slime")
