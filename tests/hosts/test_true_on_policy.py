@@ -205,6 +205,7 @@ def test_without_the_option_the_logprobs_differ(tmp_path, interpreted_servers):
 
 
 @pytest.mark.only("miles-rl")
+@pytest.mark.slow
 def test_miles_own_flag_means_the_same(tmp_path, interpreted_servers):
     assert_exact(*launch(tmp_path, f"--true-on-policy-mode {gpus(2, 1)} {TP2}"))
 

@@ -30,6 +30,7 @@ _UV = "python3 -m uv"
 #: Runs a command in the project's environment.
 _RUN = f"{_UV} run --no-sync"
 _CLIENTS = ("sglang", "areal", "nemo-rl", "agents")
+_MILES = ("miles-rl", "miles", "miles-dev")
 ENVIRONMENTS = {
     "project": f"python3 -m pip install -q uv && {_UV} sync -q --extra dev",
     "slime": 'tests/hosts/make_env.sh slime "$ENVS/slime" "$SLIME_ROOT"',
@@ -118,6 +119,7 @@ STEPS = (
     Step("slime-0.20-te", 20, _HOSTS, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
     Step("miles", 60, _HOSTS, _hosts("miles", "tests/hosts")),
     Step("miles-dev", 60, _HOSTS, _hosts("miles-dev", "tests/hosts")),
+    *(Step(f"{name}-slow", 40, _HOSTS, _hosts(name, "tests/hosts -m slow")) for name in _MILES),
     Step(
         "clients",
         30,

@@ -133,7 +133,7 @@ def test_a_server_can_be_told_to_exit_with_its_parent(model, follows):
     wait_for(lambda: all(map(is_gone, [server, *ranks])))
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_a_cell_over_two_machines_starts_when_its_gate_opens(model, tmp_path, monkeypatch, caplog):
     host = "[::1]" if Path("/proc/net/if_inet6").exists() and Path("/proc/net/if_inet6").read_text() else "127.0.0.1"
     with bind_socket(host) as one, bind_socket(host) as other:

@@ -58,7 +58,7 @@ def test_a_run_that_cannot_begin_gets_one_line(tmp_path, options, cause):
     assert status == 2 and line.startswith("error: --output-dir ") and cause in line
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_a_run_finishes_on_a_disk_that_fills(tmp_path):
     status, lines = on_tmpfs(tmp_path, "size=700k")
     assert status == 0 and any(line.startswith("evaluation before rollout 12") for line in lines), lines

@@ -62,14 +62,14 @@ ONE_CELL = ["--num-trainer-cells", "1"]
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_without_a_learning_rate_nothing_is_learned(tmp_path: Path) -> None:
     first, *_, last = run(tmp_path / "run", *ONE_CELL, "--lr", "0", "--num-rollout", "4", "--warmup-steps", "80")
     assert first["eval/reward"] == last["eval/reward"] > 0
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_without_rollouts_it_only_evaluates(tmp_path: Path) -> None:
     (evaluation,) = run(tmp_path / "run", *ONE_CELL, "--num-rollout", "0", "--warmup-steps", "1")
     assert evaluation["eval/samples"] == 256 and "rollout/reward" not in evaluation

@@ -32,6 +32,7 @@ def survive(directory, scenarios, options):
 
 
 @pytest.mark.only("miles", "miles-0.1", "miles-rl")
+@pytest.mark.slow
 def test_the_run_continues_without_a_node_and_takes_a_new_one(tmp_path):
     survive(tmp_path, "node-lost node-joins", "--use-fault-tolerance")
 
