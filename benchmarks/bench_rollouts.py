@@ -42,6 +42,11 @@ _START_S, _WORKLOAD_S = 600.0, 300.0
 _CLIFFS = ("top_p", "stop")
 #: Answers per workload that are scored by the training forward.
 _SCORED = 4
+#: With these flags, the servers of --warm-up-only fit on one GPU together.
+_SMALL_CACHES = {
+    "ours": "--rollout-kv-cache-gb 4",
+    "sglang": "--mem-fraction-static 0.95 --max-total-tokens 32768 --max-mamba-cache-size 80",
+}
 
 
 @dataclass(frozen=True)
@@ -85,7 +90,7 @@ async def _wait_until_healthy(client: Client, server: Process) -> None:
 
 
 async def run_server(
-    label: str, command: str, model: Path, plan: Plan, scale: float
+    label: str, command: str, model: Path, plan: Plan, scale: float, last_flags: str = ""
 ) -> tuple[dict[str, Any], list[Answer]]:
     """Start a server, run the plan's workloads, and kill it. Return the figures and some of the answers."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -93,6 +98,7 @@ async def run_server(
     flags = ["--model-path", str(model), "--host", "127.0.0.1", "--port", str(port)]
     flags += ["--mem-fraction-static", str(plan.memory), *["--enable-return-routed-experts"] * plan.routing]
     flags += plan.sglang_flags.split() if label == "sglang" else []
+    flags += last_flags.split()
     vocab = json.loads((model / "config.json").read_text())["vocab_size"]
     options: dict[str, Any] = dict(vocab=vocab, scale=scale, limit_s=_WORKLOAD_S)
     start, kept = time.monotonic(), []
@@ -155,6 +161,16 @@ def _checkpoint(shape: str, directory: Path) -> Path:
     return directory / shape
 
 
+def warm_up(name: str, servers: dict[str, str | None], directory: Path) -> None:
+    """Write a model's weights, and let each server that has a command compile its kernels."""
+    plan = replace(PLANS[name], workloads=())
+    models = {"ours": _checkpoint(name, directory), "sglang": _checkpoint(plan.sglang_shape or name, directory)}
+    scale = 0.02 if name == "tiny-cpu" else 1.0
+    for label, command in servers.items():
+        if command:
+            asyncio.run(run_server(label, command, models[label], plan, scale, _SMALL_CACHES[label]))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", choices=PLANS, default="qwen3-4b")
@@ -163,6 +179,7 @@ def main() -> int:
     parser.add_argument("--sglang", help="the command of the server to compare with")
     parser.add_argument("--fp8-cache", action="store_true", help="also run our server with an FP8 KV cache")
     parser.add_argument("--weights-dir", type=Path, help="keep and reuse the weights here, for example in /dev/shm")
+    parser.add_argument("--warm-up-only", action="store_true", help="only fill --weights-dir and the compilers' caches")
     parser.add_argument("--skip-logprobs", action="store_true", help="do not compare with the training forward")
     parser.add_argument("--output", type=Path, default=Path(__file__).parent / "results" / "rollouts-h200.json")
     parser.add_argument("--quick", action="store_true")
@@ -172,6 +189,9 @@ def main() -> int:
     runs, answers = {}, {}
     with tempfile.TemporaryDirectory(prefix="bench-rollouts-") as temporary:
         directory = args.weights_dir or Path(temporary)
+        if args.warm_up_only:
+            warm_up(name, {"sglang": args.sglang, "ours": args.ours}, directory)
+            return 0
         model = _checkpoint(name, directory)
         if args.sglang:
             theirs = _checkpoint(plan.sglang_shape or name, directory)

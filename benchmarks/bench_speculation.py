@@ -24,6 +24,7 @@ verified, and then a coin decides. Each figure is relative to a default engine, 
 from __future__ import annotations
 
 import argparse
+import faulthandler
 import gc
 import json
 import random
@@ -48,6 +49,8 @@ from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequ
 
 Figures = dict[str, Any]
 RESULTS = Path(__file__).parent / "results" / "speculation.json"
+#: A process that has not exited so long after its last result prints its stacks and ends with status 1.
+_EXIT_S = 30
 SPEED_FIGURES = ("math", "worst", "speedup")
 
 
@@ -300,6 +303,9 @@ def main() -> None:
             kept = json.loads(args.output.read_text()) if args.output.exists() else {}
             kept |= {key: kept.get(key, {}) | new if isinstance(new, dict) else new for key, new in result.items()}
             args.output.write_text(json.dumps(kept, indent=1) + "\n")
+    faulthandler.dump_traceback_later(_EXIT_S, exit=True)
+    device.synchronize()
+    torch.distributed.destroy_process_group()  # NCCL's groups would otherwise end in no defined order.
 
 
 if __name__ == "__main__":

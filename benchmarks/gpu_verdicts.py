@@ -22,6 +22,7 @@ from step_runner import write_record
 VERDICTS = Path(__file__).parent / "results/gpu-verdicts.json"
 _PASSES = ("passed", "partly skipped")
 COVERS = {
+    "prepare": "The start of both servers with each model of the comparisons, and kernels that have changed",
     "engine": "Kernels, generation, CUDA graphs, sleep, FP8 weights, drafts, LoRA, images and structured output",
     "engine-alone": "The engine's tests that measure the whole device",
     "devices": "Each rank's use of its own GPU, and prompt logprobs",

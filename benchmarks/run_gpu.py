@@ -1,13 +1,15 @@
 """Run the GPU tests and benchmarks one after the other, the most important first.
 
-    python benchmarks/run_gpu.py [--sglang-python COMMAND] [--newest-python COMMAND] [--output runs/gpu]
-                                 [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
+    python benchmarks/run_gpu.py [--sglang-python COMMAND] [--sglang-setup COMMAND] [--newest-python COMMAND]
+                                 [--output runs/gpu] [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
 STEPS is the list of everything that needs a GPU. It begins with the comparisons with SGLang, which give the
-README's figures and run only with --sglang-python. The tests of torch's new NCCL backend run
-only with --newest-python. The engine's tests need the extras `gpu` and `fla`.
+README's figures and run only with --sglang-python. The step `prepare` writes their weights and compiles their kernels
+side by side. Those weights take 45 GB in the temporary directory until the last of these comparisons has run. The tests of
+torch's new NCCL backend run only with --newest-python. The engine's tests need the extras `gpu` and `fla`.
 
-Each step has its own time limit, log and output folder, and a failure does not stop the others. A second run skips
+Each step has its own time limit, log and output folder, and a failure does not stop the others. Before a step is stopped
+at its limit, the stacks of all its processes are written to stacks.txt in that folder. A second run skips
 successful steps and resumes the generation grid. A step starts over if the commit, code, machine or command has changed.
 --budget limits the total time. --quick uses tiny settings, with which everything but the GPU tests also runs on the
 CPU.
@@ -29,6 +31,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,6 +42,7 @@ from result_file import commit
 from step_runner import ENDING_S, run_step, write_record
 
 HERE = Path(__file__).parent
+WEIGHTS = Path(tempfile.gettempdir()) / "run-gpu-weights"
 
 
 @dataclass(frozen=True)
@@ -47,7 +51,8 @@ class Step:
 
     Attributes:
         command: The arguments of `python`, or a command that starts with `env`. {out} expands to the step's output
-            folder, {sglang} to --sglang-python, and {newest} to --newest-python.
+            folder, {weights} to WEIGHTS, {sglang} to --sglang-python, {setup} to --sglang-setup, and {newest} to
+            --newest-python.
         limit_s: The time limit of this step.
         quick: The command to use with --quick, or "" to skip the step then.
     """
@@ -63,17 +68,35 @@ def _tests(files: str, *options: str) -> str:
     return " ".join(["-m pytest -q -rA --no-header -p no:cacheprovider", *options, paths])
 
 
-def _beside_sglang(model: str, *options: str, deep_gemm: bool = False) -> str:
+def _sglang(*, deep_gemm: bool = False) -> str:
     setting = "SGLANG_JIT_DEEPGEMM_PRECOMPILE=0" if deep_gemm else "SGLANG_ENABLE_JIT_DEEPGEMM=0"
-    server = f'--sglang "env {setting} {{sglang}} -m sglang.launch_server"'
-    return " ".join([f"benchmarks/bench_rollouts.py --model {model} --output {{out}}/rollouts.json", server, *options])
+    return f'--sglang "env {setting} {{sglang}} -m sglang.launch_server"'
+
+
+def _beside_sglang(model: str, *options: str, deep_gemm: bool = False) -> str:
+    bench = f"benchmarks/bench_rollouts.py --model {model} --output {{out}}/rollouts.json"
+    return " ".join([bench, _sglang(deep_gemm=deep_gemm), *options])
 
 
 _ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs"
 _GENERATION = "benchmarks/bench_generation.py --output {out}/results.json --points"
+_PREPARE = "benchmarks/prepare_gpu.py --logs {out} --models"
+_PREPARED = "--weights-dir {weights}"
+#: The tests of the kernels that have changed since they last ran on a GPU.
+_CHANGED_KERNELS = (
+    "-q -rA -n 3 -p no:cacheprovider -k 'sampling or suffix or delta or foresee' tests/gpu/test_kernels.py"
+    " tests/gpu/test_speculation_gpu.py tests/gpu/test_engine_scenarios.py -m 'not real_gpu'"
+)
 STEPS = (
+    Step(
+        "prepare",
+        f"{_PREPARE} qwen3-4b qwen3.5-4b qwen3-4b-fp8 qwen3-4b-rank-of-2 30b-a3b-rank-of-8 {_PREPARED} {_sglang()}"
+        f' --sglang-setup {{setup}} --tests="{_CHANGED_KERNELS}"',
+        240,
+        f"{_PREPARE} tiny-cpu --weights-dir {{out}}",
+    ),
     # The comparisons need a GPU that nothing else uses. The target for these ratios is 1.1.
-    Step("sglang-4b", _beside_sglang("qwen3-4b", "--workloads short document agent math"), 480, ""),
+    Step("sglang-4b", _beside_sglang("qwen3-4b", _PREPARED, "--workloads short document agent math"), 480, ""),
     # The targets are a `math` of 1.3, and a `worst` of 0.98, with which servers may draft by default.
     Step(
         "drafts",
@@ -81,14 +104,24 @@ STEPS = (
         360,
         "benchmarks/bench_speculation.py speed --figures math worst --quick",
     ),
+    # This says where the time of those steps goes. It is a step of its own, because a profiler stays in its process.
+    Step(
+        "drafts-profile",
+        "benchmarks/profile_drafts.py --output {out}/profile.json",
+        150,
+        "benchmarks/profile_drafts.py --quick",
+    ),
     # The targets for the ratios are 1.05 for Qwen3.5, 1.0 for FP8, and 1.1 for the shapes of one rank.
     Step(
-        "sglang-qwen3.5", _beside_sglang("qwen3.5-4b", "--skip-logprobs"), 420, "benchmarks/bench_rollouts.py --quick"
+        "sglang-qwen3.5",
+        _beside_sglang("qwen3.5-4b", _PREPARED, "--skip-logprobs"),
+        420,
+        "benchmarks/bench_rollouts.py --quick",
     ),
     Step("deep-gemm", "env {sglang} benchmarks/compile_deep_gemm.py", 180, ""),
-    Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", "--skip-logprobs", deep_gemm=True), 300, ""),
-    Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 300, ""),
-    Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", "--skip-logprobs"), 420, ""),
+    Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", _PREPARED, "--skip-logprobs", deep_gemm=True), 300, ""),
+    Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", _PREPARED, "--skip-logprobs"), 300, ""),
+    Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", _PREPARED, "--skip-logprobs"), 420, ""),
     # The targets are a verdict, no warning about logprobs, and a ratio like that of `agent` above.
     Step(
         "compare",
@@ -216,10 +249,10 @@ STEPS = (
 
 def run(command: str, limit_s: float, output: Path, log: Path) -> dict[str, Any]:
     """Run one step with this checkout first on the import path, and return as `run_step` does."""
-    words = shlex.split(command.replace("{out}", str(output)))
+    words = shlex.split(command.replace("{out}", str(output)).replace("{weights}", str(WEIGHTS)))
     if words[0] != "env":
         words.insert(0, sys.executable)
-    return run_step(words, limit_s, log, {"PYTHONPATH": _import_path()})
+    return run_step(words, limit_s, log, {"PYTHONPATH": _import_path()}, stacks=output / "stacks.txt")
 
 
 def _import_path() -> str:
@@ -243,6 +276,9 @@ def main() -> int:
     parser.add_argument(
         "--sglang-python", metavar="COMMAND", help="a Python that has SGLang, such as 'env PYTHONPATH=DIR python'"
     )
+    parser.add_argument(
+        "--sglang-setup", default="", metavar="COMMAND", help="a shell command for `prepare`, such as unpacking SGLang"
+    )
     parser.add_argument("--newest-python", metavar="COMMAND", help="a Python with a plain install of the plugin")
     parser.add_argument("--budget", type=float, default=float("inf"), help="total time limit in seconds")
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME", help=", ".join(names))
@@ -259,6 +295,7 @@ def main() -> int:
     end = time.monotonic() + args.budget
     asked: dict[str, dict[str, Any]] = {}
     pythons = {"sglang": args.sglang_python, "newest": args.newest_python}
+    last_with_weights = [step for step in STEPS if "{weights}" in step.command][-1:]
     for step in STEPS:
         command = step.quick if args.quick and step.quick is not None else step.command
         if step.name not in args.only or not command or (args.without_tests and "-m pytest" in command):
@@ -269,6 +306,7 @@ def main() -> int:
             continue
         for name, python in pythons.items():
             command = command.replace(f"{{{name}}}", python or "")
+        command = command.replace("{setup}", shlex.quote(args.sglang_setup))
         what = {"command": command, **here}
         files = output / step.name
         before = kept.get(step.name, {})
@@ -290,6 +328,8 @@ def main() -> int:
         found = run(command, limit, files, output / f"{step.name}.log")
         asked[step.name] = kept[step.name] = what | found
         write_record(summary, kept)
+        if step in last_with_weights:  # Later steps need the disk.
+            shutil.rmtree(WEIGHTS, ignore_errors=True)
         print(f"{step.name}: {found['status']} after {found['seconds']:g} s: {str(found['result'])[:300]}", flush=True)
     print(json.dumps(asked))
     well = {"passed", "partly skipped", *(["skipped"] if args.quick else [])}

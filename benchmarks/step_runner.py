@@ -11,6 +11,7 @@ import ctypes
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import time
@@ -19,21 +20,32 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-#: Seconds that a step gets to clean up after its time limit.
+#: Seconds that a step gets after its time limit, to have its stacks taken and to clean up.
 ENDING_S = 45.0
+_STACKS_S = 20.0
+#: A step's Python processes write their stacks on this signal, through the module in this folder.
+_STACKS_SIGNAL, _STACKS_MODULE = signal.SIGURG, ROOT / "benchmarks/stack_dumps"
 _KILLED_S = 30.0
 _PR_SET_CHILD_SUBREAPER = 36
 
 
-def run_step(words: Sequence[str], limit_s: float, log: Path, variables: Mapping[str, str]) -> dict[str, Any]:
+def run_step(
+    words: Sequence[str], limit_s: float, log: Path, variables: Mapping[str, str], *, stacks: Path | None = None
+) -> dict[str, Any]:
     """Run a command in the repository's root, and return its status, seconds and result.
 
     The status is "passed", "partly skipped", "skipped" (all tests), "failed" or "out of time". The result is the last JSON
     line or pytest's summary. This kills all descendants of the calling process afterwards, so the caller must have no other
-    children.
+    children. If the command runs out of time, the stacks of all its processes are first written to the file `stacks`.
     """
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Adopt orphaned descendants.
     began = time.monotonic()
+    environment = {**os.environ, "PYTHONUNBUFFERED": "1", **variables}
+    if stacks:
+        stacks.unlink(missing_ok=True)
+        paths = [*filter(None, [environment.get("PYTHONPATH")]), str(_STACKS_MODULE)]
+        environment |= {"PYTHONPATH": os.pathsep.join(paths), "STACKS_FILE": str(stacks)}
+    ending_s = ENDING_S
     with open(log, "w") as file:
         process = subprocess.Popen(
             words,
@@ -41,7 +53,7 @@ def run_step(words: Sequence[str], limit_s: float, log: Path, variables: Mapping
             stdout=file,
             stderr=subprocess.STDOUT,
             cwd=ROOT,
-            env={**os.environ, "PYTHONUNBUFFERED": "1", **variables},
+            env=environment,
             start_new_session=True,
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # A shell's background jobs ignore SIGINT.
         )
@@ -49,8 +61,13 @@ def run_step(words: Sequence[str], limit_s: float, log: Path, variables: Mapping
             code: int | None = process.wait(limit_s)
         except subprocess.TimeoutExpired:
             code = None
+            if stacks:
+                _write_stacks(stacks)
+                ending_s -= _STACKS_S
         finally:
-            _end(process)
+            _end(process, ending_s)
+    if stacks and code is not None:
+        stacks.unlink(missing_ok=True)
     result = _result(log)
     status = {0: "passed", None: "out of time"}.get(code, "failed")
     if status == "passed" and isinstance(result, str) and re.search(r"\b[1-9]\d* skipped", result):
@@ -65,12 +82,42 @@ def write_record(path: Path, entries: Mapping[str, Any]) -> None:
     partial.replace(path)
 
 
-def _end(process: subprocess.Popen[Any]) -> None:
+def _write_stacks(path: Path) -> None:
+    """Append the Python stacks of all descendants, and then the native ones for as long as `_STACKS_S` allows.
+
+    Only the native stacks show a hang inside NCCL, or after the interpreter has shut down. They need gdb or cuda-gdb.
+    """
+    until = time.monotonic() + _STACKS_S
+    pids = _descendants()
+    debugger = shutil.which("gdb") or shutil.which("cuda-gdb")
+    with open(path, "a", buffering=1) as file:
+        for pid in pids:
+            with contextlib.suppress(OSError):  # The process may have exited.
+                command = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").replace("\0", " ")
+                print(f"== Python stacks of process {pid}: {command[:300]}", file=file)
+                os.kill(pid, _STACKS_SIGNAL)
+                time.sleep(min(0.2, _STACKS_S / 4 / len(pids)))
+        if debugger is None:
+            print("== There are no native stacks, because neither gdb nor cuda-gdb is installed.", file=file)
+            return
+        for pid in pids:
+            print(f"== Native stacks of process {pid}", file=file)
+            words = [debugger, "-batch", "-nx", "-readnever", "-p", str(pid), "-ex", "thread apply all backtrace 24"]
+            try:
+                subprocess.run(
+                    words, stdin=subprocess.DEVNULL, stdout=file, stderr=file, timeout=until - time.monotonic()
+                )
+            except subprocess.TimeoutExpired:
+                print("== No time is left for more.", file=file)
+                return
+
+
+def _end(process: subprocess.Popen[Any], ending_s: float) -> None:
     """Interrupt the step so that it cleans up, and kill what remains. Raise TimeoutError if a process survives."""
     if process.poll() is None:
         process.send_signal(signal.SIGINT)
         with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(ENDING_S)
+            process.wait(ending_s)
     until = time.monotonic() + _KILLED_S
     while time.monotonic() < until:
         for pid in _descendants():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
@@ -15,6 +16,7 @@ BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
 import gpu_verdicts  # noqa: E402
+import prepare_gpu  # noqa: E402
 import run_gpu  # noqa: E402
 
 # This step starts a process in its own session, which gets no signal from its parent and is orphaned.
@@ -47,14 +49,34 @@ print(json.dumps(run_gpu.run(f"{out}/step.py {{out}}", 1.0, out, out / "log")))
 """
 
 
+@pytest.mark.e2e
 def test_a_step_that_times_out_kills_its_processes(tmp_path: Path) -> None:
     (tmp_path / "step.py").write_text(STEP)
     command = [sys.executable, "-c", RUN, str(tmp_path)]
     done = subprocess.run(command, cwd=BENCHMARKS, stdout=subprocess.PIPE, timeout=100, check=True)
     assert json.loads(done.stdout)["status"] == "out of time"
     assert (tmp_path / "ended").exists(), "it could not clean up"
+    orphan = int((tmp_path / "pid").read_text())
     with pytest.raises(ProcessLookupError):
-        os.kill(int((tmp_path / "pid").read_text()), 0)
+        os.kill(orphan, 0)
+    stacks = (tmp_path / "stacks.txt").read_text()
+    assert 'step.py", line 10 in <module>' in stacks
+    assert 'File "<string>", line 1' in stacks.split(f"Python stacks of process {orphan}:")[1].split("\n==")[0]
+
+
+def test_preparations_overlap_and_a_failure_stops_only_what_needs_it(tmp_path: Path) -> None:
+    async def run() -> dict[str, Any]:
+        jobs = prepare_gpu.Jobs(tmp_path)
+        jobs.add("reader", ["timeout", "60", "cat", tmp_path / "pipe"])
+        jobs.add("writer", ["timeout", "60", "sh", "-c", f"echo both ran > {tmp_path}/pipe"])
+        jobs.add("broken", ["false"])
+        jobs.add("later", ["cat", tmp_path / "reader.log"], ("reader",))
+        jobs.add("never", ["true"], ("reader", "broken"))
+        return {name: (await task)["status"] for name, task in jobs.tasks.items()}
+
+    os.mkfifo(tmp_path / "pipe")
+    assert asyncio.run(run()) == {"reader": 0, "writer": 0, "broken": 1, "later": 0, "never": "it needs broken"}
+    assert (tmp_path / "later.log").read_text() == "both ran\n"
 
 
 def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
