@@ -17,7 +17,8 @@ its full size, unless a GPU is broken and has no spare. Training may have ended 
 up, or without a checkpoint. A start, a first weight update or a write that fails may end the run, as it does without cells.
 
 The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s. Nine
-schedules in ten skip the polls of the servers while all of those are well.
+schedules in ten skip the polls of the servers while all of those are well. A hung copy of a server's weights is given up
+after 100 s.
 
 The simulation does not cover the critic, resuming on fewer GPUs, the built-in trainer's loop, the frameworks' own code,
 or what ranks do with tensors, such as the checkpoint's record and the weights of padding.

@@ -126,7 +126,14 @@ class ServerService:
         if args.rollout_external:  # Nothing could replace such a server, so it may as well come back.
             silence_s = math.inf
         return ServerSupervisor(
-            launcher, router, colocated, policy, self._start_timeout_s, time.monotonic, silence_s=silence_s
+            launcher,
+            router,
+            colocated,
+            policy,
+            self._start_timeout_s,
+            time.monotonic,
+            silence_s=silence_s,
+            memory_limit=command_limit(args) if any(colocated) else None,
         )
 
     def link(self) -> Link:
@@ -220,8 +227,12 @@ class ServerService:
                 for server in supervisor.servers
                 if server.colocated and server.joined and isinstance(server.process, ActorServer)
             }
-        for (supervisor, server, process), error in failed_calls(calls, self._memory_limits[method, *(tags or ())]):
+        limit = self._memory_limits[method, *(tags or ())]
+        for (supervisor, server, process), error in failed_calls(calls, limit):
             self._drop(supervisor, server, process, f"{method} failed: {first_line(error)}")
+        if self.policy is not None and limit.slowest_s < math.inf:
+            with self._changed:
+                self.policy.memory_limit.observe(limit.slowest_s)
 
     def _drop(
         self, supervisor: ServerSupervisor, server: SupervisedServer, process: ServerProcess | None, cause: str

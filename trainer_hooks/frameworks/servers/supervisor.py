@@ -17,6 +17,7 @@ from concurrent.futures import Future
 
 from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.limits import LearnedLimit
 from trainer_hooks.cells.supervision.restarts import RestartBudget, RestartPolicy, StartLimit
 from trainer_hooks.frameworks.servers.routing import RouterControl, Routing
 from trainer_hooks.frameworks.servers.states import (
@@ -62,6 +63,7 @@ class ServerSupervisor:
         start_timeout_s: How long a server may take to start, and how long all servers may be without GPUs.
         clock: Returns the time in seconds.
         silence_s: How long a server may answer no request.
+        memory_limit: How long a replacement may take to move its GPU memory. By default, as long as a start.
 
     Attributes:
         version: The weight version of the last complete update, or None before the first.
@@ -71,6 +73,7 @@ class ServerSupervisor:
         has_restarted: Whether a replacement was ever started.
         broken_weights: Why no server can generate with the trainer's weights, or "". None is restarted then.
         start_limit: Bounds the starts of replacements. The caller may report the framework's own start to it.
+        memory_limit: The caller reports to it how long the other servers take.
     """
 
     def __init__(
@@ -83,6 +86,7 @@ class ServerSupervisor:
         clock: Callable[[], float],
         *,
         silence_s: float = SILENCE_S,
+        memory_limit: LearnedLimit | None = None,
     ) -> None:
         self.servers = [SupervisedServer(number, shares) for number, shares in enumerate(colocated)]
         self.routing = Routing(router, clock)
@@ -93,6 +97,7 @@ class ServerSupervisor:
         self.has_restarted = False
         self.broken_weights = ""
         self.start_limit = StartLimit(_START_MARGIN_S, start_timeout_s)
+        self.memory_limit = memory_limit or LearnedLimit(math.inf, start_timeout_s)
         self.memory = ALL_MEMORY
         self.offloaded = False
         self._launcher = launcher
@@ -360,7 +365,7 @@ class ServerSupervisor:
 
         changed = process.change_memory(server.memory, self.memory)
         server.memory = self.memory
-        deadline = self._clock() + self._start_timeout_s
+        deadline = self._clock() + self.memory_limit.seconds(timeouts=server.restarts.stalls)
         server.step = PendingStep(changed, deadline, "it hangs while it moves its GPU memory", finish)
 
     def _copy_weights(self, server: SupervisedServer, process: ServerProcess) -> None:

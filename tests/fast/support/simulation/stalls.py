@@ -10,7 +10,7 @@ import os
 import random
 import tempfile
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from unittest import mock
 
@@ -60,6 +60,7 @@ HANGS = {
     "server that computes NaN": Hang("nan", "request"),
     "stopped router": Hang("router", "request"),
     "server in an offload": Hang("server offload", "micro-batch", colocate=True),
+    "replacement server in an offload": Hang("replacement", "micro-batch", colocate=True),
     "server in a weight update": Hang("server update", "request"),
     "server that resumes after an update": Hang("server resume", "request"),
     "trainer rank in a micro-batch": Hang("micro-batch", "micro-batch"),
@@ -334,6 +335,9 @@ class HangingWorld(TimedWorld):
         router.restart = lambda: (self._note_detection(), restart_router())
         if where.startswith("server "):
             self.servers.hangs_in = where.removeprefix("server ")
+        elif where == "replacement":
+            self.servers.hangs_in = "memory"
+            self.servers.processes[0].killed = True
         elif where in ("engine", "stopped server", "nan"):
             self.servers.on_request = self._break_server
         elif where == "router":
@@ -497,6 +501,8 @@ def simulate_hang(hang, seed, **options):
     """Return the `Stall` of one hang. `options` replace the defaults."""
     layout = dict(rollouts=hang.rollout + 1, colocate=hang.colocate, cells=hang.cells)
     plan = _plan(seed, **layout, save_interval=hang.save_interval, **options)
+    if hang.where == "replacement":  # Like SGLang's, it is still without weights when the rollout ends.
+        plan = replace(plan, servers_copy=False)
     with _directory() as root:
         world = HangingWorld(seed, root, plan, hang)
         violation, events = world.play()
