@@ -28,6 +28,9 @@ class Outcome(Enum):
     NOT_FINITE = auto()
 
 
+_FAILURES = frozenset({Outcome.RAISED, Outcome.OUT_OF_MEMORY, Outcome.NOT_FINITE})
+
+
 class _Try(NamedTuple):
     cell: int
     share: int
@@ -35,7 +38,7 @@ class _Try(NamedTuple):
 
     @property
     def has_failed(self) -> bool:
-        return self.outcome not in (Outcome.FINISHED, Outcome.STOPPED)
+        return self.outcome in _FAILURES
 
 
 @dataclass(frozen=True)
@@ -92,7 +95,7 @@ class Retries:
         """
         if len(not_finite) == len(self._members):
             return []
-        return [cell for cell in not_finite if not self._failed_elsewhere(cell)]
+        return [cell for cell in not_finite if not self._failed_elsewhere(cell, Outcome.NOT_FINITE)]
 
     def note_commit(self, not_finite: Collection[int]) -> None:
         """Record that a step was committed, and which cells had non-finite gradients in that attempt."""
@@ -120,11 +123,11 @@ class Retries:
             worn += [one.cell for one in failures if one.cell in self._replaced and one.cell not in worn]
         if worn:
             return Decision(replace=worn, proved=list(filter(self._is_proved, worn)))
-        if followed := [one for one in failures if len(self._repeated_on(one.share)) > 1]:
+        if followed := [one for one in failures if len(self._repeated_on(one.share, {one.outcome})) > 1]:
             # Cells leak alike, so a long sample may exceed the memory of each, and still fit into new processes.
             lacks_memory = any(one.outcome is Outcome.OUT_OF_MEMORY for one in followed)
             return Decision(bad_shares=[one.cell for one in followed], needs_restart=lacks_memory)
-        if any(one.cell in self._repeated_on(one.share) for one in failures):
+        if any(one.cell in self._repeated_on(one.share, _FAILURES) for one in failures):
             self.rotation += 1
         return Decision()
 
@@ -138,26 +141,34 @@ class Retries:
                 failures.clear()
         return failures
 
-    def _failed_elsewhere(self, cell: int) -> list[int]:
-        """Return the other cells on which a cell's present share has failed repeatedly."""
-        return [other for other in self._repeated_on(self.share_of(cell)) if other != cell]
+    def _failed_elsewhere(self, cell: int, outcome: Outcome) -> list[int]:
+        """Return the other cells on which a cell's present share has repeatedly had this outcome."""
+        return [other for other in self._repeated_on(self.share_of(cell), {outcome}) if other != cell]
 
-    def _repeated_on(self, share: int) -> list[int]:
-        """Return the cells on which a share has failed repeatedly."""
-        counts = Counter(one.cell for one in self._tries if one.share == share and one.has_failed)
+    def _repeated_on(self, share: int, outcomes: Collection[Outcome]) -> list[int]:
+        """Return the cells on which a share has repeatedly had one of these outcomes."""
+        counts = Counter(one.cell for one in self._tries if one.share == share and one.outcome in outcomes)
         return [cell for cell, count in counts.items() if count >= _REPEATED]
 
     def _stays_with(self, cell: int) -> bool:
-        """Return whether a cell has also failed after the rotation, unless its share has broken a cell that works now."""
+        """Return whether a cell has also failed after the rotation, unless its shares explain all of that."""
         failures = self._failures_of(cell)
         has_rotated = len({one.share for one in failures}) > 1 or len(self._members) == 1
         if len(failures) <= _REPEATED or not has_rotated:
             return False
-        return all(map(self._failures_of, self._failed_elsewhere(cell)))
+        return self._has_failed_on_a_sound_share(cell) or not self._has_a_suspect_share(cell)
+
+    def _has_failed_on_a_sound_share(self, cell: int) -> bool:
+        finished = {one.share for one in self._tries if one.outcome is Outcome.FINISHED}
+        return any(one.share in finished for one in self._failures_of(cell))
+
+    def _has_a_suspect_share(self, cell: int) -> bool:
+        """Return whether a failing cell's present share has caused the same failure in a cell that works now."""
+        others = self._failed_elsewhere(cell, self._failures_of(cell)[-1].outcome)
+        return not all(map(self._failures_of, others))
 
     def _is_proved(self, cell: int) -> bool:
-        failures = self._failures_of(cell)
-        if not self._stays_with(cell) or any(one.outcome is not Outcome.NOT_FINITE for one in failures):
+        if not self._stays_with(cell) or self._has_a_suspect_share(cell):
             return False
-        finite = {one.share for one in self._tries if one.outcome is Outcome.FINISHED}
-        return any(one.share in finite for one in failures)
+        is_never_finite = all(one.outcome is Outcome.NOT_FINITE for one in self._failures_of(cell))
+        return is_never_finite and self._has_failed_on_a_sound_share(cell)

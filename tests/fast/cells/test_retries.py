@@ -68,6 +68,27 @@ def test_a_cell_that_has_worked_in_an_earlier_attempt_is_replaced_too():
     assert attempts(2, Outcome.RAISED, bad_cells=[1], retries=retries)[0].replace == [1]
 
 
+@pytest.mark.parametrize("passing", ERRORS)
+def test_a_broken_cell_does_not_convict_a_share_that_has_met_a_passing_fault_elsewhere(passing):
+    retries = Retries()
+    retries.begin(1, [0, 1])
+    for _ in range(2):
+        assert retries.decide({0: Outcome.NOT_FINITE, 1: passing}) == Decision()
+    decision = retries.decide({0: Outcome.NOT_FINITE, 1: Outcome.FINISHED})
+    assert (decision.replace, decision.bad_shares) == ([0], ())
+    assert decision.proved == ([] if passing is Outcome.NOT_FINITE else [0])
+
+
+def test_two_kinds_of_failure_on_one_share_are_not_one_error():
+    retries = Retries()
+    retries.begin(1, [0, 1])
+    for _ in range(2):
+        assert retries.decide({0: Outcome.FINISHED, 1: Outcome.OUT_OF_MEMORY}) == Decision()
+    for _ in range(2):
+        assert retries.decide({0: Outcome.NOT_FINITE, 1: Outcome.FINISHED}) == Decision()
+    assert retries.decide({0: Outcome.NOT_FINITE, 1: Outcome.FINISHED}) == Decision(replace=[0], proved=[0])
+
+
 def test_a_replacement_that_fails_is_taken_out_at_once_and_stays_out():
     retries = Retries()
     retries.note_replacement(1)
