@@ -28,7 +28,7 @@ class Batch:
         tokens: [tokens], the token ids. Those of decoding requests are undefined, since they are still on the device.
         positions: [tokens], each token's position in its sequence.
         places: [tokens], each token's place in the KV cache, block * block size + offset.
-        states: [requests, 4], for Gated DeltaNet: the slot to read (-1 for an empty state), the slot to write, the slot of
+        states: [requests, 4], for recurrent layers: the slot to read (-1 for an empty state), the slot to write, the slot of
             a snapshot, and the token count after which the snapshot is taken (0 for none).
         ids: [requests], the scheduler's request ids. By default they are -1, which stands for an unknown request.
         block_counts: [requests], the number of blocks in each row of `table`.

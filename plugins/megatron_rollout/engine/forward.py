@@ -211,7 +211,7 @@ class Forward:
         attention.cache_keys(layer.input_layernorm(residual))
 
     def commit_states(self, size: int) -> None:
-        """Advance the Gated DeltaNet states over the accepted tokens, which `state_requests` must name by now."""
+        """Advance the recurrent states over the accepted tokens, which `state_requests` must name by now."""
         for attention in self.attention_layers.values():
             attention.commit(size)
 

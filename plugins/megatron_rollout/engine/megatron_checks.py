@@ -46,7 +46,7 @@ def check_names() -> None:
     context = DynamicInferenceContext
     reason = "The KV cache is allocated in releasable memory instead."
     require(context, "initialize_all_tensors", reason=reason, uses=("_allocate_memory_buffer",))
-    reason = "A prefix match must leave a token to compute and end at a saved Gated DeltaNet state."
+    reason = "A prefix match must leave a token to compute and end at a saved recurrent state."
     require(context, "_find_kv_match_count", reason=reason, params=("req", "start_block", "end_block"))
     require(context, "_compute_prefix_match", reason=reason, uses=("_find_kv_match_count",))
     reason = "Each step is built from the context's tables."

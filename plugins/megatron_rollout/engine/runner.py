@@ -145,7 +145,7 @@ class ModelRunner:
         for power in range(captured.bit_length(), (self._max_tokens - 1).bit_length()):
             self._decoder(self._dummy(prefill=True), self._padded_size(2**power, prefill=True))
         longest = min(self._max_tokens, self.forward.table_width * config.block_size_tokens)
-        if self.cache.recurrent and config.attention_backend == "flash" and longest > MIN_CHUNKED:
+        if self.architecture.delta and config.attention_backend == "flash" and longest > MIN_CHUNKED:
             self._decoder(self._dummy(prefill=True, tokens=MIN_CHUNKED), self._max_tokens)
         self.sampler.warm_up(logits, config.max_requests)
         with self._one_shot.applied() if self._one_shot else contextlib.nullcontext():

@@ -49,8 +49,7 @@ class StepCosts:
         if a.experts:  # A batch reaches all of the group's experts, and a token only a few.
             others = max(0, a.experts.num_experts / a.attention_dp - a.experts.top_k)
             read += int(3 * a.hidden_size * a.experts.ffn_hidden_size * others * len(a.experts.layers))
-        recurrent = a.delta.layers if a.delta else ()
-        full_width = sum(one.head_dim for number, one in enumerate(layers) if not (one.window or number in recurrent))
+        full_width = sum(one.head_dim for number, one in enumerate(layers) if a.has_kv_cache(number) and not one.window)
         key_bytes = kv_bytes_per_sample(a, _LONG + 1, tp=tp) - kv_bytes_per_sample(a, _LONG, tp=tp)
         token_flops = 2 * active / tp
         return cls(

@@ -5,9 +5,7 @@ state is read once and written once per step, and a snapshot for the prefix cach
 
 Long prefills, which run outside the graphs, can go through the chunked kernels of flash-linear-attention instead.
 
-A row of REQUESTS holds: first token, token count, source slot (-1 for an empty state), target slot, snapshot slot, and
-the token count after which the snapshot is taken (0 for none). With a target of -1, nothing is written, which is how
-drafts are verified.
+`RecurrentAttention` describes the rows of REQUESTS.
 """
 
 from __future__ import annotations
@@ -21,67 +19,10 @@ import triton.language as tl
 from packaging.version import Version
 from torch import Tensor
 
-#: Channels of the convolution per program.
-_CHANNELS = 1024
+from megatron_rollout.kernels.convolution import convolve
+
 #: For the recurrence: the values per program, its warps, and the most requests that run side by side.
 _RECURRENCE = 4, 1, 64
-
-
-@triton.jit
-def _conv_input(
-    X, HISTORY, first, source, index, channel, real,
-    MIXED: tl.constexpr, PER_HEAD: tl.constexpr, HEADS: tl.constexpr, BACK: tl.constexpr,
-):  # fmt: skip
-    """Load a request's input number `index` of this step. Negative numbers are inputs of earlier steps."""
-    column = channel // MIXED * PER_HEAD + channel % MIXED
-    new = tl.load(X + (first + index) * (HEADS * PER_HEAD) + column, mask=real & (index >= 0), other=0.0)
-    earlier = real & (index < 0) & (source >= 0)
-    old = tl.load(HISTORY + (source * BACK + BACK + index) * (HEADS * MIXED) + channel, mask=earlier, other=0.0)
-    return new.to(tl.float32) + old.to(tl.float32)
-
-
-@triton.jit
-def _convolve(
-    X, HISTORY, WEIGHT, OUT, REQUESTS, TOKEN_ROWS,
-    MIXED: tl.constexpr, PER_HEAD: tl.constexpr, HEADS: tl.constexpr, BACK: tl.constexpr, CHANNELS: tl.constexpr,
-):  # fmt: skip
-    token = tl.program_id(0).to(tl.int64)
-    row = tl.load(TOKEN_ROWS + token)
-    if row >= 0:
-        channel = tl.program_id(1) * CHANNELS + tl.arange(0, CHANNELS)
-        real = channel < HEADS * MIXED
-        first, source = tl.load(REQUESTS + row * 6).to(tl.int64), tl.load(REQUESTS + row * 6 + 2).to(tl.int64)
-        acc = tl.zeros([CHANNELS], tl.float32)
-        for i in tl.static_range(BACK + 1):
-            x = _conv_input(
-                X, HISTORY, first, source, token - first - BACK + i, channel, real, MIXED, PER_HEAD, HEADS, BACK
-            )
-            acc += x * tl.load(WEIGHT + i * (HEADS * MIXED) + channel, mask=real, other=0.0).to(tl.float32)
-        tl.store(OUT + token * (HEADS * MIXED) + channel, (acc * tl.sigmoid(acc)).to(OUT.dtype.element_ty), mask=real)
-
-
-@triton.jit
-def _save_history(
-    X, HISTORY, REQUESTS, COUNT,
-    MIXED: tl.constexpr, PER_HEAD: tl.constexpr, HEADS: tl.constexpr, BACK: tl.constexpr, CHANNELS: tl.constexpr,
-    BACK_PAD: tl.constexpr,
-):  # fmt: skip
-    if tl.program_id(0) < tl.load(COUNT):
-        request = REQUESTS + tl.program_id(0) * 6
-        first, count, source = tl.load(request).to(tl.int64), tl.load(request + 1), tl.load(request + 2).to(tl.int64)
-        target, snapshot, after = (
-            tl.load(request + 3).to(tl.int64),
-            tl.load(request + 4).to(tl.int64),
-            tl.load(request + 5),
-        )
-        channel, i = tl.program_id(1) * CHANNELS + tl.arange(0, CHANNELS)[None], tl.arange(0, BACK_PAD)[:, None]
-        real = (channel < HEADS * MIXED) & (i < BACK) & (target >= 0)
-        wanted = real & (after > 0) & (after <= count)
-        last = _conv_input(X, HISTORY, first, source, count - BACK + i, channel, real, MIXED, PER_HEAD, HEADS, BACK)
-        saved = _conv_input(X, HISTORY, first, source, after - BACK + i, channel, wanted, MIXED, PER_HEAD, HEADS, BACK)
-        tl.debug_barrier()  # The target slot is usually also the source slot.
-        tl.store(HISTORY + (target * BACK + i) * (HEADS * MIXED) + channel, last.to(X.dtype.element_ty), mask=real)
-        tl.store(HISTORY + (snapshot * BACK + i) * (HEADS * MIXED) + channel, saved.to(X.dtype.element_ty), mask=wanted)
 
 
 @triton.jit
@@ -218,19 +159,13 @@ def gated_delta(
     Returns:
         The input of the output projection, [tokens, value heads * value]. Padding tokens get zeros.
     """
-    (_, back, channels), (_, value_heads, value, key) = history.shape, states.shape
+    (_, _, channels), (_, value_heads, value, key) = history.shape, states.shape
     tokens, group, pad = len(x), layer.delta.group, triton.next_power_of_2
     heads, requests, count = value_heads // group, plan["state_requests"], plan["request_count"]
     sizes = dict(MIXED=channels // heads, PER_HEAD=x.shape[1] // heads, HEADS=heads)
-    conv, out = x.new_empty(tokens, channels), x.new_empty(tokens, value_heads * value)
+    conv = convolve(x, history, layer.conv, plan, rows, groups=heads)
+    out = x.new_empty(tokens, value_heads * value)
     scalars, read = states.new_empty(tokens, value_heads, 4), states.new_empty(out.shape)
-    slices, taps = triton.cdiv(channels, _CHANNELS), layer.conv[:, 0].t().contiguous()
-    _convolve[(tokens, slices)](
-        x, history, taps, conv, requests, plan["token_rows"], **sizes, BACK=back, CHANNELS=_CHANNELS
-    )
-    _save_history[(rows, slices)](
-        x, history, requests, count, **sizes, BACK=back, CHANNELS=_CHANNELS, BACK_PAD=pad(back)
-    )
     _token_scalars[(tokens,)](
         x, conv, layer.A_log, layer.dt_bias, scalars, **sizes, GROUP=group, K=key, K_PAD=pad(key), PAD=pad(value_heads)
     )

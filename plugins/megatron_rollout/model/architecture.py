@@ -1,4 +1,4 @@
-"""The description of a model: its sizes, and its MoE, MLA and Gated DeltaNet layers. This module needs no torch."""
+"""The description of a model: its sizes, and its MoE, MLA and recurrent layers. This module needs no torch."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.model.families import SILU, Activation, ExpertNames, Family
 from megatron_rollout.model.indexer_config import IndexerConfig, starting_with_indexers
+from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, RecurrentConfig
 
 #: The fields of `AttentionConfig` that the layer's projections and RoPE implement, whatever computes the scores.
 _COMMON_ATTENTION = ("num_kv_heads", "head_dim", "scale", "kv_copies", "rope", "keys_are_values")
@@ -67,39 +68,6 @@ class MLAConfig:
     def key(self) -> int:
         """The size of a query or key head."""
         return self.qk_nope_head_dim + self.qk_rope_head_dim
-
-
-@dataclass(frozen=True)
-class GatedDeltaNetConfig:
-    """The Gated DeltaNet layers of a hybrid model.
-
-    Attributes:
-        layers: The indices of the layers that have it instead of attention.
-        key, value: The dimensions of a key head and of a value head.
-        window: The kernel size of the convolution.
-    """
-
-    layers: frozenset[int]
-    key_heads: int
-    value_heads: int
-    key: int
-    value: int
-    window: int
-
-    @property
-    def group(self) -> int:
-        """The number of value heads per key head."""
-        return self.value_heads // self.key_heads
-
-    @property
-    def rows(self) -> tuple[int, int, int, int, int, int]:
-        """The rows of the input projection per key head: query, key, values, output gate, beta and time step."""
-        values = self.group * self.value
-        return self.key, self.key, values, values, self.group, self.group
-
-    def state_gb(self, stage: range, tp: int) -> float:
-        """Return one request's float32 recurrent state, in GB, on one TP rank of a pipeline stage."""
-        return 4 * self.value_heads // tp * self.key * self.value * len(self.layers.intersection(stage)) / 2**30
 
 
 @dataclass(frozen=True)
@@ -185,6 +153,19 @@ class Architecture:
     logit_cap: float | None = None
 
     @property
+    def recurrent(self) -> RecurrentConfig | None:
+        """The layers that have a recurrent state, if there are any."""
+        return self.delta
+
+    def is_recurrent(self, layer: int) -> bool:
+        """Return whether the layer with this index has a recurrent state."""
+        return self.recurrent is not None and layer in self.recurrent.layers
+
+    def has_kv_cache(self, layer: int) -> bool:
+        """Return whether the layer with this index has attention over cached keys."""
+        return not self.is_recurrent(layer)
+
+    @property
     def attention_dp(self) -> int:
         """The number of groups of TP ranks that share the experts, and each hold all other weights."""
         return self.experts.attention_dp if self.experts else 1
@@ -236,12 +217,12 @@ class Architecture:
                 sizes["number of KV heads in some layers"] = one.num_kv_heads * one.kv_copies
         if self.experts is not None:
             sizes |= {"number of experts": self.experts.num_experts, "shared expert's size": self.experts.shared_size}
-        if self.delta is not None:
-            sizes["linear_num_key_heads"] = self.delta.key_heads
+        if self.recurrent is not None:
+            sizes |= self.recurrent.sharded
             if cp > 1:
                 problems.append(
                     f"{option_prefix}context-parallel-size {cp}: "
-                    "Gated DeltaNet does not support context parallelism; set it to 1"
+                    f"{self.recurrent.name} does not support context parallelism; set it to 1"
                 )
         for name, size in sizes.items():
             if size % tp:

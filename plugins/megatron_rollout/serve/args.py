@@ -246,8 +246,8 @@ def _fits(architecture: Architecture, tp: int, pp: int) -> bool:
         architecture.over(tp).check_parallel(tp=tp, pp=pp)
     except ValueError:
         return False
-    delta = architecture.delta  # megatron-core's engine needs a layer with a KV cache in every stage.
-    return delta is None or not any(delta.layers.issuperset(stage) for stage in architecture.stages(pp))
+    # megatron-core's engine needs a layer with a KV cache in every stage.
+    return all(any(map(architecture.has_kv_cache, stage)) for stage in architecture.stages(pp))
 
 
 def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None, *, exact: bool = False) -> list[str]:
@@ -352,10 +352,10 @@ def _warn_if_slower(args: argparse.Namespace, spec: RolloutSpec, architecture: A
 
 
 def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp: int) -> int:
-    """Limit the batch size so that Gated DeltaNet states use at most half the cache, and round it to a multiple of TP."""
+    """Limit the batch size so that recurrent states use at most half the cache, and round it to a multiple of TP."""
     requests = engine.max_requests
-    if (delta := architecture.delta) is not None:
-        each = max(delta.state_gb(stage, tp) for stage in architecture.stages(pp))
+    if architecture.recurrent is not None:
+        each = max(architecture.recurrent.state_gb(stage, tp) for stage in architecture.stages(pp))
         while requests * each > engine.buffer_size_gb / 2:
             requests //= 2
     requests = max(1, requests // tp) * tp

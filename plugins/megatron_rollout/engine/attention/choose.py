@@ -25,7 +25,7 @@ IMPLEMENTATIONS = {
         "flashmla": "sparse_fused:FlashSparseMLA",
     },
     "gated_delta": {
-        "torch": "gated_delta:GatedDeltaAttention",
+        "torch": "recurrent:RecurrentAttention",
         "triton": "gated_delta:FusedGatedDeltaAttention",
     },
 }
@@ -33,8 +33,8 @@ IMPLEMENTATIONS = {
 
 def layer_type(architecture: Architecture, number: int) -> str:
     """Return the key in `IMPLEMENTATIONS` of the layer with this index."""
-    if architecture.delta and number in architecture.delta.layers:
-        return "gated_delta"
+    if architecture.recurrent and architecture.is_recurrent(number):
+        return architecture.recurrent.implementation
     if architecture.indexer:
         return "sparse_mla"
     return "mla" if architecture.latent else "dense"

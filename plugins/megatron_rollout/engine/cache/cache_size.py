@@ -1,8 +1,9 @@
-"""How one rank's cache memory is divided among KV blocks, window pages and Gated DeltaNet states. It needs no torch."""
+"""How one rank's cache memory is divided among KV blocks, window pages and recurrent states. It needs no torch."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import prod
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.model.architecture import Architecture
@@ -60,11 +61,10 @@ def _selection_bytes(a: Architecture, config: EngineConfig) -> int:
 def _stage_bytes(architecture: Architecture, tp: int, pp: int, dtype: str, mtp: bool) -> list[tuple[int, int]]:
     """Return for each pipeline stage the KV cache of one token in its layers without a window, and with one."""
     a = architecture.over(tp)
-    recurrent = a.delta.layers if a.delta else frozenset()
     stages = []
     for stage in a.stages(pp):
         sizes = [0, 0]
-        for layer in {*stage, *[a.num_layers] * mtp} - recurrent:
+        for layer in filter(a.has_kv_cache, {*stage, *[a.num_layers] * mtp}):
             sizes[a.attention(layer).window is not None] += _layer_bytes(a, layer, tp, dtype)
         stages.append((sizes[0], sizes[1]))
     return stages
@@ -96,13 +96,18 @@ def kv_bytes_per_sample(
     return most or length * _layer_bytes(architecture.over(tp), 0, tp, dtype)  # The model may have no attention at all.
 
 
+def _recurrent_layers(architecture: Architecture, pp: int) -> int:
+    """Return the most recurrent layers in a pipeline stage."""
+    return max(sum(map(architecture.is_recurrent, stage)) for stage in architecture.stages(pp))
+
+
 def state_bytes(architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16") -> int:
-    """Return the size of one request's Gated DeltaNet states on a rank of the fullest pipeline stage."""
-    if (delta := architecture.delta) is None:
+    """Return the size of one request's recurrent states on a rank of the fullest pipeline stage."""
+    recurrent = architecture.recurrent
+    if recurrent is None:
         return 0
-    history = (delta.window - 1) * delta.key_heads * sum(delta.rows[:3]) * _ITEM_BYTES[dtype]
-    layers = max(len(delta.layers.intersection(stage)) for stage in architecture.stages(pp))
-    return layers * (history + 4 * delta.value_heads * delta.key * delta.value) // tp
+    history = (recurrent.window - 1) * recurrent.channels * _ITEM_BYTES[dtype]
+    return _recurrent_layers(architecture, pp) * (history + 4 * prod(recurrent.state_shape(1))) // tp
 
 
 def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> CacheSize:
@@ -111,11 +116,12 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
     Raises:
         ValueError: The states of `config.max_requests` requests take more than half of it.
     """
-    if (delta := architecture.delta) is not None:
-        needed = config.max_requests * max(delta.state_gb(stage, tp) for stage in architecture.stages(pp))
+    recurrent = architecture.recurrent
+    if recurrent is not None:
+        needed = config.max_requests * max(recurrent.state_gb(stage, tp) for stage in architecture.stages(pp))
         if needed > config.buffer_size_gb / 2:
             raise ValueError(
-                f"max_requests {config.max_requests} needs {needed:.1f} GB for Gated DeltaNet states, more than half of "
+                f"max_requests {config.max_requests} needs {needed:.1f} GB for {recurrent.name} states, more than half of "
                 f"buffer_size_gb {config.buffer_size_gb:g}; lower --rollout-max-requests or raise --rollout-kv-cache-gb"
             )
     total, state = int(config.buffer_size_gb * 2**30), state_bytes(architecture, tp=tp, pp=pp, dtype=config.dtype)
@@ -123,11 +129,9 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
         min(4 * config.max_requests, int(total * _SNAPSHOT_SHARE / state)) if state and config.prefix_caching else 0
     )
     left = total - (config.max_requests + 1 + snapshots) * state - _selection_bytes(architecture, config)
-    if delta is not None:  # Its layers keep their inputs until the drafts have been verified.
-        layers = max(len(delta.layers.intersection(stage)) for stage in architecture.stages(pp))
-        left -= (
-            layers * config.max_verified_tokens * delta.key_heads // tp * sum(delta.rows) * _ITEM_BYTES[config.dtype]
-        )
+    if recurrent is not None:  # These layers keep their inputs until the drafts have been verified.
+        inputs = config.max_verified_tokens * recurrent.width // tp * _ITEM_BYTES[config.dtype]
+        left -= _recurrent_layers(architecture, pp) * inputs
     mtp = config.speculative_algorithm == "mtp"
     block = config.block_size_tokens * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.cache_dtype, mtp=mtp)
     whole = max(1, left // block - 1)  # One block is reserved for padding tokens.

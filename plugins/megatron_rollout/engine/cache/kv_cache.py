@@ -1,4 +1,4 @@
-"""The memory of the paged KV cache and the Gated DeltaNet states, which is released while the engine sleeps."""
+"""The memory of the paged KV cache and the recurrent states, which is released while the engine sleeps."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ class KVCache:
             the same tensor, which holds the latent and the RoPE key.
         scales: For each attention layer of an FP8 cache, its two scales [blocks, block size, KV heads]. See `fp8.py`.
         index_keys: For each layer with an indexer, its keys [blocks, block size, width].
-        recurrent: For each Gated DeltaNet layer, the convolution's last inputs [slots, window - 1, channels] and the
-            float32 states [slots, value heads, value, key].
-        unverified: For each Gated DeltaNet layer, its inputs [tokens, width], kept until the drafts have been verified.
+        recurrent: For each recurrent layer, the convolution's last inputs [slots, window - 1, channels] and the
+            float32 states [slots, heads, outputs per head, key dimensions].
+        unverified: For each recurrent layer, its inputs [tokens, width], kept until the drafts have been verified.
     """
 
     def __init__(
@@ -56,9 +56,9 @@ class KVCache:
         fp8: bool = False,
         window_pages: int = 0,
     ) -> None:
-        a, delta = architecture, architecture.delta
-        recurrent = [layer for layer in layers if delta and layer in delta.layers]
-        attention = [layer for layer in layers if layer not in recurrent]
+        a = architecture
+        recurrent = [layer for layer in layers if a.is_recurrent(layer)]
+        attention = [layer for layer in layers if a.has_kv_cache(layer)]
         self.window_pages = window_pages
         windowed = {layer for layer in attention if window_pages and a.attention(layer).window}
         shapes: list[tuple[tuple[int, ...], torch.dtype]] = []
@@ -70,11 +70,10 @@ class KVCache:
             shapes.append(((parts, count, heads, block_size, width), FP8 if fp8 else dtype))
             if fp8:
                 shapes.append(((2, count, heads, block_size), torch.float32))
-        if delta:
-            channels = delta.key_heads // tp * sum(delta.rows[:3])
-            shapes.append(((len(recurrent), slots, delta.window - 1, channels), dtype))
-            shapes.append(((len(recurrent), slots, delta.value_heads // tp, delta.value, delta.key), torch.float32))
-            shapes.append(((len(recurrent), unverified, delta.key_heads // tp * sum(delta.rows)), dtype))
+        if a.recurrent:
+            shapes.append(((len(recurrent), slots, a.recurrent.window - 1, a.recurrent.channels // tp), dtype))
+            shapes.append(((len(recurrent), slots, *a.recurrent.state_shape(tp)), torch.float32))
+            shapes.append(((len(recurrent), unverified, a.recurrent.width // tp), dtype))
         indexers = {layer: indexer for layer in layers if (indexer := a.indexer_of(layer))}
         shapes += [((blocks, block_size, one.head_dim), torch.bfloat16 if fp8 else dtype) for one in indexers.values()]
         tensors = iter(self._allocate(shapes))
@@ -88,7 +87,7 @@ class KVCache:
                 pairs[layer] = pair[0].transpose(1, 2), pair[-1].transpose(1, 2)
                 # With deterministic algorithms, an indexed write copies all of a target that is not contiguous.
                 (self._by_page if layer in windowed else self._by_block).extend(pair)
-        states = list(itertools.islice(tensors, 3 if delta else 0))
+        states = list(itertools.islice(tensors, 3 if a.recurrent else 0))
         self.index_keys = dict(zip(indexers, tensors, strict=True))
         self._by_block += self.index_keys.values()
         self.recurrent = {layer: (states[0][i], states[1][i]) for i, layer in enumerate(recurrent)}

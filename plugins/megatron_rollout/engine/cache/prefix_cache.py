@@ -1,4 +1,4 @@
-"""The prefix cache: hashes of KV blocks, their eviction, and snapshots of Gated DeltaNet states at block boundaries."""
+"""The prefix cache: hashes of KV blocks, their eviction, and snapshots of recurrent states at block boundaries."""
 
 from __future__ import annotations
 

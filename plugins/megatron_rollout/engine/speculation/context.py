@@ -46,7 +46,7 @@ class SpeculativeContext(PagedContext):
         groups: ProcessGroupCollection,
         architecture: Architecture,
     ) -> None:
-        super().__init__(model_config, config, size, groups, recurrent=architecture.delta is not None)
+        super().__init__(model_config, config, size, groups, recurrent=bool(architecture.recurrent))
         self.draft_length = TimedDraftLength(config, functools.partial(_slowest, groups))
         # These count the drafts per request of the next step and of unfinished ones.
         self._drafts = self._in_flight = 0

@@ -12,28 +12,23 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from megatron.core.tensor_parallel import (
-    ColumnParallelLinear,
-    RowParallelLinear,
-    copy_to_tensor_model_parallel_region,
-    set_tensor_model_parallel_attributes,
-)
-from megatron.core.transformer.module import MegatronModule
+from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear, copy_to_tensor_model_parallel_region
 from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.device import device
-from megatron_rollout.model.architecture import GatedDeltaNetConfig
 from megatron_rollout.model.layers.attention import padded_lengths
+from megatron_rollout.model.layers.recurrent import Carried, RecurrentLayer, sharded_parameter
+from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig
 
 #: The chunk length of the chunkwise-parallel delta rule.
 _CHUNK = 64
 
 
 @old_members("dynamic_engine:_GatedDeltaMembers", "_generate")
-class GatedDelta(MegatronModule):
+class GatedDelta(RecurrentLayer):
     """A Gated DeltaNet layer with megatron-core's attention interface: [S, B, H] to ([S, B, H], None)."""
 
     def __init__(
@@ -44,10 +39,10 @@ class GatedDelta(MegatronModule):
         self.number = layer_number - get_transformer_layer_offset(config, pp_rank=pg_collection.pp.rank())
         heads, values = delta.key_heads // self.tp.size(), delta.value_heads // self.tp.size()
         linear = dict(config=config, init_method=config.init_method, bias=False, tp_group=self.tp)
-        self.in_proj = ColumnParallelLinear(config.hidden_size, delta.key_heads * sum(delta.rows), **linear)
-        self.conv = _sharded(heads * sum(delta.rows[:3]), 1, delta.window, dtype=config.params_dtype)
-        self.A_log = _sharded(values, dtype=config.params_dtype)
-        self.dt_bias = _sharded(values, dtype=config.params_dtype)
+        self.in_proj = ColumnParallelLinear(config.hidden_size, delta.width, **linear)
+        self.conv = sharded_parameter(heads * sum(delta.rows[:3]), 1, delta.window, dtype=config.params_dtype)
+        self.A_log = sharded_parameter(values, dtype=config.params_dtype)
+        self.dt_bias = sharded_parameter(values, dtype=config.params_dtype)
         self.norm = torch.nn.Parameter(torch.empty(delta.value, dtype=config.params_dtype, device=device()))
         self.out_proj = RowParallelLinear(
             delta.value_heads * delta.value, config.hidden_size, input_is_parallel=True, skip_bias_add=True, **linear
@@ -84,16 +79,7 @@ class GatedDelta(MegatronModule):
         states.mT[slots] = state.mT  # The cache holds the transpose, and a contiguous target is never copied whole.
         return self._output((state * query[..., None]).sum(-2), rest)
 
-    def extend(self, tokens: Tensor, carried: tuple[Tensor, Tensor] | None) -> tuple[Tensor, tuple[Tensor, Tensor]]:
-        """Run one chunk of a sequence.
-
-        Args:
-            tokens: The output of the input projection, [tokens, width].
-            carried: The convolution's last inputs and the recurrent state after the previous chunk, if there was one.
-
-        Returns:
-            The input of the output projection, and what to carry into the next chunk.
-        """
+    def extend(self, tokens: Tensor, carried: Carried | None) -> tuple[Tensor, Carried]:
         mixed, rest = self._split(tokens)
         history, state = carried or (mixed.new_zeros(self.delta.window - 1, mixed.shape[1]), None)
         inputs = torch.cat([history, mixed])
@@ -150,12 +136,6 @@ class GatedDelta(MegatronModule):
         weight = copy_to_tensor_model_parallel_region(self.norm, group=self.tp)
         normed = F.rms_norm(out, (self.delta.value,), weight.float(), self.config.layernorm_epsilon)
         return (normed * F.silu(gate.float())).to(rest.dtype).flatten(1)
-
-
-def _sharded(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:
-    parameter = torch.nn.Parameter(torch.empty(shape, dtype=dtype, device=device()))
-    set_tensor_model_parallel_attributes(parameter, is_parallel=True, dim=0, stride=1)
-    return parameter
 
 
 def delta_rule(

@@ -1,0 +1,41 @@
+"""The interface of a recurrent layer's module. Gated DeltaNet and Mamba-2 implement it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+import torch
+from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear, set_tensor_model_parallel_attributes
+from megatron.core.transformer.module import MegatronModule
+from torch import Tensor
+
+from megatron_rollout.device import device
+
+#: What a sequence carries along: the convolution's last inputs [window - 1, channels], and the float32 states [heads,
+#: key dimensions, outputs per head].
+Carried = tuple[Tensor, Tensor]
+
+
+class RecurrentLayer(MegatronModule, ABC):
+    """A recurrence between two projections, in plain torch. `RecurrentConfig` has its sizes.
+
+    `decode` and `extend` take the output of `in_proj`, [tokens, width], and return the input of `out_proj`.
+    """
+
+    in_proj: ColumnParallelLinear
+    out_proj: RowParallelLinear
+
+    @abstractmethod
+    def decode(self, tokens: Tensor, slots: Tensor, inputs: Tensor, states: Tensor) -> Tensor:
+        """Decode one token per request. `inputs` and `states` hold what each slot carries, and are updated in place."""
+
+    @abstractmethod
+    def extend(self, tokens: Tensor, carried: Carried | None) -> tuple[Tensor, Carried]:
+        """Run the next tokens of one sequence, or with None its first. Also return what to carry beyond them."""
+
+
+def sharded_parameter(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:
+    """Return this TP rank's uninitialized part of a parameter that is sharded along its first dimension."""
+    parameter = torch.nn.Parameter(torch.empty(shape, dtype=dtype, device=device()))
+    set_tensor_model_parallel_attributes(parameter, is_parallel=True, dim=0, stride=1)
+    return parameter

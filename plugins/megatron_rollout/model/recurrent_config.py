@@ -1,0 +1,91 @@
+"""The sizes of recurrent layers, which keep a state of fixed size in place of a KV cache. This module needs no torch."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from math import prod
+from typing import ClassVar
+
+
+class RecurrentConfig(ABC):
+    """All that the cache, the scheduler, snapshots and drafts know about a model's recurrent layers.
+
+    Such a layer projects its input, passes a part of that through a short causal convolution, and updates one state
+    matrix per head. A request carries the convolution's last inputs and those matrices from step to step.
+
+    Attributes:
+        name: What messages call these layers.
+        implementation: Their key in the engine's table of attention classes.
+        layers: The indices of the layers that have this instead of attention.
+        window: The kernel size of the convolution.
+    """
+
+    name: ClassVar[str]
+    implementation: ClassVar[str]
+    layers: frozenset[int]
+    window: int
+
+    @property
+    @abstractmethod
+    def sharded(self) -> dict[str, int]:
+        """The sizes that TP must divide, by their keys in the Hugging Face config."""
+
+    @property
+    @abstractmethod
+    def width(self) -> int:
+        """The outputs of the input projection, on all TP ranks together."""
+
+    @property
+    @abstractmethod
+    def channels(self) -> int:
+        """How many of those pass through the convolution."""
+
+    @abstractmethod
+    def state_shape(self, tp: int) -> tuple[int, int, int]:
+        """Return a request's float32 state in one layer of one TP rank: heads, outputs per head, and key dimensions."""
+
+    def state_gb(self, stage: range, tp: int) -> float:
+        """Return one request's float32 recurrent state, in GB, on one TP rank of a pipeline stage."""
+        return 4 * prod(self.state_shape(tp)) * len(self.layers.intersection(stage)) / 2**30
+
+
+@dataclass(frozen=True)
+class GatedDeltaNetConfig(RecurrentConfig):
+    """The Gated DeltaNet layers of a hybrid model. `key` and `value` are the dimensions of a key and a value head."""
+
+    name: ClassVar[str] = "Gated DeltaNet"
+    implementation: ClassVar[str] = "gated_delta"
+
+    layers: frozenset[int]
+    key_heads: int
+    value_heads: int
+    key: int
+    value: int
+    window: int
+
+    @property
+    def group(self) -> int:
+        """The number of value heads per key head."""
+        return self.value_heads // self.key_heads
+
+    @property
+    def rows(self) -> tuple[int, int, int, int, int, int]:
+        """The rows of the input projection per key head: query, key, values, output gate, beta and time step."""
+        values = self.group * self.value
+        return self.key, self.key, values, values, self.group, self.group
+
+    @property
+    def sharded(self) -> dict[str, int]:
+        return {"linear_num_key_heads": self.key_heads}
+
+    @property
+    def width(self) -> int:
+        return self.key_heads * sum(self.rows)
+
+    @property
+    def channels(self) -> int:
+        return self.key_heads * sum(self.rows[:3])
+
+    def state_shape(self, tp: int) -> tuple[int, int, int]:
+        return self.value_heads // tp, self.value, self.key
