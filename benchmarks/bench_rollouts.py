@@ -78,6 +78,8 @@ PLANS = {
         sglang_flags="--mamba-radix-cache-strategy extra_buffer --max-mamba-cache-size 1280",
         repeats=3,
     ),
+    # SGLang needs five states per request here too.
+    "nemotron-3-nano": Plan(("short", "document"), memory=0.88, sglang_flags="--max-mamba-cache-size 1280"),
     "tiny-cpu": Plan(("short", *_CLIFFS, "document", "agent"), repeats=2),
 }
 

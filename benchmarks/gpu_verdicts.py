@@ -36,6 +36,7 @@ COVERS = {
     "attention-dp": "Attention DP",
     "attention-variants": "Sliding windows, sinks and the FP8 KV cache",
     "families": "gpt-oss, Gemma 4 and MiniMax-M2",
+    "mamba-2": "The Mamba-2 kernels of Nemotron",
     "combined-features": "Combinations of families and features",
     "runs": "Whole runs of the built-in trainer, and weight updates",
     "training": "The built-in trainer's gradients with packing, TP, PP and CP",

@@ -177,6 +177,9 @@ STEPS = (
     # The target for the ratios is 1.05. The weights take 42 and 50 GB of disk.
     Step("sglang-gpt-oss", _beside_sglang("gpt-oss-20b", "--skip-logprobs"), 600, ""),
     Step("sglang-gemma-4", _beside_sglang("gemma-4-26b-a4b", "--skip-logprobs"), 600, ""),
+    Step("mamba-2", _tests("mamba2", "-n 4"), 420),
+    # The target for the ratios is 1.0. The weights take 63 GB of disk.
+    Step("sglang-nemotron", _beside_sglang("nemotron-3-nano", "--skip-logprobs"), 600, ""),
     # The target for `fp8_cache_ratio` is 1.3.
     Step(
         "fp8-cache",

@@ -115,6 +115,15 @@ SHAPES: dict[str, dict[str, Any]] = {
         top_k_experts=8, moe_intermediate_size=704, sliding_window=1024, final_logit_softcapping=30.0,
         hidden_size_per_layer_input=0, tie_word_embeddings=True, rope_theta=None,
     ),
+    "nemotron-3-nano": dict(
+        architectures=["NemotronHForCausalLM"], model_type="nemotron_h", num_hidden_layers=52, hidden_size=2688,
+        hybrid_override_pattern="MEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEMEM*EMEMEMEME", intermediate_size=1856,
+        num_attention_heads=32, num_key_value_heads=2, head_dim=128, vocab_size=131072, mamba_num_heads=64,
+        mamba_head_dim=64, n_groups=8, ssm_state_size=128, conv_kernel=4, chunk_size=128, n_routed_experts=128,
+        num_experts_per_tok=6, moe_intermediate_size=1856, moe_shared_expert_intermediate_size=3712, n_shared_experts=1,
+        n_group=1, topk_group=1, norm_topk_prob=True, routed_scaling_factor=2.5, mlp_hidden_act="relu2",
+        mamba_ssm_cache_dtype="float32", tie_word_embeddings=False, max_position_embeddings=262144,
+    ),
 }  # fmt: skip
 # One period of the pattern of layers, with fewer experts and a smaller vocabulary, for tests.
 SHAPES |= {
@@ -124,6 +133,10 @@ SHAPES |= {
     ),
     "gemma-4-6-layers": SHAPES["gemma-4-26b-a4b"]
     | dict(num_hidden_layers=6, num_experts=16, sliding_window=128, vocab_size=8192),
+    # The experts are latent, as in Nemotron 3 Super.
+    "nemotron-5-layers": SHAPES["nemotron-3-nano"]
+    | dict(num_hidden_layers=5, hybrid_override_pattern="MEM*-", n_routed_experts=16, moe_latent_size=1024)
+    | dict(vocab_size=8192),
 }
 _FP8 = dict(quant_method="fp8", fmt="e4m3", activation_scheme="dynamic", weight_block_size=[128, 128])
 SHAPES |= {f"{name}-fp8": SHAPES[name] | {"quantization_config": _FP8} for name in ("qwen3-4b", "30b-a3b")}

@@ -26,7 +26,6 @@ def results(python_of, checkpoint, tmp_path_factory):
 
 
 def test_the_configuration_of_every_recipe_is_accepted(results):
-    """The five recipes with experts are for Nemotron-H, which is refused only when its checkpoint is read."""
     recipes = results["recipes"]
     assert len(recipes) == 9
     assert recipes["grpo-llama3.2-1b-instruct-2n8g-megatron_generation-noncolocated"] == [1, 8]

@@ -19,6 +19,9 @@ _NARROW_SHAPES = {
     "gemma-4-6-layers": _NARROW
     | dict(num_hidden_layers=6, moe_intermediate_size=64, num_attention_heads=2, num_key_value_heads=1)
     | dict(num_global_key_value_heads=1),
+    "nemotron-5-layers": _NARROW
+    | dict(num_hidden_layers=5, num_attention_heads=4, num_key_value_heads=1, mamba_num_heads=4, n_groups=2)
+    | dict(moe_intermediate_size=96, moe_shared_expert_intermediate_size=128, moe_latent_size=64),
 }
 
 

@@ -24,6 +24,7 @@ CASES = {
     "deepseek_v32": MTP | TRITON,
     "glm_moe_dsa": NGRAM | FP8 | TRITON,
     "qwen3_next": MTP | FP8,
+    "nemotron_h": NGRAM | FP8,
     "minimax_m2": NGRAM,
     "gpt_oss": NGRAM | FP8,
     "gemma4_text": NGRAM | FP8,

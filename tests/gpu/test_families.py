@@ -1,4 +1,4 @@
-"""The kernels that gpt-oss and Gemma 4 add, at their real sizes, and their layers under CUDA graphs."""
+"""The kernels that gpt-oss, Gemma 4 and Nemotron add, at their real sizes, and their layers under CUDA graphs."""
 
 import pytest
 import torch
@@ -8,14 +8,17 @@ from sizes import sized
 
 from megatron_rollout.types import SamplingParams
 
-_, GELU, CLAMPED = ACTIVATIONS
+_, GELU, CLAMPED, RELU2 = ACTIVATIONS
 
 
 @pytest.mark.parametrize("tokens", [5, 2000])
 @pytest.mark.parametrize("adapted", [False, True])
 @pytest.mark.parametrize(
     ("activation", "hidden", "size"),
-    sized([(CLAMPED, 2880, 2880), (GELU, 2816, 704)], [(CLAMPED, 320, 320), (GELU, 256, 192)]),
+    sized(
+        [(CLAMPED, 2880, 2880), (GELU, 2816, 704), (RELU2, 2688, 1856)],
+        [(CLAMPED, 320, 320), (GELU, 256, 192), (RELU2, 256, 160)],
+    ),
 )
 def test_experts_match_torch(activation, hidden, size, tokens, adapted):
     biased = activation is CLAMPED
@@ -26,7 +29,7 @@ def test_activations_and_the_soft_cap_match_torch():
     check_elementwise("cuda", torch.bfloat16)
 
 
-@pytest.mark.parametrize("model", ["gpt-oss-2-layers", "gemma-4-6-layers"])
+@pytest.mark.parametrize("model", ["gpt-oss-2-layers", "gemma-4-6-layers", "nemotron-5-layers"])
 def test_generation_is_as_close_to_float32_as_the_training_forward(make_rank, model):
     """The sequences are up to three windows long, and both references replay the routing."""
     rank = make_rank(model, return_routed_experts=True)

@@ -362,11 +362,8 @@ def model_problems(args: argparse.Namespace) -> Iterator[str]:
         try:
             architecture = read_architecture(path)
             HFReader(path)
-            if architecture.indexer is not None:
-                yield (
-                    f"{option}: the built-in trainer cannot train the sparse attention of deepseek_v32 and glm_moe_dsa; "
-                    "use slime or Miles"
-                )
+            if architecture.untrainable:
+                yield f"{option}: the built-in trainer cannot train {architecture.untrainable}; use slime or Miles"
             if option == "--hf-checkpoint":
                 architecture.check_context("--rollout-max-context-len", args.rollout_max_context_len)
                 if args.use_rollout_routing_replay and architecture.experts is None:

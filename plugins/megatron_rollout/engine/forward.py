@@ -63,7 +63,7 @@ class Forward:
         inputs: The batch on the device.
         routing: The experts of each token of the step, [tokens, layers, k], if they are recorded.
         selections: The same for the positions of the keys that sparse attention has selected.
-        attention_layers: The attention of each layer, by its index.
+        attention_layers: The attention of each layer that has one, by the layer's index.
     """
 
     name = "torch"
@@ -98,7 +98,8 @@ class Forward:
         ropes = tables_by_layer(model, self.rope)
         self.attention_layers: dict[int, Attention] = {}
         for layer in model.decoder.layers:
-            self._add_attention(layer, ropes.get(layer.layer_number - 1, self.rope))
+            if layer.layer_number - 1 not in architecture.only_mlp:
+                self._add_attention(layer, ropes.get(layer.layer_number - 1, self.rope))
         self._planners = list({(type(one), one.kind): one for one in self.attention_layers.values()}.values())
         self._mirror = TableMirror(*table.shape)
         changes = (3 if cache.window_pages else 2) * table.numel()
@@ -125,10 +126,13 @@ class Forward:
         return self.context.batch
 
     def _rope_tables(self, positions: int) -> Rope:
+        dtype = self.model.config.params_dtype
+        if not self.architecture.rotary_share:
+            nothing = torch.empty(positions, 0, dtype=dtype, device=device())
+            return nothing, nothing
         rotary = self.model.rotary_pos_emb
         rotary.inv_freq = rotary.inv_freq.to(device())
         angles = rotary.get_freqs_non_repeated(positions)
-        dtype = self.model.config.params_dtype
         return angles.cos().to(dtype), angles.sin().to(dtype)
 
     def _add_attention(self, layer: Any, rope: Rope) -> Attention:
@@ -224,7 +228,10 @@ class Forward:
             windows.locate(len(residual) * shards)
         for layer in decoder.layers:
             number = layer.layer_number - 1
-            update = self.attention_layers[number](self._normed_sum(update, residual, layer.input_layernorm))
+            if number not in self.architecture.only_mlp:
+                update = self.attention_layers[number](self._normed_sum(update, residual, layer.input_layernorm))
+            if number in self.architecture.without_mlp:
+                continue
             x = self._normed_sum(update, residual, layer.pre_mlp_layernorm)
             if isinstance(layer.mlp, SparseMLP):
                 routing = None if self.routing is None else self.routing[:, number]

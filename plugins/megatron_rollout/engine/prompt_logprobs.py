@@ -134,6 +134,8 @@ def require_room_for_plain_pass(model: Any, architecture: Architecture, length: 
     """Raise torch.OutOfMemoryError on all ranks if one lacks about what `plain_scores` takes. Collective over the cell."""
     a, tp = architecture, groups.tp.size()
     widths = [8 * a.num_heads * a.head_dim // tp, 3 * a.ffn_hidden_size // tp]
+    if a.mamba:  # Its activations are in float32, and each head has a copy of B and C.
+        widths.append(4 * a.mamba.heads * (2 * a.mamba.head_dim + a.mamba.state_size) // tp)
     if a.experts:
         widths.append(a.experts.top_k * (2 * a.hidden_size + 3 * a.experts.ffn_hidden_size) // tp)
     scores = ScoredChunk(range(length), PromptScoring(), range(length), 1.0, a.vocab_size)

@@ -23,6 +23,12 @@ def activate(gate, up, KIND: tl.constexpr, ALPHA: tl.constexpr, LIMIT: tl.conste
 
 
 @triton.jit
+def squared_relu(x):
+    x = tl.where(x < 0, 0.0, x)  # Unlike `tl.maximum`, this keeps a NaN.
+    return x * x
+
+
+@triton.jit
 def _soft_cap(X, OUT, size, cap, BLOCK: tl.constexpr):
     at = tl.program_id(0).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)
     x = tl.load(X + at, mask=at < size, other=0.0).to(tl.float32)

@@ -11,7 +11,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from megatron_rollout.kernels.activations import activate
+from megatron_rollout.kernels.activations import activate, squared_relu
 from megatron_rollout.kernels.fp8 import attach_quantized, store_quantized
 
 #: The number of elements that one program of `rms_norm` normalizes.
@@ -80,17 +80,21 @@ def _swiglu(
 ):  # fmt: skip
     row = tl.program_id(0).to(tl.int64)
     column = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
-    gate = tl.load(X + row * 2 * N + column, mask=column < N, other=0.0).to(tl.float32)
-    up = tl.load(X + row * 2 * N + N + column, mask=column < N, other=0.0).to(tl.float32)
-    out = activate(gate, up, KIND, ALPHA, LIMIT).to(OUT.dtype.element_ty)
+    if KIND == "relu2":
+        out = squared_relu(tl.load(X + row * N + column, mask=column < N, other=0.0).to(tl.float32))
+    else:
+        gate = tl.load(X + row * 2 * N + column, mask=column < N, other=0.0).to(tl.float32)
+        up = tl.load(X + row * 2 * N + N + column, mask=column < N, other=0.0).to(tl.float32)
+        out = activate(gate, up, KIND, ALPHA, LIMIT)
+    out = out.to(OUT.dtype.element_ty)
     tl.store(OUT + row * N + column, out, mask=column < N)
     if FP8 is not None:
         store_quantized(out, FP8, SCALES, tl.program_id(1) * COLUMNS, N)
 
 
 def swiglu(x: Tensor, fp8: bool = False, activation: tuple[str, float, float] = ("silu", 1.0, 0.0)) -> Tensor:
-    """Apply an `Activation`, by default silu(gate) * up. The last dimension of `x` holds the gate, then up."""
-    width = x.shape[-1] // 2
+    """Apply an `Activation`, by default silu(gate) * up. The last dimension of `x` holds any gate, then up."""
+    width = x.shape[-1] if activation[0] == "relu2" else x.shape[-1] // 2
     out = x.new_empty(*x.shape[:-1], width)
     _swiglu[(out.numel() // width, triton.cdiv(width, 1024))](
         x.contiguous(), out, *attach_quantized(out, fp8), *activation, N=width, COLUMNS=1024

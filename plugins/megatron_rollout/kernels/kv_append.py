@@ -48,9 +48,12 @@ def _append(
     token, kv_head = tl.program_id(0).to(tl.int64), tl.program_id(1)
     dims, heads = tl.arange(0, D_PAD)[None], tl.arange(0, GROUP_PAD)[:, None]
     partners = dims + tl.where(dims < HALF, HALF, tl.where(dims < 2 * HALF, -HALF, 0))
-    angle = tl.load(POSITIONS + token) * HALF + dims % HALF
-    cos = tl.load(COS + angle, mask=dims < 2 * HALF, other=1.0).to(tl.float32)
-    sin = tl.load(SIN + angle, mask=dims < 2 * HALF, other=0.0).to(tl.float32) * tl.where(dims < HALF, -1.0, 1.0)
+    if HALF > 0:
+        angle = tl.load(POSITIONS + token) * HALF + dims % HALF
+        cos = tl.load(COS + angle, mask=dims < 2 * HALF, other=1.0).to(tl.float32)
+        sin = tl.load(SIN + angle, mask=dims < 2 * HALF, other=0.0).to(tl.float32) * tl.where(dims < HALF, -1.0, 1.0)
+    else:
+        cos, sin = 1.0, 0.0
     place = tl.load(PLACES + token).to(tl.int64)
     real = (heads < GROUP) & (dims < D)
     v = tl.load(V + token * v_token + kv_head * v_head + dims, mask=dims < D)
@@ -83,7 +86,7 @@ def append_kv(
     Args:
         qkv: Queries [tokens, KV heads, group, width], and keys and values [tokens, KV heads, width]. Views are fine.
         cache: Keys and values, [blocks, block size, KV heads, width], with equal strides.
-        rope: Cosines and sines, [positions, rotated width / 2].
+        rope: Cosines and sines, [positions, rotated width / 2]. That width may be 0.
         positions: Each token's position in its sequence.
         places: Each token's place in the cache, block * block size + offset.
         norms: The weights of the query's and the key's RMSNorm, which `eps` and `centered` describe.
@@ -93,10 +96,11 @@ def append_kv(
     tokens, kv_heads, group, width = q.shape
     out = q.new_empty(tokens, kv_heads * group, width)
     group_pad, width_pad = triton.next_power_of_2(group), triton.next_power_of_2(width)
+    half = rope[0].shape[1]
     _append[(tokens, kv_heads)](
-        q, k, v, out, *cache, *(scales or (None, None)), *norms, *rope, positions, places, eps,
+        q, k, v, out, *cache, *(scales or (None, None)), *norms, *(rope if half else (None, None)), positions, places, eps,
         *q.stride()[:3], *k.stride()[:2], *v.stride()[:2], *cache[0].stride()[:3],
-        GROUP=group, GROUP_PAD=group_pad, D=width, D_PAD=width_pad, HALF=rope[0].shape[1], BLOCK=cache[0].shape[1],
+        GROUP=group, GROUP_PAD=group_pad, D=width, D_PAD=width_pad, HALF=half, BLOCK=cache[0].shape[1],
         CENTERED=int(centered), num_warps=min(8, max(1, group_pad * width_pad // 512)), enable_fp_fusion=False,
     )  # fmt: skip
     return out

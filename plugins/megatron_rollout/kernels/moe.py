@@ -13,7 +13,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from megatron_rollout.kernels.activations import activate
+from megatron_rollout.kernels.activations import activate, squared_relu
 from megatron_rollout.kernels.fp8 import new_accumulator, quantize, scaled_dot
 from megatron_rollout.kernels.fp8_tilings import expert_tiling
 
@@ -83,8 +83,8 @@ def _multiply(
     """Multiply one tile of an expert's rows, each of LENGTH, by COLUMNS of the WIDTH rows of its weight.
 
     Rows are sorted by expert, except that GATHER reads them by token and SCATTER writes them by pair. GATED applies
-    ACTIVATION to x W_gate and x W_up. With a RANK, the LoRA term LOW · LORA_B is added in the accumulator. With scales, X
-    and WEIGHT are in FP8 and INNER is 128.
+    ACTIVATION to x W_gate and x W_up, and "relu2" needs no gate. With a RANK, the LoRA term LOW · LORA_B is added in the
+    accumulator. With scales, X and WEIGHT are in FP8 and INNER is 128.
     """
     tile = tl.program_id(1)
     experts = tl.arange(0, PAD)
@@ -140,6 +140,8 @@ def _multiply(
             up += tl.load(bias + WIDTH).to(tl.float32)
     if GATED:
         out = activate(out, up, ACTIVATION, ALPHA, LIMIT)
+    elif ACTIVATION == "relu2":
+        out = squared_relu(out)
     at = OUT + target.to(tl.int64)[:, None] * WIDTH + column[None]
     tl.store(at, out.to(OUT.dtype.element_ty), mask=real[:, None] & inside[None])
 
@@ -202,7 +204,7 @@ def experts(
     Args:
         tokens: [T, H].
         scores, chosen: The float32 routing weights and the expert indices, each [T, k].
-        fc1, fc2: [experts, 2 F, H] with the gate rows first, and [experts, H, F].
+        fc1, fc2: [experts, 2 F, H] with the gate rows first, or [experts, F, H] without a gate, and [experts, H, F].
         first: The index of this rank's first expert.
         lora1, lora2: The LoRA matrices A [experts, rank, in] and B [experts, out, rank]. 16 must divide the rank.
         scales: For `fc1` and `fc2` in FP8, the scales of their 128 x 128 blocks.
@@ -219,6 +221,7 @@ def experts(
     most = min(pairs, pairs // rows + here)
     between, parts = tokens.new_empty(pairs, size), tokens.new_empty(pairs, hidden)
     out = torch.empty_like(tokens)
+    gated = fc1.shape[1] != size
 
     def multiply(
         x: Tensor,
@@ -229,15 +232,16 @@ def experts(
         low: Tensor | None = None,
         b: Tensor | None = None,
     ) -> None:
-        width = to.shape[1]
+        width, kind = to.shape[1], activation[0] if to is between else None
         values, x_scale = (x, None) if scale is None else quantize(x)
         # A 16-bit product beside FP8 ones takes half as many channels at once, to fit the same shared memory.
         options = launch | {"INNER": 64} if fp8 and scale is None else launch
         _multiply[(triton.cdiv(width, launch["COLUMNS"]), most)](
             values, x_scale, len(x), weight, scale, to, pair, ends, tiles, low, b, bias,
-            STAGES=launch["num_stages"], ACTIVATION=activation[0], ALPHA=activation[1], LIMIT=activation[2],
+            STAGES=launch["num_stages"], ACTIVATION=kind, ALPHA=activation[1], LIMIT=activation[2],
             GATHER=x is tokens, SCATTER=to is parts, RANK=0 if b is None else b.shape[2],
-            LENGTH=x.shape[1], WIDTH=width, CHOSEN=chosen_each, PAD=len(ends), GATED=to is between, **options,
+            LENGTH=x.shape[1], WIDTH=width, CHOSEN=chosen_each, PAD=len(ends), GATED=gated and to is between,
+            **options,
         )  # fmt: skip
 
     for x, weight, scale, to, bias, lora in (

@@ -10,7 +10,7 @@ from typing import Any
 from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.model.families import SILU, Activation, ExpertNames, Family
 from megatron_rollout.model.indexer_config import IndexerConfig, starting_with_indexers
-from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, RecurrentConfig
+from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, Mamba2Config, RecurrentConfig
 
 #: The fields of `AttentionConfig` that the layer's projections and RoPE implement, whatever computes the scores.
 _COMMON_ATTENTION = ("num_kv_heads", "head_dim", "scale", "kv_copies", "rope", "keys_are_values")
@@ -31,6 +31,7 @@ class MoEConfig:
         scale: `routed_scaling_factor`.
         groups: `(n_group, topk_group)` for group-limited routing, or None.
         attention_dp: The attention DP groups across which the experts are sharded, in addition to the TP ranks.
+        latent_size: The width to which tokens are projected for the experts, or 0 if these take the hidden size.
     """
 
     layers: frozenset[int]
@@ -45,6 +46,7 @@ class MoEConfig:
     names: ExpertNames
     attention_dp: int = 1
     activation: Activation = SILU
+    latent_size: int = 0
 
 
 @renamed_fields(
@@ -108,7 +110,7 @@ class Architecture:
 
     Attributes:
         rope_scaling: The resolved RoPE parameters; empty without scaling.
-        rotary_share: The fraction of a head that RoPE rotates.
+        rotary_share: The fraction of a head that RoPE rotates, which is 0 without RoPE.
         attention_scale: A factor on attention scores, in addition to 1 / sqrt(head_dim).
         fp8: Whether matrices are stored in FP8, except those of the Hugging Face modules in `fp8_excluded`.
         kv_copies: The number of TP ranks that hold the same KV head (see `over`).
@@ -118,6 +120,7 @@ class Architecture:
             through `attention`.
         output_bias: Whether the output projection of attention has a bias.
         logit_cap: The logits become `logit_cap * tanh(logit / logit_cap)`.
+        only_mlp, without_mlp: The indices of the layers that have only one of the two halves of a decoder layer.
     """
 
     num_layers: int
@@ -151,11 +154,14 @@ class Architecture:
     output_bias: bool = False
     activation: Activation = SILU
     logit_cap: float | None = None
+    mamba: Mamba2Config | None = None
+    only_mlp: frozenset[int] = frozenset()
+    without_mlp: frozenset[int] = frozenset()
 
     @property
     def recurrent(self) -> RecurrentConfig | None:
         """The layers that have a recurrent state, if there are any."""
-        return self.delta
+        return self.delta or self.mamba
 
     def is_recurrent(self, layer: int) -> bool:
         """Return whether the layer with this index has a recurrent state."""
@@ -163,7 +169,7 @@ class Architecture:
 
     def has_kv_cache(self, layer: int) -> bool:
         """Return whether the layer with this index has attention over cached keys."""
-        return not self.is_recurrent(layer)
+        return not self.is_recurrent(layer) and layer not in self.only_mlp
 
     @property
     def attention_dp(self) -> int:
@@ -197,11 +203,21 @@ class Architecture:
     @property
     def active_ffn_size(self) -> int:
         """The MLP width that a token passes through, averaged over the layers."""
+        mlps = self.num_layers - len(self.without_mlp)
         if self.experts is None:
-            return self.ffn_hidden_size
+            return mlps * self.ffn_hidden_size // self.num_layers
         experts, sparse = self.experts, len(self.experts.layers)
-        width = experts.top_k * experts.ffn_hidden_size + experts.shared_size
-        return (sparse * width + (self.num_layers - sparse) * self.ffn_hidden_size) // self.num_layers
+        routed = experts.top_k * experts.ffn_hidden_size
+        if experts.latent_size:  # This is the width of a plain MLP with as many weights.
+            routed = routed * experts.latent_size // self.hidden_size + experts.latent_size
+        return (sparse * (routed + experts.shared_size) + (mlps - sparse) * self.ffn_hidden_size) // self.num_layers
+
+    @property
+    def untrainable(self) -> str:
+        """What the built-in trainer cannot train in this model, or "" if it can train all of it."""
+        if self.indexer is not None:
+            return "the sparse attention of deepseek_v32 and glm_moe_dsa"
+        return "nemotron_h" if self.mamba is not None else ""
 
     def check_parallel(self, *, tp: int, pp: int, cp: int = 1, option_prefix: str = "--") -> None:
         """Raise one ValueError with every reason why this TP, PP and CP layout does not fit the model."""

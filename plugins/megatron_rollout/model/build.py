@@ -15,7 +15,7 @@ from megatron.core.models.gpt import GPTModel
 from megatron.core.pipeline_parallel.utils import is_pp_first_stage, is_pp_last_stage
 from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.transformer.attention import Attention
-from megatron.core.transformer.identity_op import IdentityOp
+from megatron.core.transformer.identity_op import IdentityFuncOp, IdentityOp
 from megatron.core.transformer.spec_utils import ModuleSpec
 from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
 from megatron.core.transformer.transformer_config import TransformerConfig
@@ -38,9 +38,10 @@ from megatron_rollout.model.layers.attention import (
     with_head_sizes,
     with_rotary_scale,
 )
-from megatron_rollout.model.layers.elementwise import ScaledResidual, cap_logits, gelu, scale_embeddings
+from megatron_rollout.model.layers.elementwise import ScaledResidual, cap_logits, gelu, scale_embeddings, squared_relu
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.gated_delta import GatedDelta
+from megatron_rollout.model.layers.mamba2 import Mamba2
 from megatron_rollout.model.layers.mla import LatentAttention
 from megatron_rollout.model.layers.moe import ParallelMLP, SparseMLP
 from megatron_rollout.model.layers.norm import RMSNorm
@@ -77,8 +78,8 @@ def transformer_config(
         normalization="RMSNorm",
         layernorm_zero_centered_gamma=a.delta is not None,
         attention_output_gate=a.delta is not None,
-        gated_linear_unit=True,
-        activation_func=gelu if a.activation.kind == "gelu" else F.silu,
+        gated_linear_unit=a.activation.inputs == 2,
+        activation_func={"gelu": gelu, "relu2": squared_relu}.get(a.activation.kind, F.silu),
         add_bias_linear=False,
         hidden_dropout=0.0,
         attention_dropout=0.0,
@@ -147,7 +148,7 @@ def build_model(
         post_process=is_pp_last_stage(groups.pp),
         parallel_output=True,
         share_embeddings_and_output_weights=architecture.tied_embeddings,
-        position_embedding_type="rope",
+        position_embedding_type="rope" if architecture.rotary_share else "none",
         rotary_percent=architecture.rotary_share,
         rotary_base=architecture.rope_theta,  # type: ignore[arg-type]
         pg_collection=groups,
@@ -235,6 +236,14 @@ def decoder_layer_spec(a: Architecture, number: int, dtype: torch.dtype = torch.
         if a.family.parallel_mlp:
             sparse, layer.submodules.pre_mlp_layernorm = ParallelMLP, IdentityOp
         layer.submodules.mlp = functools.partial(sparse, experts=a.experts, dense=layer.submodules.mlp)
+    if a.mamba is not None and number in a.mamba.layers:
+        layer.submodules.self_attention = ModuleSpec(module=Mamba2, params={"mamba": a.mamba})
+    if number in a.only_mlp:
+        layer.submodules.input_layernorm = layer.submodules.self_attention = IdentityOp
+        layer.submodules.self_attn_bda = IdentityFuncOp
+    if number in a.without_mlp:
+        layer.submodules.pre_mlp_layernorm = layer.submodules.mlp = IdentityOp
+        layer.submodules.mlp_bda = IdentityFuncOp
     if a.fp8:
         layer.module, layer.params = _Fp8Layer, {"architecture": a, "index": number}
     return layer

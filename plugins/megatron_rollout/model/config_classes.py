@@ -11,6 +11,7 @@ from dataclasses import fields
 from typing import Any
 
 from megatron_rollout.model.layer_types import FULL, INDEXED, PER_LAYER, SLIDING, Config
+from megatron_rollout.model.nemotron_config import NEMOTRON, OWN_KEYS, common_keys
 
 _ROPE_KEYS = ("rope_parameters", "rope_scaling", "rope_theta")
 _OLMO3_THETA = 500000.0
@@ -46,7 +47,7 @@ def resolve(config_type: str, stated: Config) -> dict[str, Any]:
 
 def _arguments(config_type: str, stated: Config) -> dict[str, Any]:
     """Return the arguments of the config class, without those that this module reads itself."""
-    own = ("model_type", *_ROPE_KEYS * (config_type == "olmo3"))
+    own = ("model_type", *{"olmo3": _ROPE_KEYS, NEMOTRON: (*OWN_KEYS, *_ROPE_KEYS)}.get(config_type, ()))
     arguments = {key: deepcopy(value) for key, value in stated.items() if key not in own} | {"per_layer_config": None}
     if set(arguments.get("layer_types") or [FULL]) <= INDEXED:  # Each release accepts only one of these names.
         del arguments["layer_types"]
@@ -60,6 +61,8 @@ def _corrections(config_type: str, stated: Config, found: Config) -> dict[str, A
     """Return the fields that some releases lack, or fill in wrongly."""
     if config_type == "gpt_oss":
         return {key: stated.get(key, value) for key, value in {"swiglu_alpha": 1.702, "swiglu_limit": 7.0}.items()}
+    if config_type == NEMOTRON:
+        return common_keys(stated, found)
     if config_type == "minimax_m2" and stated.get("rotary_dim"):
         share = stated["rotary_dim"] / found["head_dim"]
         return {"rope_parameters": {"partial_rotary_factor": share} | found["rope_parameters"]}

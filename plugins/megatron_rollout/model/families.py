@@ -7,19 +7,25 @@ from typing import Literal, NamedTuple
 
 from megatron_rollout.compat._adapters import renamed_fields
 
-Kind = Literal["silu", "gelu", "clamped"]
+Kind = Literal["silu", "gelu", "clamped", "relu2"]
 
 
 class Activation(NamedTuple):
     """How an MLP combines its gate and up projections.
 
     "silu" is silu(gate) · up, and "gelu" the same with GELU's tanh approximation. "clamped" is gpt-oss's
-    gate · sigmoid(alpha · gate) · (up + 1), with the gate at most `limit` and up within ±`limit`.
+    gate · sigmoid(alpha · gate) · (up + 1), with the gate at most `limit` and up within ±`limit`. "relu2" is relu(up)², and
+    has no gate.
     """
 
     kind: Kind = "silu"
     alpha: float = 1.0
     limit: float = 0.0
+
+    @property
+    def inputs(self) -> int:
+        """How many projections it takes."""
+        return 1 if self.kind == "relu2" else 2
 
 
 SILU = Activation()
@@ -30,12 +36,13 @@ class ExpertNames:
     """The Hugging Face names of an MoE layer's tensors, below `model.layers.N`.
 
     Attributes:
-        parts: The gate, up and down projections of one expert.
+        parts: The gate (if there is one), up and down projections of one expert.
         shared, shared_gate: The shared expert and the gate on its output, or "" where there is none.
         correction_bias: The bias on a sigmoid router's selection. `{}` stands for the router.
         fused: Whether checkpoints hold all experts in two tensors, and transformers reads no other layout.
         biased: Whether the router and the experts have biases. As in gpt-oss, the fused tensors are then [experts,
             inputs, outputs], and gate and up alternate.
+        latent: The projections into and out of the experts' latent space.
     """
 
     router: str = "mlp.gate"
@@ -46,6 +53,7 @@ class ExpertNames:
     correction_bias: str = "{}.e_score_correction_bias"
     fused: bool = False
     biased: bool = False
+    latent: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -111,6 +119,8 @@ class Family:
         scaled: Whether embeddings are multiplied by sqrt(hidden_size), and each layer's output by a stored scalar.
         parallel_mlp: Whether an MoE layer keeps its dense MLP, as in Gemma 4.
         reads: The config keys that this family implements, and that are rejected for the others.
+        embedding, final_norm: The names of those modules, after `prefix`.
+        attention, mlp: The names of those modules within a layer.
     """
 
     qkv_bias: bool | str = False
@@ -142,10 +152,18 @@ class Family:
     scaled: bool = False
     parallel_mlp: bool = False
     reads: tuple[str, ...] = ()
+    embedding: str = "embed_tokens"
+    final_norm: str = "norm"
+    attention: str = "self_attn"
+    mlp: str = "mlp"
 
     @property
     def text_only(self) -> bool:
-        return self.prefix == "model."
+        return "language_model" not in self.prefix
+
+    @property
+    def embedding_weight(self) -> str:
+        return f"{self.prefix}{self.embedding}.weight"
 
 
 _SHARED = ExpertNames(shared="mlp.shared_experts")
@@ -176,6 +194,13 @@ _GEMMA4 = Family(
 )
 _GEMMA4_MOE = replace(
     _GEMMA4, experts=ExpertNames("router.proj", "experts", fused=True), normalized=True, parallel_mlp=True
+)
+_NEMOTRON_EXPERTS = ExpertNames(
+    "mixer.gate",
+    "mixer.experts",
+    ("up_proj", "down_proj"),
+    shared="mixer.shared_experts",
+    latent=("mixer.fc1_latent_proj", "mixer.fc2_latent_proj"),
 )
 
 FAMILIES = {
@@ -245,4 +270,16 @@ FAMILIES = {
     "gemma4": replace(_GEMMA4_MOE, prefix=_VLM_PREFIX, config_type="gemma4_text"),
     "gemma4_unified_text": _GEMMA4,
     "gemma4_unified": replace(_GEMMA4, prefix=_VLM_PREFIX, config_type="gemma4_unified_text"),
+    "nemotron_h": Family(
+        experts=_NEMOTRON_EXPERTS,
+        normalized=True,
+        sigmoid=True,
+        activation="relu2",
+        prefix="backbone.",
+        embedding="embeddings",
+        final_norm="norm_f",
+        attention="mixer",
+        mlp="mixer",
+        norms=_NormNames("norm", "norm"),
+    ),
 }

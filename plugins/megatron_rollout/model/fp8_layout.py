@@ -41,13 +41,19 @@ def with_fp8(architecture: Architecture, checkpoint: str | Path, engine: EngineC
     """Return the architecture with `fp8` set if the checkpoint is in FP8 and `engine.fp8_weights` keeps it so.
 
     Raises:
-        ConfigError: The setting is "keep", but the FP8 kernels do not support this GPU, or an entry of an exclusion
-            list is not a regular expression.
+        ConfigError: The setting is "keep", but the FP8 kernels do not support this GPU or model, or an entry of an
+            exclusion list is not a regular expression.
     """
     config = json.loads(Path(checkpoint, "config.json").read_text())
     stated = config.get("quantization_config") or (config.get("text_config") or {}).get("quantization_config") or {}
     e4m3 = stated.get("quant_method") == "fp8" and stated.get("fmt", "e4m3") in ("e4m3", "float8_e4m3fn")
     if not e4m3 or engine.fp8_weights == "dequantize":
+        return architecture
+    if architecture.mamba is not None:
+        if engine.fp8_weights == "keep":
+            raise ConfigError(
+                ["--rollout-fp8-weights keep does not support nemotron_h; use auto, which dequantizes it"]
+            )
         return architecture
     generation = torch.cuda.get_device_capability()[0] if on_gpu() else None
     if engine.fp8_weights == "auto" and (generation != 9 or engine.dtype != "bfloat16" or engine.true_on_policy):

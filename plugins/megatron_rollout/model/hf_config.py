@@ -25,6 +25,7 @@ from megatron_rollout.model.layer_types import (
     main_rope,
     rotary_share,
 )
+from megatron_rollout.model.nemotron_config import NEMOTRON, layer_pattern, nemotron_problems, with_single_mixers
 from megatron_rollout.model.rope_config import attention_scales, max_positions
 
 _REQUIRED = ("num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size")
@@ -102,17 +103,22 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         model_type = "ministral"
     family = FAMILIES[model_type]
     stated = dict(config) if family.text_only else _text_config(config)
+    if model_type == NEMOTRON:
+        stated["num_hidden_layers"] = len(layer_pattern(stated))
     if missing := [f"{key} is missing" for key in _REQUIRED if not isinstance(stated.get(key), int)]:
         raise ValueError("; ".join(missing))
     own_keys = {key: stated[key] for key in family.reads if key in stated}  # transformers' class may lack them.
     resolved = own_keys | resolve(family.config_type or model_type, stated)
-    if problems := list(_problems(resolved, stated, family)):
+    problems = list(_problems(resolved, stated, family))
+    if model_type == NEMOTRON:
+        problems += nemotron_problems(resolved, stated)
+    if problems:
         raise ValueError("; ".join(problems))
     tracked = _TrackedConfig(resolved)
     architecture = _architecture(tracked, stated, family, config.get("eos_token_id"))
     if ignored := [key for key, value in own_keys.items() if value and key not in tracked.read]:
         raise ValueError(f"{', '.join(ignored)} is listed in the family's `reads`, but is not implemented")
-    return architecture
+    return with_single_mixers(architecture, resolved) if model_type == NEMOTRON else architecture
 
 
 class _TrackedConfig(UserDict[str, Any]):
@@ -213,7 +219,7 @@ def _activation(config: Mapping[str, Any], family: Family) -> Activation:
 
 
 def _expert_names(config: Mapping[str, Any], family: Family) -> ExpertNames | None:
-    """Return None for a dense model. Gemma 4's dense and MoE models have the same `model_type`."""
+    """Return None for a dense model. In Gemma 4 and Nemotron, dense and MoE models have the same `model_type`."""
     return family.experts if config.get("enable_moe_block", True) else None
 
 

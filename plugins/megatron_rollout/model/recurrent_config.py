@@ -89,3 +89,46 @@ class GatedDeltaNetConfig(RecurrentConfig):
 
     def state_shape(self, tp: int) -> tuple[int, int, int]:
         return self.value_heads // tp, self.value, self.key
+
+
+@dataclass(frozen=True)
+class Mamba2Config(RecurrentConfig):
+    """The Mamba-2 layers of a hybrid model.
+
+    Attributes:
+        groups: The heads of a group share their B and C, and are normalized together.
+        state_size: The dimension of B and C.
+        conv_bias: Whether the convolution has a bias.
+    """
+
+    name: ClassVar[str] = "Mamba-2"
+    implementation: ClassVar[str] = "mamba2"
+
+    layers: frozenset[int]
+    heads: int
+    head_dim: int
+    groups: int
+    state_size: int
+    window: int
+    conv_bias: bool
+
+    @property
+    def rows(self) -> tuple[int, int, int, int, int]:
+        """The rows of the input projection per group: output gate, x, B, C and time step."""
+        heads = self.heads // self.groups
+        return heads * self.head_dim, heads * self.head_dim, self.state_size, self.state_size, heads
+
+    @property
+    def sharded(self) -> dict[str, int]:
+        return {"n_groups": self.groups}
+
+    @property
+    def width(self) -> int:
+        return self.groups * sum(self.rows)
+
+    @property
+    def channels(self) -> int:
+        return self.groups * sum(self.rows[1:4])
+
+    def state_shape(self, tp: int) -> tuple[int, int, int]:
+        return self.heads // tp, self.head_dim, self.state_size

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 
 import torch
 
-from megatron_rollout.model.architecture import Architecture, AttentionConfig, GatedDeltaNetConfig, MLAConfig, MoEConfig
-from megatron_rollout.model.families import Family
+from megatron_rollout.model.architecture import Architecture, AttentionConfig, MLAConfig, MoEConfig
+from megatron_rollout.model.families import Activation, Family
+from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, Mamba2Config
 
 Shape = tuple[int, ...]
 
@@ -48,11 +49,11 @@ class Mapping:
 def outer_mappings(a: Architecture, value_head: bool) -> dict[str, Mapping]:
     """Return the mappings of the embedding, the final norm and the output layer."""
     rows = (a.vocab_size, a.hidden_size)
-    embeddings = f"{a.family.prefix}embed_tokens.weight"
+    embeddings = a.family.embedding_weight
     output = Mapping({embeddings if a.tied_embeddings else a.family.head: rows}, 0)
     return {
         "embedding.word_embeddings.weight": Mapping({embeddings: rows}, 0),
-        "decoder.final_layernorm.weight": Mapping({f"{a.family.prefix}norm.weight": (a.hidden_size,)}),
+        "decoder.final_layernorm.weight": Mapping({f"{a.family.prefix}{a.family.final_norm}.weight": (a.hidden_size,)}),
         "output_layer.weight": Mapping({"score.weight": (1, a.hidden_size)}) if value_head else output,
     }
 
@@ -70,22 +71,31 @@ def layer_mappings(a: Architecture, number: int) -> dict[str, Mapping]:
     }
     if a.family.scaled:
         table["mlp_bda.scale"] = Mapping({f"{at}layer_scalar": (1,)})
-    if a.latent is not None:
+    if number in a.only_mlp:
+        del table["input_layernorm.weight"]
+    elif a.latent is not None:
         table |= _latent_attention(a, a.latent, at)
         if indexer := a.indexer_of(number):
             for name, shape in indexer.tensors(hidden, a.latent.q_lora_rank or hidden).items():
                 table[f"self_attention.indexer.{name}"] = Mapping({f"{at}self_attn.indexer.{name}": shape})
     elif a.delta is not None and number in a.delta.layers:
         table |= _gated_delta(a.delta, a.family.delta, hidden, f"{at}linear_attn.")
+    elif a.mamba is not None and number in a.mamba.layers:
+        table |= _mamba(a.mamba, hidden, f"{at}mixer.")
     else:
-        table |= _attention(a, a.attention(number), at)
+        table |= _attention(a, a.attention(number), f"{at}{a.family.attention}.")
+    if number in a.without_mlp:
+        del table["pre_mlp_layernorm.weight"]
+        return table
     if a.experts is not None and sparse:
         if a.family.parallel_mlp:
-            table |= _dense("mlp.dense", f"{at}mlp", hidden, a.ffn_hidden_size)
+            table |= _dense("mlp.dense", f"{at}mlp", hidden, a.ffn_hidden_size, a.activation)
             table["mlp.router.scale"] = Mapping({f"{at}router.scale": (hidden,)})
             table["mlp.router.expert_scale"] = Mapping({f"{at}router.per_expert_scale": (a.experts.num_experts,)})
         return table | _sparse(a.experts, hidden, at)
-    return table | _dense("mlp", f"{at}mlp", hidden, a.ffn_hidden_size, joint=a.family.joint_gate_up)
+    return table | _dense(
+        "mlp", at + a.family.mlp, hidden, a.ffn_hidden_size, a.activation, joint=a.family.joint_gate_up
+    )
 
 
 def _norms(family: Family, sparse: bool) -> dict[str, str]:
@@ -113,26 +123,26 @@ def _attention(a: Architecture, layer: AttentionConfig, at: str) -> dict[str, Ma
     groups = (queries // (layer.num_kv_heads * layer.kv_copies), *[size] * len(stored))
 
     def joint(kind: str, *columns: int) -> Mapping:
-        names = {x: f"{at}self_attn.{x}_proj.{kind}" for x in heads}
+        names = {x: f"{at}{x}_proj.{kind}" for x in heads}
         copies = {names[x]: layer.kv_copies for x in stored}
         return Mapping({names[x]: (rows, *columns) for x, rows in heads.items()}, 0, groups=groups, copies=copies)
 
     table = {
         "self_attention.linear_qkv.weight": joint("weight", hidden),
-        "self_attention.linear_proj.weight": Mapping({f"{at}self_attn.o_proj.weight": (hidden, a.num_heads * size)}, 1),
+        "self_attention.linear_proj.weight": Mapping({f"{at}o_proj.weight": (hidden, a.num_heads * size)}, 1),
     }
     if a.qkv_bias:
         table["self_attention.linear_qkv.bias"] = joint("bias")
     if a.output_bias:
-        table["self_attention.linear_proj.bias"] = Mapping({f"{at}self_attn.o_proj.bias": (hidden,)})
+        table["self_attention.linear_proj.bias"] = Mapping({f"{at}o_proj.bias": (hidden,)})
     if layer.sinks:
-        table["self_attention.core_attention.sinks"] = Mapping({f"{at}self_attn.sinks": (a.num_heads,)}, 0)
+        table["self_attention.core_attention.sinks"] = Mapping({f"{at}sinks": (a.num_heads,)}, 0)
     if a.family.wide_qk_norm:
         for x, copies in (("q", 1), ("k", layer.kv_copies)):
-            name = f"{at}self_attn.{x}_norm.weight"
+            name = f"{at}{x}_norm.weight"
             table[f"self_attention.{x}_norm.weight"] = Mapping({name: (heads[x],)}, 0, copies={name: copies})
     if a.qk_norm:
-        norms = {x: Mapping({f"{at}self_attn.{x}_norm.weight": (size,)}) for x in "qk"}
+        norms = {x: Mapping({f"{at}{x}_norm.weight": (size,)}) for x in "qk"}
         table |= {f"self_attention.{x}_layernorm.weight": norm for x, norm in norms.items()}
     return table
 
@@ -191,8 +201,31 @@ def _gated_delta(delta: GatedDeltaNetConfig, names: tuple[str, ...], hidden: int
     return {f"self_attention.{name}": mapping for name, mapping in table.items()}
 
 
-def _dense(ours: str, theirs: str, hidden: int, size: int, *, joint: bool = False) -> dict[str, Mapping]:
-    first = Mapping({f"{theirs}.{x}_proj.weight": (size, hidden) for x in ("gate", "up")}, 0)
+def _mamba(mamba: Mamba2Config, hidden: int, at: str) -> dict[str, Mapping]:
+    """Return the mappings of a Mamba-2 layer. Checkpoints hold each part whole, whereas we interleave them by group."""
+
+    def by_group(name: str, rows: tuple[int, ...], *columns: int) -> Mapping:
+        parts = tuple(mamba.groups * size for size in rows)
+        return Mapping({at + name: (sum(parts), *columns)}, 0, parts={at + name: parts}, groups=rows)
+
+    inner, convolved = mamba.heads * mamba.head_dim, mamba.rows[1:4]
+    table = {
+        "in_proj.weight": by_group("in_proj.weight", mamba.rows, hidden),
+        "conv": by_group("conv1d.weight", convolved, 1, mamba.window),
+        **{name: Mapping({at + name: (mamba.heads,)}, 0) for name in ("A_log", "D", "dt_bias")},
+        "norm": Mapping({f"{at}norm.weight": (inner,)}, 0),
+        "out_proj.weight": Mapping({f"{at}out_proj.weight": (hidden, inner)}, 1),
+    }
+    if mamba.conv_bias:
+        table["conv_bias"] = by_group("conv1d.bias", convolved)
+    return {f"self_attention.{name}": mapping for name, mapping in table.items()}
+
+
+def _dense(
+    ours: str, theirs: str, hidden: int, size: int, activation: Activation, *, joint: bool = False
+) -> dict[str, Mapping]:
+    inputs = ("gate", "up") if activation.inputs == 2 else ("up",)
+    first = Mapping({f"{theirs}.{x}_proj.weight": (size, hidden) for x in inputs}, 0)
     if joint:
         name = f"{theirs}.gate_up_proj.weight"
         first = Mapping({name: (2 * size, hidden)}, 0, parts={name: (size, size)})
@@ -205,11 +238,12 @@ def _dense(ours: str, theirs: str, hidden: int, size: int, *, joint: bool = Fals
 def _sparse(experts: MoEConfig, hidden: int, at: str) -> dict[str, Mapping]:
     names, size = experts.names, experts.ffn_hidden_size
     *first, down = names.parts
+    width = experts.latent_size or hidden
     each = [f"{at}{names.experts}.{i}" for i in range(experts.num_experts)]
     table = {
         "mlp.router.weight": Mapping({f"{at}{names.router}.weight": (experts.num_experts, hidden)}),
-        "mlp.fc1": Mapping({f"{e}.{part}.weight": (size, hidden) for e in each for part in first}, whole=True),
-        "mlp.fc2": Mapping({f"{e}.{down}.weight": (hidden, size) for e in each}, whole=True),
+        "mlp.fc1": Mapping({f"{e}.{part}.weight": (size, width) for e in each for part in first}, whole=True),
+        "mlp.fc2": Mapping({f"{e}.{down}.weight": (width, size) for e in each}, whole=True),
     }
     if names.fused:
         table |= _fused_experts(experts, hidden, f"{at}{names.experts}.")
@@ -218,7 +252,10 @@ def _sparse(experts: MoEConfig, hidden: int, at: str) -> dict[str, Mapping]:
     if experts.sigmoid:
         table["mlp.router.bias"] = Mapping({at + names.correction_bias.format(names.router): (experts.num_experts,)})
     if names.shared:
-        table |= _dense("mlp.shared", f"{at}{names.shared}", hidden, experts.shared_size)
+        table |= _dense("mlp.shared", f"{at}{names.shared}", hidden, experts.shared_size, experts.activation)
+    if experts.latent_size:
+        table["mlp.to_latent.weight"] = Mapping({f"{at}{names.latent[0]}.weight": (width, hidden)})
+        table["mlp.from_latent.weight"] = Mapping({f"{at}{names.latent[1]}.weight": (hidden, width)})
     if names.shared_gate:
         table["mlp.shared_gate"] = Mapping({f"{at}{names.shared_gate}.weight": (1, hidden)})
     return table

@@ -257,7 +257,7 @@ _DESCRIBING = (".json", ".jinja", ".model", ".tiktoken", ".bpe", ".txt", ".md", 
 
 def check_tied_head(a: Architecture, read: HFReader) -> None:
     """Raise ValueError if the config ties the embeddings but the checkpoint stores a different output layer."""
-    head, embedding = a.family.head, f"{a.family.prefix}embed_tokens.weight"
+    head, embedding = a.family.head, a.family.embedding_weight
     if not (a.tied_embeddings and head in read):
         return
     for start, stop in itertools.pairwise([*range(0, a.vocab_size, 8192), a.vocab_size]):
@@ -272,7 +272,7 @@ def _check_shapes(a: Architecture, read: HFReader) -> None:
     """Raise ValueError if config and tensors disagree; reading slices would hide a tensor that is too large."""
     for name, expected in hf_shapes(a).items():
         shape = read.shape(name) if name in read else expected
-        padded_vocabulary = name.endswith(("embed_tokens.weight", a.family.head)) and shape[0] > expected[0]
+        padded_vocabulary = name in (a.family.embedding_weight, a.family.head) and shape[0] > expected[0]
         if shape[1:] != expected[1:] or (shape != expected and not padded_vocabulary):
             raise ValueError(
                 f"{read.directory}: {name} has shape {list(shape)}, but config.json implies {list(expected)}"

@@ -16,7 +16,7 @@ from megatron_rollout.refit.tensors import BadWeights, HFLoader, Named, listed
 
 #: The name of an adapter matrix, with or without PEFT's prefix.
 _MATRIX = re.compile(
-    r"(?:base_model\.(?:model\.(?=(?:language_)?model\.|lm_head))?)?(.+)\.lora_([AB])(?:\.default)?\.weight"
+    r"(?:base_model\.(?:model\.(?=(?:language_)?model\.|backbone\.|lm_head))?)?(.+)\.lora_([AB])(?:\.default)?\.weight"
 )
 #: The expert index in a name. A matrix shared by all experts of a layer has none.
 _EXPERT = re.compile(r"(?<=\.experts\.)\d+\.")

@@ -204,10 +204,12 @@ class HFLoader:
         check_tied_head(self.weight_map.architecture, read)
 
     def own_name(self, name: str) -> str:
-        """Translate a trainer's tensor name, which may lack or have a VLM's prefix, to this checkpoint's."""
+        """Translate a trainer's tensor name, which may have transformers' or a VLM's prefix, to this checkpoint's."""
         if name == "lm_head.weight":
             return self._family.head
-        return re.sub(r"^model\.(language_model\.)?(?=layers\.|embed_tokens\.|norm\.)", self._family.prefix, name)
+        family = self._family
+        modules = rf"(?:layers|{family.embedding}|{family.final_norm})\."
+        return re.sub(rf"^model\.(language_model\.)?(?={modules})", family.prefix, name)
 
     def as_expected(self, tensors: Iterable[Named]) -> list[Named]:
         """Give a trainer's tensors this checkpoint's names, and split fused experts unless the model takes them so."""

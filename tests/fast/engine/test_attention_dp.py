@@ -29,6 +29,7 @@ def models(checkpoints, tmp_path_factory):
         "mla": str(ModelWithHead("deepseek_v3", root).path),
         "plain": str(make_model("qwen3_moe", root / "plain", num_key_value_heads=1)),
         "delta": str(checkpoints["qwen3_next"]),
+        "mamba": str(checkpoints["nemotron_h"]),
     }
 
 
@@ -64,6 +65,7 @@ def test_four_ranks_equal_one(one_rank, four_ranks, models, model, options):
     ("model", "options"),
     [
         ("delta", dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6)),
+        ("mamba", dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6)),
         ("mla", dict(max_tokens=65, async_scheduling=False)),
         ("mla", dict(max_tokens=100, speculative_algorithm="mtp", **DRAFTS)),
     ],

@@ -29,12 +29,18 @@ CASES = [
     ("deepseek_v3", dict(max_tokens=BLOCK - 1, kv_cache_management_mode="offload")),
     ("qwen3_next", dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6)),
 ]
+MAMBA = "nemotron_h", dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6)
 EVENTS = {"stop", "length", "abort", "prefix hit", "preemption", "retract", "update", "sleep"}
 
 
 @pytest.mark.parametrize("seeds", [(0, 1, 5), pytest.param(range(6, 26), marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
-    ("family", "options"), [CASES[0], *(pytest.param(*case, marks=pytest.mark.e2e) for case in CASES[1:])]
+    ("family", "options"),
+    [
+        CASES[0],
+        *(pytest.param(*case, marks=pytest.mark.e2e) for case in CASES[1:]),
+        pytest.param(*MAMBA, marks=pytest.mark.slow),
+    ],
 )
 def test_requests_do_not_affect_each_other(one_rank, checkpoints, family, options, seeds):
     (seen,) = one_rank.run(_lives, str(checkpoints[family]), seeds, options)
@@ -42,7 +48,7 @@ def test_requests_do_not_affect_each_other(one_rank, checkpoints, family, option
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", ["gpt_oss", "gemma4_text", "minimax_m2", "olmo3"])
+@pytest.mark.parametrize("family", ["gpt_oss", "gemma4_text", "minimax_m2", "olmo3", "nemotron_h-dense"])
 def test_the_same_with_other_layers(one_rank, checkpoints, family):
     (seen,) = one_rank.run(_lives, str(checkpoints[family]), (0, 1, 5), dict(max_tokens=BLOCK + 1))
     assert set(seen) >= EVENTS
@@ -70,7 +76,7 @@ def test_two_tensor_parallel_ranks_stay_in_lockstep(two_ranks, checkpoints):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", [dict(tp=2, sequence_parallel=True), dict(pp=2)])
-@pytest.mark.parametrize(("family", "options"), CASES[1:])
+@pytest.mark.parametrize(("family", "options"), [*CASES[1:], MAMBA])
 def test_two_ranks_stay_in_lockstep(two_ranks, checkpoints, family, options, layout):
     first, second = two_ranks.run(_lives, str(checkpoints[family]), [0], options | layout)
     assert first == second and first["prefix hit"]

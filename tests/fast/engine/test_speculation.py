@@ -15,6 +15,7 @@ CASES = [
     ("deepseek_v3", dict(max_tokens=BLOCK - 1, speculative_num_steps=5)),
     ("qwen3_next", dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6)),
 ]
+MAMBA = "nemotron_h", dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6)
 
 
 def _lives(rank, world, checkpoint, seeds, options, shared):
@@ -23,7 +24,12 @@ def _lives(rank, world, checkpoint, seeds, options, shared):
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 21), marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
-    ("family", "options"), [CASES[0], *(pytest.param(*case, marks=pytest.mark.e2e) for case in CASES[1:])]
+    ("family", "options"),
+    [
+        CASES[0],
+        *(pytest.param(*case, marks=pytest.mark.e2e) for case in CASES[1:]),
+        pytest.param(*MAMBA, marks=pytest.mark.slow),
+    ],
 )
 def test_right_wrong_and_random_drafts_change_no_sample(one_rank, checkpoints, family, options, seeds):
     noise = {"sampling_noise": "gumbel"} if family == "qwen3" else {}
@@ -33,7 +39,7 @@ def test_right_wrong_and_random_drafts_change_no_sample(one_rank, checkpoints, f
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", [dict(tp=2, sequence_parallel=True), dict(pp=2)])
-@pytest.mark.parametrize(("family", "options"), CASES[1:])
+@pytest.mark.parametrize(("family", "options"), [*CASES[1:], MAMBA])
 def test_two_ranks_verify_in_lockstep(two_ranks, checkpoints, family, options, layout):
     first, second = two_ranks.run(_lives, str(checkpoints[family]), [0], options, layout)
     assert first == second and first["prefix hit"]

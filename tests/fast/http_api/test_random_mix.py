@@ -23,6 +23,7 @@ CASES = {
     "gemma": ("gemma4_text", 24, NGRAM),
     "recurrent": ("qwen3_5_text", 70, {}),
     "recurrent-mtp": ("mtp:qwen3_5_text", 90, MTP),
+    "mamba": ("nemotron_h", 120, NGRAM | dict(return_routed_experts=True)),
     "latent-mtp": ("mtp:deepseek_v3", 34, MTP | dict(return_routed_experts=True)),
     "images": ("vlm:qwen3_vl", 26, {}),
     "images-recurrent": ("vlm:qwen3_5", 60, NGRAM),

@@ -90,6 +90,7 @@ WRITERS = {
     "minimax-m2": minimax,
     "gemma4": gemma,
     "olmo3": olmo,
+    "nemotron_json": named('<TOOLCALL>[{{"name": "{}", "arguments": {}}}]</TOOLCALL>'),
     "mistral": named('[TOOL_CALLS][{{"name": "{}", "arguments": {}}}]'),
 }
 

@@ -30,6 +30,7 @@ def test_covered_models(checkpoints, family):
         ("deepseek_v3", "MLA"),
         ("deepseek_v32", "sparse attention"),
         ("qwen3_next", "Gated DeltaNet"),
+        ("nemotron_h", "Mamba-2"),
         ("glm4_moe", "group-limited routing"),
         ("minimax_m2", "a QK-norm across heads"),
         ("olmo3", "sliding windows"),

@@ -40,7 +40,7 @@ def _compare(rank, world, configs):
     """Assert that each config gives transformers' logprobs on random weights. Equivalent configs run once."""
     import torch
     import transformers
-    from tiny_models import logprobs
+    from tiny_models import logprobs, without_least_time_step
 
     transformers.logging.disable_progress_bar()
     seen = set()
@@ -57,7 +57,7 @@ def _compare(rank, world, configs):
                 continue
             seen.add(meaning)
             torch.manual_seed(0)
-            model = transformers.AutoModelForCausalLM.from_config(theirs).eval()
+            model = without_least_time_step(transformers.AutoModelForCausalLM.from_config(theirs).eval())
             for name, parameter in model.named_parameters():
                 if name.endswith("proj.bias"):
                     parameter.data.normal_(0, 0.2)
@@ -80,7 +80,7 @@ def variants(config):
         yield key, "left out", without(config, key)
         if isinstance(config[key], bool):
             yield key, "flipped", config | {key: not config[key]}
-    for key in config["rope_parameters"]:
+    for key in config.get("rope_parameters", ()):
         yield (
             key,
             "left out of RoPE",
@@ -112,6 +112,8 @@ MAY_BE_REJECTED = {
     "left out of full_attention": {"rope_type", "rope_theta", "factor"},
     "left out of sliding_attention": {"rope_type", "rope_theta"},
 }
+#: The further switches that only Nemotron rejects.
+FIXED_IN_NEMOTRON = {"use_bias", "mamba_proj_bias", "residual_in_fp32", "tie_word_embeddings"}
 WITH_OWN_CLASS = [name for name, family in FAMILIES.items() if not family.config_type]
 
 
@@ -125,7 +127,8 @@ def test_logprobs_match_transformers_with_each_key_left_out(one_rank, checkpoint
             architecture_from_config(config)
             accepted[f"{key} {change}"] = config
         except ValueError as error:
-            assert key in MAY_BE_REJECTED[change] and key.removeprefix("use_") in str(error)
+            fixed = family == "nemotron_h" and change == "flipped" and key in FIXED_IN_NEMOTRON
+            assert (fixed or key in MAY_BE_REJECTED[change]) and key.removeprefix("use_") in str(error)
     one_rank.run(_compare, accepted)
 
 

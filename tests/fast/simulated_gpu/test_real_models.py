@@ -15,6 +15,11 @@ BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 TENSOR_MEMORY_COLUMNS = 512
 ONE_LAYER = dict(num_hidden_layers=1)
 BOTH_WINDOWS = dict(num_hidden_layers=2, layer_types=["sliding_attention", "full_attention"])
+#: Nemotron 3 Super's layers, and a dense one.
+SUPER = dict(
+    hybrid_override_pattern="ME*-", hidden_size=4096, mamba_num_heads=128, n_routed_experts=512, num_experts_per_tok=22,
+    moe_intermediate_size=2688, moe_shared_expert_intermediate_size=5376,
+)  # fmt: skip
 #: The shapes of published models in benchmarks/shapes.py, each cut to one layer of every kind.
 MODELS = {
     **dict.fromkeys(("smollm2", "0.5b", "1.5b", "8b", "qwen3-4b", "qwen3-4b-rank-of-2", "qwen3-4b-fp8"), ONE_LAYER),
@@ -22,6 +27,8 @@ MODELS = {
     "moonlight": dict(num_hidden_layers=2),
     "sparse": dict(num_hidden_layers=2),
     "qwen3.5-4b": dict(num_hidden_layers=2, full_attention_interval=2),
+    "nemotron-3-nano": dict(hybrid_override_pattern="ME*"),
+    "nemotron-5-layers": SUPER,
     "gpt-oss-20b": BOTH_WINDOWS,
     "gemma-4-26b-a4b": BOTH_WINDOWS,
 }
@@ -34,7 +41,7 @@ CASES = [
     *((model, "defaults") for model in MODELS),
     *(
         (model, "drafts-fp8-cache")
-        for model in ("qwen3-4b", "moonlight", "qwen3.5-4b", "gpt-oss-20b", "gemma-4-26b-a4b")
+        for model in ("qwen3-4b", "moonlight", "qwen3.5-4b", "gpt-oss-20b", "gemma-4-26b-a4b", "nemotron-3-nano")
     ),
     ("moonlight", "no-prefill-graphs"),
 ]

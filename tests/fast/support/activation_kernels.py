@@ -5,7 +5,7 @@ import torch
 from megatron_rollout.model.families import SILU, Activation
 from megatron_rollout.model.layers.elementwise import gated
 
-ACTIVATIONS = (SILU, Activation("gelu"), Activation("clamped", 1.702, 1.5))
+ACTIVATIONS = (SILU, Activation("gelu"), Activation("clamped", 1.702, 1.5), Activation("relu2"))
 
 
 def assert_near(found, expected):
@@ -22,7 +22,7 @@ def check_experts(device, dtype, activation, tokens, hidden, size, *, biased, ad
 
     torch.manual_seed(0)
     x, (scores, chosen) = random(tokens, hidden), torch.rand(tokens, 8, device=device).topk(3)
-    shapes = (2 * size, hidden), (hidden, size)
+    shapes = (activation.inputs * size, hidden), (hidden, size)
     weights = [random(4, rows, columns, std=2 * columns**-0.5) for rows, columns in shapes]
     biases = [random(4, rows) if biased else None for rows, _ in shapes]
     loras = [(random(4, 16, n, std=n**-0.5), random(4, m, 16, std=0.2)) if adapted else None for m, n in shapes]

@@ -96,6 +96,21 @@ FAMILIES = {
                  + _each("<parameter={{ k }}>\n{{ v | tojson if v is iterable and v is not string else v }}\n</parameter>\n")
                  + "</function>\n</tool_call>", "\n", "{% if m.content.strip() %}\n\n{% endif %}"),
         "<think>\n"), "</parameter>"),
+    # A newline follows every call, and a message without reasoning has an empty pair of tags.
+    "nemotron-3": Family(_CHATML, _THINK + "<tool_call> </tool_call>", "<tool_call>", _chatml(
+        "<think>{% if thought %}\n{{ thought }}\n{% endif %}</think>"
+        "{% if m.content.strip() %}{{ '\\n' if thought else '' }}{{ m.content | trim }}{% endif %}"
+        + _calls("<tool_call>\n<function={{ f.name }}>\n"
+                 + _each("<parameter={{ k }}>\n{{ v | tojson if v is iterable and v is not string else v }}\n</parameter>\n")
+                 + "</function>\n</tool_call>\n", "", "\n"),
+        "<think>\n"), "</parameter>"),
+    # None of its tags is a token, and it never shows earlier reasoning.
+    "nemotron-2": Family("<SPECIAL_12> <SPECIAL_10> <SPECIAL_11>", "", "<TOOLCALL>", _chat(
+        "<SPECIAL_11>User\n{{ m.content }}\n",
+        "<SPECIAL_11>Assistant\n{{ m.content | trim }}" + _calls(
+            '{"name": "{{ f.name }}", "arguments": ' + _JSON_OR_TEXT + "}", ", ",
+            "{% if m.content.strip() %}\n\n{% endif %}<TOOLCALL>[", "]</TOOLCALL>") + "\n<SPECIAL_12>\n",
+        "<SPECIAL_11>User\n<TOOL_RESPONSE>[{{ m.content }}]</TOOL_RESPONSE>\n", "<SPECIAL_11>Assistant\n<think>\n")),
     "glm": Family("<|user|> <|assistant|> <|observation|> <|system|>",
                   _THINK + "<tool_call> </tool_call> <arg_key> </arg_key> <arg_value> </arg_value>", "<tool_call>", _chat(
         "<|user|>\n{{ m.content }}",
@@ -181,6 +196,7 @@ _SIGNS = {
     "<minimax:tool_call>": "minimax",
     "<|tool_call>": "gemma",
     "<function_calls>": "olmo",
+    "<TOOLCALL>": "nemotron-2",
     "[ARGS]": "ministral",
     "[TOOL_CALLS]": "mistral-nemo",
     "<|channel|>": "gpt-oss",

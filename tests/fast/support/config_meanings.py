@@ -8,7 +8,7 @@ import sys
 from copy import deepcopy
 
 import transformers
-from published_models import PUBLISHED
+from published_models import NEMOTRON, PUBLISHED
 
 from megatron_rollout.model.families import FAMILIES
 from megatron_rollout.model.hf_config import architecture_from_config
@@ -19,7 +19,7 @@ SIZES = dict(num_hidden_layers=6, hidden_size=256, num_attention_heads=32, vocab
 
 def configs():
     """Return the published configs, each family's defaults, and both as this release saves them."""
-    found = deepcopy(PUBLISHED)
+    found = deepcopy(PUBLISHED | NEMOTRON)
     for name, family in FAMILIES.items():
         sizes = SIZES | {"hidden_size_per_layer_input": 0}
         found[name] = {"model_type": name} | (sizes if family.text_only else {"text_config": sizes})

@@ -11,6 +11,7 @@ from megatron_rollout.config import EngineConfig
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 BLOCK = EngineConfig().block_size_tokens
+_DRAFT_SIZES = {"speculative_algorithm", "speculative_num_steps", "max_requests", "max_tokens"}
 
 
 def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
@@ -28,6 +29,9 @@ def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
         * options["block_size_tokens"]
         * kv_bytes_per_token(architecture, **layout, mtp=options.get("speculative_algorithm") == "mtp")
     )
+    if architecture.mamba and options.get("speculative_algorithm"):  # Unverified inputs would take most of the blocks.
+        tokens = EngineConfig(**{key: options[key] for key in options.keys() & _DRAFT_SIZES}).max_verified_tokens
+        size += 4 * tokens * architecture.mamba.width * len(architecture.mamba.layers) // layout["tp"]
     if state := state_bytes(architecture, **layout):
         size = (size + (options["max_requests"] + 1) * state) * 8 / 7
     if architecture.indexer:

@@ -1,6 +1,7 @@
 """Published configs in the form in which they are distributed, and small random checkpoints of the same structure."""
 
 import json
+import math
 
 import torch
 import transformers
@@ -73,6 +74,50 @@ PUBLISHED = {
             rope_type="yarn", attention_factor=1.2079441541679836, beta_fast=32, beta_slow=1, factor=8.0,
             original_max_position_embeddings=8192,
         ),
+    ),
+}  # fmt: skip
+_NEMOTRON = dict(
+    model_type="nemotron_h", architectures=["NemotronHForCausalLM"], attention_bias=False, chunk_size=128, conv_kernel=4,
+    expand=2, head_dim=128, layer_norm_epsilon=1e-5, mamba_head_dim=64, mamba_hidden_act="silu", mamba_proj_bias=False,
+    max_position_embeddings=262144, mlp_bias=False, mlp_hidden_act="relu2", n_groups=8, ssm_state_size=128,
+    tie_word_embeddings=False, use_bias=False, use_conv_bias=True, vocab_size=131072,
+)  # fmt: skip
+_NEMOTRON_MOE = _NEMOTRON | dict(
+    mamba_ssm_cache_dtype="float32", n_group=1, n_shared_experts=1, norm_eps=1e-5, norm_topk_prob=True,
+    num_key_value_heads=2, num_logits_to_keep=1, partial_rotary_factor=1.0, residual_in_fp32=False, rope_theta=10000,
+    sliding_window=None, time_step_floor=0.0001, time_step_max=0.1, time_step_min=0.001, topk_group=1,
+    use_mamba_kernels=True,
+)  # fmt: skip
+_NEMOTRON_LATENT = _NEMOTRON_MOE | dict(
+    moe_shared_expert_overlap=False, n_routed_experts=512, num_experts_per_tok=22, num_nextn_predict_layers=1,
+    routed_scaling_factor=5.0, time_step_limit=[0.0, math.inf],
+)  # fmt: skip
+_ULTRA = "MEMEMEM*EMEMEM*EMEMEMEM*EMEMEMEM*EMEMEM*EMEMEMEM*EMEMEMEM*EMEMEM*EMEMEMEM*EMEMEMEM*EMEMEM*EMEMEMEM*EMEMEMEME"
+#: NVIDIA's Nemotron 3 models, which the built-in trainer rejects. The MoE configs are those that the project
+#: ai-dynamo/aiconfigurator keeps of Nano in BF16, Super in NVFP4 and an RL checkpoint of Ultra. The dense one has only the
+#: keys that other projects quote.
+NEMOTRON = {
+    "Nano-4B": _NEMOTRON | dict(
+        chunk_size=256, hidden_size=3136, hybrid_override_pattern="M-M-M-MM-M-M*-M-M*-M-M-M*-M-M-MM*-MMM-M-M-",
+        intermediate_size=12544, mamba_head_dim=80, mamba_num_heads=96, num_attention_heads=40, num_hidden_layers=42,
+        num_key_value_heads=8, rms_norm_eps=1e-5, time_step_limit=[0.0, math.inf],
+    ),
+    "Nano-30B-A3B": _NEMOTRON_MOE | dict(
+        hidden_size=2688, hybrid_override_pattern="MEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEM*EMEMEMEM*EMEMEMEME",
+        intermediate_size=1856, mamba_num_heads=64, moe_intermediate_size=1856, moe_shared_expert_intermediate_size=3712,
+        n_routed_experts=128, num_attention_heads=32, num_experts_per_tok=6, num_hidden_layers=52,
+        routed_scaling_factor=2.5,
+    ),
+    "Super-120B-A12B": _NEMOTRON_LATENT | dict(
+        hidden_size=4096, intermediate_size=2688, mamba_num_heads=128, moe_intermediate_size=2688, moe_latent_size=1024,
+        moe_shared_expert_intermediate_size=5376, mtp_hybrid_override_pattern="*E", num_attention_heads=32,
+        num_hidden_layers=88,
+        hybrid_override_pattern="MEMEMEM*EMEMEMEM*EMEMEMEM*EMEMEMEMEM*EMEMEMEMEM*EMEMEMEMEM*EMEMEMEMEM*EMEMEMEM*EMEMEMEME",
+    ),
+    "Ultra-550B-A55B": _NEMOTRON_LATENT | dict(
+        hidden_size=8192, intermediate_size=5120, mamba_num_heads=256, moe_intermediate_size=5120, moe_latent_size=2048,
+        moe_shared_expert_intermediate_size=10240, mtp_layers_block_type=["attention", "moe"], num_attention_heads=64,
+        layers_block_type=[{"M": "mamba", "E": "moe", "*": "attention"}[symbol] for symbol in _ULTRA],
     ),
 }  # fmt: skip
 _SMALL = dict(

@@ -27,6 +27,8 @@ OTHERS = (
     "gpt_oss",
     "gemma4_text",
     "gemma4_unified_text",
+    "nemotron_h",
+    "nemotron_h-dense",
 )
 _YARN = dict(rope_type="yarn", rope_theta=10000.0, factor=4.0, original_max_position_embeddings=16)
 _LLAMA3 = _YARN | dict(rope_type="llama3", low_freq_factor=1.0, high_freq_factor=4.0)
@@ -112,6 +114,18 @@ _INDEXER = dict(index_n_heads=24, index_head_dim=16, index_topk=8, q_lora_rank=4
 OPTIONS["deepseek_v32"] = OPTIONS["deepseek_v3-mscale"] | _INDEXER
 # Layers 0 and 1 have indexers, and layers 2 and 3 reuse the second. So two pipeline stages get one layer and three.
 OPTIONS["glm_moe_dsa"] = OPTIONS["glm4_moe_lite"] | _INDEXER | dict(num_hidden_layers=4, index_topk_freq=4)
+# The second of two pipeline stages has no attention. The dense model's heads have a size that is no power of two.
+_MAMBA = dict(mamba_num_heads=8, mamba_head_dim=8, n_groups=2, ssm_state_size=16, chunk_size=16)
+OPTIONS["nemotron_h"] = _MAMBA | dict(
+    hybrid_override_pattern="M*-EME",
+    n_routed_experts=8,
+    num_experts_per_tok=3,
+    moe_intermediate_size=48,
+    moe_shared_expert_intermediate_size=80,
+    moe_latent_size=32,
+    routed_scaling_factor=2.5,
+)
+OPTIONS["nemotron_h-dense"] = _MAMBA | dict(hybrid_override_pattern="M-MM*-", mamba_head_dim=20, use_conv_bias=False)
 VOCAB = 128
 
 
@@ -140,6 +154,8 @@ def make_model(
         pad_token_id=0,
     )
     options |= OPTIONS.get(family, {}) | overrides
+    if "hybrid_override_pattern" in options:
+        del options["num_hidden_layers"]
     config = transformers.AutoConfig.for_model(family.partition("-")[0], **options)
     model = transformers.AutoModelForCausalLM.from_config(config).eval().float()
     norms = torch.Generator().manual_seed(seed)
@@ -153,15 +169,43 @@ def make_model(
                 tensor.add_(torch.randn_like(tensor), alpha=0.3)
             elif name.endswith("norm.weight"):  # With weights of 1, one norm could take the place of another.
                 tensor.add_(torch.empty_like(tensor).uniform_(-0.3, 0.3, generator=norms))
+    if config.model_type == "nemotron_h":
+        vary_nemotron(model)
     model.save_pretrained(directory)
     return directory
+
+
+def vary_nemotron(model: Any) -> None:
+    """Give Mamba-2 heads whose memories range from one token to thousands, with time steps below `time_step_min` too."""
+    for name, tensor in model.state_dict().items():
+        if name.endswith("A_log"):
+            tensor.uniform_(-2, 2)
+        elif name.endswith("dt_bias"):
+            tensor.uniform_(-7, 1)
+        elif name.endswith((".D", "norm_f.weight")):
+            tensor.uniform_(0.5, 1.5)
+        elif ".conv1d." in name:
+            tensor.normal_(0, 0.4)
+        elif name.endswith(("out_proj.weight", "down_proj.weight", "down_proj")):
+            tensor.normal_(0, 0.05)  # Squared ReLU would otherwise drown the other mixers.
 
 
 def load_reference(directory: str | Path) -> Any:
     """Load the checkpoint with transformers."""
     import transformers
 
-    return transformers.AutoModelForCausalLM.from_pretrained(directory).eval()
+    return without_least_time_step(transformers.AutoModelForCausalLM.from_pretrained(directory).eval())
+
+
+def without_least_time_step(model: Any) -> Any:
+    """Undo the clamp that older releases of transformers, such as the frameworks', put on Mamba-2's time step."""
+    import transformers
+    from packaging.version import Version
+
+    if model.config.model_type == "nemotron_h" and Version(transformers.__version__) < Version("5.27.1"):
+        for layer in model.model.layers:
+            layer.mixer.time_step_limit, layer.mixer.time_step_min = (0.0, float("inf")), 0.0
+    return model
 
 
 def greedy(model: Any, prompt: list[int], tokens: int) -> list[int]:

@@ -147,6 +147,11 @@ def test_sparse_attention_is_rejected(checkpoints, capsys, prompts):
     assert "cannot train the sparse attention of deepseek_v32" in line
 
 
+def test_nemotron_is_rejected(checkpoints, capsys, prompts):
+    (line,) = refuse(capsys, "--hf-checkpoint", str(checkpoints["nemotron_h"]), "--prompt-data", str(prompts))
+    assert "cannot train nemotron_h" in line
+
+
 def test_a_layout_that_does_not_divide_the_model_is_rejected(
     checkpoints: dict[str, Path], capsys: pytest.CaptureFixture[str], prompts: Path
 ) -> None:

@@ -102,9 +102,7 @@ def _memory(args, model, tp, pp, attention_dp):
         gpus=args.rollout_num_gpus_per_engine,
         weights=weight_bytes(model, tp, pp),
         kv_per_token=kv_bytes_per_sample(model, length, tp=tp, pp=pp, dtype=dtype) / length,
-        kv_share=0.5
-        if model.delta
-        else 1.0,  # Gated DeltaNet states and their snapshots take up to about half of the cache.
+        kv_share=0.5 if model.recurrent else 1.0,  # Recurrent states and snapshots take up to about half of the cache.
         fraction=fraction,
         response_length=length,
         slowdowns=slowdowns(server),

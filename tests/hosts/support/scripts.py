@@ -15,6 +15,7 @@ import json
 import multiprocessing
 import os
 import re
+import runpy
 import subprocess
 import sys
 import tempfile
@@ -51,7 +52,8 @@ WORDS = {
     "run-glm47-flash-agentic-async.py": "--num-nodes 2",
     "run_deepseek_v32.py": "--actor-num-nodes 8 --rollout-num-gpus 8",
     "run_deepseek_v4.py": "--model-name DeepSeek-V4-Flash-FP8-4layer --hf-checkpoint /root/DeepSeek-V4-Flash-FP8",
-    "run_nemotron_3_ultra_550b_a55b.py": "--model-name NVIDIA-Nemotron-3-Ultra-550B-A55B-BF16-4layer",
+    "run_nemotron_3_nano.py": "--model-name NVIDIA-Nemotron-3-Nano-30B-A3B-BF16",
+    "run_nemotron_3_ultra_550b_a55b.py": "--num-nodes 16",
 }
 #: `model_type` in the config.json of the checkpoints that the scripts name, by the start of their names.
 MODEL_TYPES = {
@@ -68,7 +70,6 @@ MODEL_TYPES = {
     "Kimi-K2": "kimi_k2",
     "MiMo": "mimo",
     "MiniMax-M2": "minimax_m2",
-    "NVIDIA-Nemotron-3": "nemotron_h",
     "Qwen3-VL": "qwen3_vl",
     "Qwen3-Next": "qwen3_next",
     r"Qwen3\.[56]-.*-A": "qwen3_5_moe",
@@ -191,6 +192,8 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
     if "--hf-checkpoint" not in words:
         raise ValueError("it names no --hf-checkpoint")
     name = Path(words[words.index("--hf-checkpoint") + 1]).name
+    if nemotron := re.fullmatch("NVIDIA-Nemotron-3-(.*)-BF16", name):  # No training option has its pattern of layers.
+        return runpy.run_path(HERE.parents[1] / "fast/support/published_models.py")["NEMOTRON"][nemotron[1]]
     if "--num-layers" not in words:  # FSDP reads the sizes from the checkpoint.
         files = {path.stem.lower(): path.stem for path in (checkout / "scripts/models").iterdir()}
         words = framework_module("utils.external_utils.model_args_utils").load_model_args(files[name.lower()]).split()

@@ -71,6 +71,8 @@ class TrainerRank:
         self.spec = spec
         self.groups = ProcessGroupCollection.use_mpu_process_groups()
         self.architecture = read_architecture(spec.hf_checkpoint)
+        if self.architecture.mamba is not None:
+            raise ValueError(f"the built-in trainer cannot train {self.architecture.untrainable}; use Miles")
         if spec.role == "critic":  # A critic has no output embedding to tie.
             self.architecture = replace(self.architecture, tied_embeddings=False)
         self.dtype = getattr(torch, spec.dtype)

@@ -28,6 +28,10 @@ IMPLEMENTATIONS = {
         "torch": "recurrent:RecurrentAttention",
         "triton": "gated_delta:FusedGatedDeltaAttention",
     },
+    "mamba2": {
+        "torch": "recurrent:RecurrentAttention",
+        "triton": "mamba2:FusedMamba2",
+    },
 }
 
 

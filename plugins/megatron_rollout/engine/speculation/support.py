@@ -28,7 +28,7 @@ def _obstacle(spec: RolloutSpec) -> str | None:
     if spec.pp > 1 or (spec.sequence_parallel and spec.tp > 1):
         return "MTP drafts do not support pipeline or sequence parallelism"
     if (architecture := read_architecture(spec.hf_checkpoint)).family.mtp is None:
-        return "this model family has no MTP head"
+        return "this model family has no MTP head that the engine implements; use NGRAM"
     try:
         read = HFReader(spec.hf_checkpoint)
     except FileNotFoundError as error:

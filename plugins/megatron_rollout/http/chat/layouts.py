@@ -121,6 +121,10 @@ LAYOUTS: dict[str, tuple[Layout, ...]] = {
         ("<function_calls>",), ("<function_calls>«\n»", "«\n»</function_calls>"), "$NAME($ARGUMENTS)", shared=True,
         parameter="$KEY=$VALUE", joiner=", ", quote='"',
     ),),
+    "nemotron_json": (Layout(  # Nemotron Nano 2 writes this, and SGLang has no parser for it. Nemotron 3 has qwen3_coder.
+        ("<TOOLCALL>",), ("<TOOLCALL>[", "]</TOOLCALL>"), '{"name": "$NAME", "arguments": $ARGUMENTS}', ", ", shared=True,
+        section=("", "«\n»"),
+    ),),
     "mistral": (
         Layout(("[TOOL_CALLS]", "[ARGS]"), ("[TOOL_CALLS]", ""), "$NAME«[CALL_ID]$ID»[ARGS]$ARGUMENTS", "", stops=("</s>",)),
         Layout(

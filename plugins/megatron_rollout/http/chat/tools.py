@@ -22,7 +22,7 @@ INLINE_PARSER = "minimax-append-think"
 TOOL_CALL_PARSERS = tuple(sorted((*FORMATS, HARMONY_FORMAT)))
 REASONING_PARSERS = (
     "deepseek-r1", "deepseek-v3", "gemma4", "glm45", HARMONY_FORMAT, "kimi_k2", "minimax", INLINE_PARSER, "mistral",
-    "olmo3", "qwen3", "qwen3-thinking",
+    "nemotron_3", "olmo3", "qwen3", "qwen3-thinking",
 )  # fmt: skip
 
 

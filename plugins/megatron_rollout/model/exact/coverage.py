@@ -25,13 +25,17 @@ _KNOWN = {
         experts eos_token_ids pad_token_id kv_copies fp8_excluded""",
     # The last five only say how to read the config, and the architecture has the result.
     "Family": """qkv_bias qk_norm experts normalized sigmoid interleaved_rope norms_after joint_gate_up prefix head
-        partial_rotary config_type mtp norms windows reads output_bias latent delta""",
+        embedding final_norm attention mlp partial_rotary config_type mtp norms windows reads output_bias latent delta""",
     "MoEConfig": "layers num_experts top_k ffn_hidden_size shared_size normalized sigmoid scale names",
     "EngineConfig": " ".join(one.name for one in dataclasses.fields(EngineConfig) if one.metadata.get("exact")),
 }
 _NAMES = {
     "latent": "MLA",
     "delta": "Gated DeltaNet",
+    "mamba": "Mamba-2",
+    "only_mlp": "layers with a single mixer",
+    "without_mlp": "layers with a single mixer",
+    "latent_size": "latent experts",
     "fp8": "FP8 weights",
     "groups": "group-limited routing",
     "indexer": "sparse attention",

@@ -1,1 +1,1 @@
-"""Layers that replace or extend megatron-core's: attention, MLA, RoPE, RMSNorm, MoE and Gated DeltaNet."""
+"""Layers that replace or extend megatron-core's: attention, MLA, RoPE, RMSNorm, MoE, Gated DeltaNet and Mamba-2."""

@@ -1,4 +1,4 @@
-"""Gated activations, and the scaling and soft-capping that some families apply around the decoder's layers."""
+"""Activations, and the scaling and soft-capping that some families apply around the decoder's layers."""
 
 from __future__ import annotations
 
@@ -20,8 +20,14 @@ def gelu(x: Tensor) -> Tensor:
     return F.gelu(x, approximate="tanh")
 
 
+def squared_relu(x: Tensor) -> Tensor:
+    return F.relu(x).square()
+
+
 def gated(x: Tensor, activation: Activation) -> Tensor:
-    """Apply `activation` to [..., 2 F], which holds the gate and then the up projection. Return [..., F]."""
+    """Apply `activation` to the last dimension, which holds any gate and then the up projection."""
+    if activation.kind == "relu2":
+        return squared_relu(x)
     gate, up = x.chunk(2, -1)
     if activation.kind == "clamped":
         gate = gate.clamp(max=activation.limit)

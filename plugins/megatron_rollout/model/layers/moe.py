@@ -18,6 +18,7 @@ from megatron.core.transformer.moe.moe_utils import router_gating_linear, topk_r
 from megatron.core.transformer.moe.router_replay import RouterReplay, RouterReplayAction
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
+from torch.nn.utils import skip_init
 
 from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.device import device, on_gpu
@@ -139,14 +140,21 @@ class SparseMLP(MegatronModule):
         count, hidden, size = experts.num_experts // self._shards, config.hidden_size, experts.ffn_hidden_size
         group = pg_collection.dp.rank() if self.exchange else 0
         self.first = (group * self.tp.size() + self.tp.rank()) * count
-        self.fc1 = _parameter(count, 2 * size, hidden, dtype=config.params_dtype)  # Gate rows, then up rows.
-        self.fc2 = _parameter(count, hidden, size, dtype=config.params_dtype)
+        rows, width = experts.activation.inputs * size, experts.latent_size or hidden
+        self.fc1 = _parameter(count, rows, width, dtype=config.params_dtype)  # Any gate rows, then up rows.
+        self.fc2 = _parameter(count, width, size, dtype=config.params_dtype)
         self.fc1_bias = self.fc2_bias = None
         if experts.names.biased:
-            self.fc1_bias = _parameter(count, 2 * size, dtype=config.params_dtype)
-            self.fc2_bias = _parameter(count, hidden, dtype=config.params_dtype)
+            self.fc1_bias = _parameter(count, rows, dtype=config.params_dtype)
+            self.fc2_bias = _parameter(count, width, dtype=config.params_dtype)
         for weight in self.parameters(recurse=False):
             set_tensor_model_parallel_attributes(weight, is_parallel=True, dim=0, stride=1)
+        self.to_latent = self.from_latent = None
+        if experts.latent_size:
+            # Every TP rank has these whole. Their gradients would be partial, so they serve only generation.
+            options = dict(bias=False, dtype=config.params_dtype, device=device())
+            self.to_latent = skip_init(torch.nn.Linear, hidden, width, **options)
+            self.from_latent = skip_init(torch.nn.Linear, width, hidden, **options)
         self.shared = self.shared_gate = None
         if experts.shared_size:
             config = copy.copy(config)
@@ -191,7 +199,10 @@ class SparseMLP(MegatronModule):
         if isinstance(self.fc1, Fp8Weight) and not self.config.sequence_parallel:
             vars(tokens).update(vars(hidden))  # Keep the FP8 copy that the norm may have attached.
         experts = functools.partial(self.exchange, self._experts) if self.exchange else self._experts
-        out = experts(tokens, scores, chosen)
+        if self.to_latent is None or self.from_latent is None:
+            out = experts(tokens, scores, chosen)
+        else:  # The second projection is linear, so it may precede the sum over the TP ranks.
+            out = self.from_latent(experts(self.to_latent(tokens), scores, chosen))
         if self.shared is not None and shared_is_partial:
             out = out + self._gated(run_shared(self.shared, hidden).flatten(0, 1), tokens)
         out = leave(out, group=self.tp).view_as(hidden)
