@@ -1,5 +1,7 @@
 """The draft length follows acceptance and measured step times, and Gumbel noise samples the right distribution."""
 
+from itertools import product
+
 import numpy as np
 import pytest
 import torch
@@ -56,6 +58,24 @@ def test_drafting_stops_and_returns_with_acceptance_and_with_step_times():
         chosen = [machine.step(16, acceptance) for _ in range(3000 if len(means) < 3 else 10_000)]
         means.append(np.mean(chosen[-1000:]))
     assert means == pytest.approx([3, 0, 3, 0], abs=0.1)  # A few steps try the other lengths.
+
+
+@pytest.mark.parametrize(
+    ("requests", "per_draft", "useful_before"),
+    [
+        (14, 6e-4, 300),
+        (256, 6e-4, 0),
+        *(pytest.param(*case, marks=pytest.mark.slow) for case in product((1, 4, 64, 256), (1e-4, 6e-4), (0, 300))),
+    ],
+)
+def test_drafts_are_back_within_200_steps_once_they_pay_again(requests, per_draft, useful_before):
+    machine = Machine(requests, per_token=1e-6, per_draft=per_draft)
+    for _ in range(useful_before):
+        machine.step(requests, 0.8)
+    useless = [machine.step(requests, 0.0) for _ in range(900)]
+    assert np.median(useless[-200:]) == 0
+    chosen = np.array([machine.step(requests, 0.37) for _ in range(250)])
+    assert (chosen[200:] > 0).mean() >= 0.9  # A sweep also times a few steps without drafts.
 
 
 def test_lengths_are_timed_even_if_every_step_has_a_prefill():

@@ -6,6 +6,8 @@ length in a row, and keeps only their ratios, for all loads that are similar.
 
 The ranks of a cell must choose the same length. So a sweep counts steps, not seconds, and the ranks agree on each time
 before they use it.
+
+While drafts do not pay, a probe, which is a single step with one draft, regularly shows whether that has changed.
 """
 
 from __future__ import annotations
@@ -35,6 +37,12 @@ _DRIFT = 0.2
 _FIRST_INTERVAL, _LAST_INTERVAL = 512, 4096
 #: The share of the time that sweeps may lose on lengths that are slower than no drafts.
 _SWEEP_LOSS = 0.003
+#: The time between two probes, in units of a probe's own.
+_PROBE_INTERVAL = 64
+#: At a probe, all older observations count as much as its drafts, or as so many if that is more.
+_REMEMBERED = 16
+#: If the acceptance of first drafts rises by so much, lengths that have not been timed are timed at once.
+_RISE = 0.1
 
 
 @dataclass
@@ -51,6 +59,15 @@ class _Costs:
     sweeps: deque[list[float]] = field(default_factory=lambda: deque(maxlen=3))
     due: int = 0
     interval: int = _FIRST_INTERVAL
+
+    @property
+    def probe_interval(self) -> float:
+        """The steps without drafts before a probe. There is none if even drafts that are always right would not pay."""
+        if len(self.ratios) == 1:
+            return _PROBE_INTERVAL
+        if all(ratio >= tokens for tokens, ratio in enumerate(self.ratios, 1)):
+            return math.inf
+        return _PROBE_INTERVAL * self.ratios[1]
 
     def add(self, seconds: list[float]) -> None:
         latest = [each / seconds[0] for each in seconds]
@@ -111,6 +128,8 @@ class TimedDraftLength:
         self._costs: dict[tuple[int, int], _Costs] = {}
         self._pause = 0.0  # No sweep begins for so many steps.
         self._sweep: _Sweep | None = None
+        self._steps_without_drafts = 0
+        self._lowest_acceptance = 1.0  # This is that of first drafts, since the latest sweep began.
         #: The end, the drafts and the kind of the latest finished step.
         self._previous = 0.0, -1, False
 
@@ -125,8 +144,7 @@ class TimedDraftLength:
             sweep.steps.append(now - start)
             if not (prefill or prefill_before):
                 sweep.decode_steps.append(now - start)
-        self._tried = [count * _DECAY for count in self._tried]
-        self._right = [count * _DECAY for count in self._right]
+        self._fade(_DECAY)
         if drafts:
             left = len(accepted)
             for index, ending in enumerate(np.bincount(accepted, minlength=drafts)[:drafts].tolist()):
@@ -139,13 +157,35 @@ class TimedDraftLength:
         most = max(0, min(self._config.draft_tokens, self._config.max_verified_tokens // requests - 1))
         if not self._adaptive:
             return most
+        costs = self._costs_at(requests, keys)
+        drafts = self._fastest(costs, requests, most)
+        self._steps_without_drafts = 0 if drafts else self._steps_without_drafts + 1
+        if self._steps_without_drafts > costs.probe_interval and most and self._sweep is None:
+            return self._probe(requests)
+        return drafts
+
+    def _probe(self, requests: int) -> int:
+        self._steps_without_drafts = 0
+        weight = max(requests, _REMEMBERED)
+        self._fade(weight / max(self._tried[0], weight))
+        return 1
+
+    def _fade(self, factor: float) -> None:
+        self._tried = [count * factor for count in self._tried]
+        self._right = [count * factor for count in self._right]
+
+    def _fastest(self, costs: _Costs, requests: int, most: int) -> int:
+        """Return the best length up to `most`, or the one that a sweep is timing."""
         gains = [gain for gain in self._reached(prior=1) if gain >= _MARGIN][:most]
         tokens = list(itertools.accumulate(gains, initial=1.0))
-        costs = self._costs_at(requests, keys)
         costs.due -= 1
         self._pause -= 1
-        if self._sweep is None and gains and max(costs.due, self._pause) <= 0:
+        acceptance = next(self._reached(prior=0))
+        self._lowest_acceptance = min(self._lowest_acceptance, acceptance)
+        promising = acceptance > self._lowest_acceptance + _RISE and len(costs.ratios) < len(tokens)
+        if self._sweep is None and gains and (promising or max(costs.due, self._pause) <= 0):
             self._sweep = _Sweep(costs, requests)
+            self._lowest_acceptance = 1.0
             costs.due = _FIRST_INTERVAL if costs.sweeps else 0  # This holds if the sweep is abandoned.
         if self._sweep:
             self._advance(self._sweep, tokens)
