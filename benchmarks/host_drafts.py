@@ -1,7 +1,7 @@
 """The `drafts` workload of `bench_host.py`: the host's time per decode step, with and without drafts.
 
 It runs the real engine and runner, because drafts add most of their work there. What a GPU would run in CUDA graphs or in
-the sampling kernel is left out, and a coin accepts the drafts. All other torch operations run on the CPU, with a
+Triton kernels is left out, and a coin accepts the drafts. All other torch operations run on the CPU, with a
 vocabulary so small that their time stands for that of launching them.
 """
 
@@ -29,6 +29,7 @@ from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cuda_graphs import CudaGraphs
 from megatron_rollout.engine.forward import Forward
+from megatron_rollout.kernels import suffix_table
 from megatron_rollout.rank.rollout_rank import RolloutRank
 from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 
@@ -72,6 +73,13 @@ class EmptyGraphs(CudaGraphs):
         self[key] = SimpleNamespace(replay=lambda: None)
 
 
+class NoKernel:
+    """A Triton kernel whose launch does nothing."""
+
+    def __getitem__(self, grid: tuple[int, ...]) -> Any:
+        return lambda *_, **__: None
+
+
 def _decoding_engine(requests: int, **settings: Any) -> Any:
     config = EngineConfig(
         dtype="float32", async_scheduling=True, max_requests=requests, max_sequence_length=8192, **settings
@@ -92,6 +100,7 @@ def _decoding_engine(requests: int, **settings: Any) -> Any:
         runner = engine.runner
         runner.graphs = EmptyGraphs()
         runner._capture_drafting(None)
+        runner.drafter.fused = True
         coins = itertools.cycle(rng.geometric(1 - ACCEPTANCE, (64, requests)).clip(max=config.draft_tokens + 1) - 1)
         accept = functools.partial(np.copyto, runner._accepted.numpy())
         runner.graphs["accept", config.draft_tokens + 1].replay = lambda: accept(next(coins))
@@ -106,6 +115,7 @@ def _decoding_engine(requests: int, **settings: Any) -> Any:
     return engine
 
 
+@patch.multiple(suffix_table, _class_maxima=NoKernel(), _learn=NoKernel(), _draft=NoKernel())
 def _compare(requests: int, steps: int) -> tuple[float, float]:
     """Return the milliseconds per step without and with drafts. The engines take turns, so a busy machine slows both."""
     drafting = dict(speculative_algorithm="ngram", sampling_noise="gumbel")

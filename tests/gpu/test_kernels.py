@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import draft_kernels
 import pytest
 import torch
 from paged_attention_case import check_paged_attention
@@ -85,6 +86,16 @@ def test_the_sampling_kernel_follows_the_distribution() -> None:
     shares = tokens.bincount(minlength=5) / n
     assert shares[3] == 0
     assert (shares - probabilities).abs().max() < 0.01
+
+
+def test_sampling_with_gumbel_noise_finds_the_winner_among_all_chunks() -> None:
+    draft_kernels.check_gumbel_bound("cuda")
+    draft_kernels.check_gumbel_winners("cuda", sized(151_936, 18_992), rows=sized(600, 90))
+
+
+@pytest.mark.parametrize(("vocab", "gumbel"), [(sized(151_936, 18_992), True), (5, True), (300, False)])
+def test_the_suffix_tables_kernels_match_torch(vocab: int, gumbel: bool) -> None:
+    draft_kernels.check_drafter("cuda", vocab, gumbel=gumbel, steps=sized(60, 12))
 
 
 def test_logprobs_are_invariant_to_batch_and_dtype() -> None:

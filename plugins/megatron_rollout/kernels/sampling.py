@@ -10,7 +10,8 @@ from megatron_rollout.kernels.logprobs import VOCAB_CHUNK
 
 # This is inverse-transform sampling in one pass over the logits. The first kernel reduces each chunk of a row to its
 # maximum, sum of exponentials and argmax. The second finds the chunk in which the CDF crosses the row's uniform draw,
-# and searches only that chunk. With Gumbel noise, the first kernel finds each chunk's winner, and the second the best.
+# and searches only that chunk. Gumbel noise takes two logarithms per token, so with it the first kernel only bounds each
+# chunk's noisy logits from above. The second then draws the noise of the chunks that can hold the winner, mostly one.
 
 
 @triton.jit
@@ -33,6 +34,22 @@ def _gumbel(bits):
 
 
 @triton.jit
+def _gumbel_bound(bits):
+    """Return more than `_gumbel(bits)`, by little where that is large.
+
+    The noise is below -log(u), and the bits of a float, read as an integer, are a lower bound on its scaled logarithm.
+    """
+    scaled_u = (bits >> 33).to(tl.int32).to(tl.float32)  # This is u * 2^31, rounded down.
+    return (158 * 0.693147181 + 0.001) - scaled_u.to(tl.int32, bitcast=True).to(tl.float32) * (0.693147181 / 8388608)
+
+
+@triton.jit
+def token_noise(seed, drawn, tokens):
+    """Return the Gumbel noise of `tokens` for a request that has `drawn` tokens already."""
+    return _gumbel(_random_bits(_random_bits(seed, drawn), tokens))
+
+
+@triton.jit
 def _scaled(LOGITS, row, column, row_stride, temperature, VOCAB: tl.constexpr):
     x = tl.load(LOGITS + row * row_stride + column, mask=column < VOCAB, other=-float("inf")).to(tl.float32)
     return tl.div_rn(x, temperature)
@@ -40,7 +57,7 @@ def _scaled(LOGITS, row, column, row_stride, temperature, VOCAB: tl.constexpr):
 
 @triton.jit
 def _reduce_chunks(
-    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, NOISY, row_stride,
+    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, BOUND, row_stride,
     VOCAB: tl.constexpr, CHUNK: tl.constexpr, CHUNKS: tl.constexpr,
 ):  # fmt: skip
     row = tl.program_id(0).to(tl.int64)
@@ -53,19 +70,46 @@ def _reduce_chunks(
     safe = tl.where(largest == -float("inf"), 0.0, largest)
     tl.store(LARGEST + row * CHUNKS + chunk, largest)
     tl.store(TOTAL + row * CHUNKS + chunk, tl.sum(tl.exp(x - safe), 0))
-    if NOISY is not None:
+    if BOUND is not None:
         drawn = tl.load(DRAW + slot)
         if AHEAD is not None:
             drawn += tl.load(AHEAD + row)
-        noise = _gumbel(_random_bits(_random_bits(tl.load(SEED + slot), drawn), column))
-        x += tl.where(tl.load(GREEDY + slot) != 0, 0.0, noise)
-        tl.store(NOISY + row * CHUNKS + chunk, tl.max(x, 0))
-    tl.store(PLACE + row * CHUNKS + chunk, chunk * CHUNK + tl.argmax(x, 0, tie_break_left=True))
+        bound = tl.max(x + _gumbel_bound(_random_bits(_random_bits(tl.load(SEED + slot), drawn), column)), 0)
+        tl.store(BOUND + row * CHUNKS + chunk, tl.where(tl.load(GREEDY + slot) != 0, largest, bound))
+    else:
+        tl.store(PLACE + row * CHUNKS + chunk, chunk * CHUNK + tl.argmax(x, 0, tie_break_left=True))
+
+
+@triton.jit
+def _weights(largest, total, top):
+    """Return each chunk's sum of exponentials relative to the row's largest logit `top`."""
+    # A chunk without a finite logit has the total 0, or NaN, which has to reach the logprob.
+    return tl.where(largest == -float("inf"), total, total * tl.exp(largest - top))
+
+
+@triton.jit
+def _take_draw(DRAW, AHEAD, slot, row):
+    """Return the index of a row's random number. Without AHEAD, the request's counter moves on."""
+    drawn = tl.load(DRAW + slot)
+    if AHEAD is not None:
+        drawn += tl.load(AHEAD + row)
+    else:
+        tl.debug_barrier()  # Every warp has to read the counter first.
+        tl.store(DRAW + slot, drawn + 1)
+    return drawn
+
+
+@triton.jit
+def _store_token(LOGITS, TOKEN, LOGPROB, row, row_stride, token, temperature, top, whole, VOCAB: tl.constexpr):
+    token = tl.minimum(token, VOCAB - 1)  # Among NaN, a padding column can win.
+    chosen_logit = tl.div_rn(tl.load(LOGITS + row * row_stride + token).to(tl.float32), temperature)
+    tl.store(TOKEN + row, token.to(tl.int64))
+    tl.store(LOGPROB + row, chosen_logit - top - tl.log(whole))
 
 
 @triton.jit
 def _draw(
-    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, NOISY, TOKEN, LOGPROB, row_stride,
+    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, TOKEN, LOGPROB, row_stride,
     VOCAB: tl.constexpr, CHUNK: tl.constexpr, CHUNKS: tl.constexpr, CHUNKS_PAD: tl.constexpr,
 ):  # fmt: skip
     row = tl.program_id(0).to(tl.int64)
@@ -77,17 +121,11 @@ def _draw(
     total = tl.load(TOTAL + row * CHUNKS + chunks, mask=real, other=0.0)
     place = tl.load(PLACE + row * CHUNKS + chunks, mask=real, other=0)
     top = tl.max(largest, 0)
-    # A chunk without a finite logit has the total 0, or NaN, which has to reach the logprob.
-    weight = tl.where(largest == -float("inf"), total, total * tl.exp(largest - top))
+    weight = _weights(largest, total, top)
     cumulative = tl.cumsum(weight, 0)
     whole = tl.sum(weight, 0)
 
-    drawn = tl.load(DRAW + slot)
-    if AHEAD is not None:
-        drawn += tl.load(AHEAD + row)
-    else:
-        tl.debug_barrier()  # Every warp has to read the counter first.
-        tl.store(DRAW + slot, drawn + 1)
+    drawn = _take_draw(DRAW, AHEAD, slot, row)
     noise = _random_bits(tl.load(SEED + slot), drawn)
     uniform = tl.minimum((noise >> 40).to(tl.int32).to(tl.float32) + 0.5, 16777215.0) / 16777216.0
     target = uniform * whole
@@ -106,13 +144,48 @@ def _draw(
     sampled = tl.min(tl.where((mass > 0) & (inside > rest), column, last_inside), 0)
     most_likely = tl.min(tl.where(largest == top, place, VOCAB - 1), 0)
     token = tl.where(tl.load(GREEDY + slot) != 0, most_likely, sampled)
-    if NOISY is not None:
-        noisy = tl.load(NOISY + row * CHUNKS + chunks, mask=real, other=-float("inf"))
-        token = tl.min(tl.where(noisy == tl.max(noisy, 0), place, VOCAB - 1), 0)
-    token = tl.minimum(token, VOCAB - 1)  # Among NaN, a padding column can win.
-    chosen_logit = tl.div_rn(tl.load(LOGITS + row * row_stride + token).to(tl.float32), temperature)
-    tl.store(TOKEN + row, token.to(tl.int64))
-    tl.store(LOGPROB + row, chosen_logit - top - tl.log(whole))
+    _store_token(LOGITS, TOKEN, LOGPROB, row, row_stride, token, temperature, top, whole, VOCAB)
+
+
+@triton.jit
+def _draw_gumbel(
+    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, BOUND, TOKEN, LOGPROB, row_stride,
+    VOCAB: tl.constexpr, CHUNK: tl.constexpr, CHUNKS: tl.constexpr, CHUNKS_PAD: tl.constexpr,
+):  # fmt: skip
+    row = tl.program_id(0).to(tl.int64)
+    slot = tl.load(SLOT + row)
+    temperature, greedy, seed = tl.load(TEMPERATURE + slot), tl.load(GREEDY + slot) != 0, tl.load(SEED + slot)
+    chunks = tl.arange(0, CHUNKS_PAD)
+    real = chunks < CHUNKS
+    largest = tl.load(LARGEST + row * CHUNKS + chunks, mask=real, other=-float("inf"))
+    total = tl.load(TOTAL + row * CHUNKS + chunks, mask=real, other=0.0)
+    bound = tl.load(BOUND + row * CHUNKS + chunks, mask=real, other=-float("inf"))
+    top = tl.max(largest, 0)
+    whole = tl.sum(_weights(largest, total, top), 0)
+    drawn = _take_draw(DRAW, AHEAD, slot, row)
+
+    # Begin with the chunk of the highest bound, and then search all that may still reach its winner. The reductions
+    # skip NaN, so all threads agree on the loop.
+    chunk = tl.min(tl.where(bound == tl.max(bound, 0), chunks, CHUNKS - 1), 0)
+    best, token = _winner(LOGITS, row, row_stride, chunk, temperature, greedy, seed, drawn, VOCAB, CHUNK)
+    pending = real & (bound >= best) & (chunks != chunk)
+    for _ in range(tl.sum(pending.to(tl.int32), 0)):
+        chunk = tl.min(tl.where(pending, chunks, CHUNKS - 1), 0)
+        pending &= chunks != chunk
+        noisy, other = _winner(LOGITS, row, row_stride, chunk, temperature, greedy, seed, drawn, VOCAB, CHUNK)
+        token = tl.where((noisy > best) | ((noisy == best) & (other < token)), other, token)
+        best = tl.maximum(best, noisy)
+    _store_token(LOGITS, TOKEN, LOGPROB, row, row_stride, token, temperature, top, whole, VOCAB)
+
+
+@triton.jit
+def _winner(LOGITS, row, row_stride, chunk, temperature, greedy, seed, drawn, VOCAB: tl.constexpr, CHUNK: tl.constexpr):
+    """Return a chunk's largest logit after the noise, and its first token with that value."""
+    column = chunk * CHUNK + tl.arange(0, CHUNK)
+    x = _scaled(LOGITS, row, column, row_stride, temperature, VOCAB)
+    x += tl.where(greedy, 0.0, token_noise(seed, drawn, column))
+    largest = tl.max(x, 0)
+    return largest, tl.min(tl.where(x == largest, column, VOCAB - 1), 0)
 
 
 def sample(
@@ -143,15 +216,16 @@ def sample(
     """
     n, chunks = logits.shape[0], triton.cdiv(vocab_size, VOCAB_CHUNK)
     # Triton would compile again for each alignment of these arrays, so the rows are rounded up.
-    scratch = torch.empty((4, -(-n // 4) * 4, chunks), dtype=torch.float32, device=logits.device)
-    # Each chunk's maximum, sum of exponentials and argmax, and its winner under Gumbel noise.
-    of_chunks = (scratch[0], scratch[1], scratch[2].view(torch.int32), scratch[3] if gumbel else None)
+    scratch = torch.empty((3, -(-n // 4) * 4, chunks), dtype=torch.float32, device=logits.device)
+    # Each chunk's maximum and sum of exponentials, and its argmax or the bound on its noisy logits.
+    largest, total, third = scratch.unbind()
+    place, bound = (None, third) if gumbel else (third.view(torch.int32), None)
     logprobs = torch.empty(n, dtype=torch.float32, device=logits.device)
     sizes = dict(VOCAB=vocab_size, CHUNK=VOCAB_CHUNK, CHUNKS=chunks)
-    shared = (logits, slots, temperature, greedy, seed, draw, ahead, *of_chunks)
-    _reduce_chunks[(n, chunks)](*shared, logits.stride(0), **sizes, num_warps=8)
-    _draw[(n,)](
-        *shared, tokens, logprobs, logits.stride(0),
+    shared = (logits, slots, temperature, greedy, seed, draw, ahead, largest, total)
+    _reduce_chunks[(n, chunks)](*shared, place, bound, logits.stride(0), **sizes, num_warps=8)
+    (_draw_gumbel if gumbel else _draw)[(n,)](
+        *shared, bound if gumbel else place, tokens, logprobs, logits.stride(0),
         **sizes, CHUNKS_PAD=triton.next_power_of_2(chunks), num_warps=8,
     )  # fmt: skip
     return logprobs

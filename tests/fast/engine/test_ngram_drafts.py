@@ -71,7 +71,7 @@ def _pad_as_in_graphs(runner):
     runner.sampler.register(runner.config.max_requests, SamplingParams(), seed=0, drawn=0)
     runner.sampler.sample(torch.zeros(1, 16), [runner.config.max_requests])
     runner._capture_drafting(dummy)
-    assert len(runner.graphs) == 3 + 3 + 4 + 3
+    assert len(runner.graphs) == 3 + 3
 
 
 def _lives(rank, world, checkpoint, seeds, layout, padded):

@@ -67,14 +67,17 @@ FAULTS = {
         },
         "freed since its capture",
     ),
-    "Python value baked into a graph": Fault(
-        "drafts", "engine/speculation", {"self._lagging.fill_(lagging)": "self._lagging = int(lagging)"}
+    "old value baked into a graph": Fault(
+        "drafts", "engine/speculation", {"self._lagging.fill_(lagging)": "self._lagging = self._rows[int(lagging)]"}
     ),
     "host wait in a graph": Fault(
-        "drafts", "engine/speculation", {"< self._decoding\n": "< int(self._decoding)\n"}, "during the capture"
+        "drafts",
+        "engine/speculation",
+        {"requests=requests,": "requests=int(self._decoding) + 1,"},
+        "during the capture",
     ),
     "data-dependent shape in a graph": Fault(
-        "drafts", "engine/speculation", {"serials[-1]": "self._serial + len(serials[valid])"}, "during the capture"
+        "drafts", "kernels/verification.py", {"matches.contiguous(),": "matches[matches],"}, "during the capture"
     ),
     "places not padded": Fault("drafts", "engine", {"padded(batch.places, size, self._padding_place)": "batch.places"}),
     "merges not padded": Fault(
@@ -84,7 +87,10 @@ FAULTS = {
         "_merge accesses byte",
     ),
     "tensor left on the host": Fault(
-        "drafts", "engine/speculation", {"most + 1, device=device())": "most + 1)"}, "on the same device"
+        "drafts",
+        "engine/speculation",
+        {"to_device(torch.tensor(requests), device())": "torch.tensor(requests)"},
+        "on the same device",
     ),
     "capture stream does not wait": Fault(
         "drafts", "engine/cuda_graphs.py", {"CUDAGraph()\n        torch.cuda.synchronize()": "CUDAGraph()"}, "races"

@@ -29,6 +29,7 @@ _ELEMENTWISE = dict(
     sitofp="{0}", uitofp="U{0}", fptosi="{0}", fptoui="(ui64){0}",
     **{name: f"__builtin_{name}f({{0}})" for name in ("exp", "exp2", "log", "log2", "sqrt", "cos", "sin")},
 )  # fmt: skip
+_ATOMICS = dict(add=_ELEMENTWISE["addi"], max=_ELEMENTWISE["maxsi"])
 _NAME = r"%[\w$.-]+(?:#\d+)?"
 _LOCATION_OR_COMMENT = r" loc\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)|//.*"
 _LONGEST_EXPRESSION = 600
@@ -313,9 +314,15 @@ class _Translator:
     def _on_atomic_rmw(self, op):
         pointer, value, mask = op.operands
         kind = pointer.kind[1:]
-        op.require(op.text.startswith(" add") and kind[0] == "i")
+        formula = _ATOMICS.get(op.text.split(",")[0].strip())
+        op.require(formula and kind[0] == "i")
         out = self._copy(_filled(pointer.shape, kind, f"({kind})0x5A5A5A5A"))
-        self._access(op, mask, lambda i: f"{out.at(i)} = *({kind} *)p; *({kind} *)p += {value.at(i)};")
+
+        def update(i):
+            result = formula.replace("U", f"(u{kind})").format(out.at(i), f"({value.at(i)})")
+            return f"{out.at(i)} = *({kind} *)p; *({kind} *)p = {result};"
+
+        self._access(op, mask, update)
         return out
 
     def _on_dot(self, op):

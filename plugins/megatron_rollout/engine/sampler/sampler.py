@@ -151,6 +151,11 @@ class RequestSampler:
         self._unread: tuple[weakref.ref[Draws], torch.cuda.Event] | None = None
         self.last_logprobs: torch.Tensor | None = None
 
+    @property
+    def generators(self) -> tuple[torch.Tensor, ...]:
+        """Each slot's temperature, whether it is greedy, its seed and the number of its tokens, on the device."""
+        return tuple(self._tables[name] for name in _DRAW_TABLES)
+
     def register(self, slot: int, params: SamplingParams, seed: int, drawn: int) -> None:
         """Set the sampling parameters of `slot` for a sample that has already generated `drawn` tokens."""
         self._new[slot] = own = _Parameters(
@@ -373,7 +378,7 @@ class RequestSampler:
             slots: int64 [n], on the device. These requests must have been in a call of `sample`.
             ahead: int64 [n], how many random numbers to skip. If it is given, the generators do not advance.
         """
-        tables = [self._tables[name] for name in _DRAW_TABLES]
+        tables = self.generators
         if self.fused:
             from megatron_rollout.kernels.sampling import sample
 
@@ -407,7 +412,7 @@ class RequestSampler:
         Returns:
             A function of i < `count` and tokens [requests, a, b]. It gives their noise, in units of the unscaled logits.
         """
-        temperature, greedy, seed, draw = (self._tables[name][slots, None, None] for name in _DRAW_TABLES)
+        temperature, greedy, seed, draw = (table[slots, None, None] for table in self.generators)
         bits = _random_bits(seed, draw + torch.arange(count, device=self.device).view(-1, 1, 1, 1))
         scale = temperature * ~greedy
         return lambda index, tokens: _token_noise(bits[index], tokens) * scale

@@ -1,12 +1,11 @@
 """Drafts without a model, from what the policy predicted after the same suffix before.
 
-Everything but the start of a request happens on the device, in CUDA graphs. A suffix tree on the host would need a step's
-tokens before the next one is launched, which rules out asynchronous scheduling.
+Everything but the start of a request happens on the device. A suffix tree on the host would need a step's tokens
+before the next one is launched, which rules out asynchronous scheduling.
 """
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Sequence
 
 import numpy as np
@@ -55,87 +54,81 @@ class Groups:
 
 
 class NgramDrafter:
-    """A `Drafter` that copies a step's requests into fixed buffers, so that it needs only one CUDA graph per draft length.
+    """A `Drafter` with a `SuffixTable`. On a GPU, learning from a step takes two kernels, and drafting takes one.
 
     Args:
         config: The engine's settings.
         sampler: If it uses Gumbel noise, drafts come from the policy's likeliest tokens and that same noise. Otherwise
             they come from the tokens that were sampled.
+
+    Attributes:
+        fused: Whether it runs the kernels, or torch's operators.
     """
 
     def __init__(self, config: EngineConfig, sampler: RequestSampler | None = None) -> None:
-        zeros = functools.partial(torch.zeros, dtype=torch.long, device=device())
-        rows = config.max_decode_tokens
-        self._config = config
+        self.fused = device().type == "cuda"
         self._sampler = sampler if sampler and sampler.gumbel else None
         self._table = SuffixTable(config.max_requests, CANDIDATES if self._sampler else 1)
         self._groups = Groups()
-        self._graphs = CudaGraphs()
-        # The inputs and outputs of the graphs. The requests beyond those of a step have a count of 0.
-        self._slots, self._counts = zeros(2, config.max_requests)
-        self._drafts = zeros(config.max_requests, config.draft_tokens)
-        self._tokens = zeros(rows, 1)
         self._classes = min(_CLASSES, self._sampler.vocab_size) if self._sampler else 0
-        #: For each row of logits: the sampled token's, the largest of each class, and its index in that class.
-        self._sampled = zeros(rows, 1, dtype=torch.float)
-        self._largest = zeros(rows, self._classes, dtype=torch.float)
-        self._places = zeros(rows, self._classes)
+        self._ones = torch.ones(config.max_requests, dtype=torch.long, device=device())
 
     def capture(self, graphs: CudaGraphs, dummy: Batch) -> None:
-        self._graphs = graphs
-        if not graphs:  # The decoder has none either.
-            return
-        for width in range(1, self._config.draft_tokens + 2):
-            requests = min(self._config.max_requests, self._config.max_decode_tokens // width)
-            if requests:
-                graphs.capture(("ngram learn", width), functools.partial(self._learn, width, requests))
-            if requests and width > 1:
-                graphs.capture(("ngram draft", width), functools.partial(self._draft, width, requests))
+        """Add no graphs. Copying a step into their buffers would take more launches than the kernels do."""
 
-    def _draft(self, width: int, requests: int) -> None:
-        slots = self._slots[:requests]
-        noise = self._sampler.coming_noise(slots, width - 1) if self._sampler else None
-        self._drafts[:requests, : width - 1] = self._table.draft(slots, width - 1, noise)
-
-    def _learn(self, width: int, requests: int) -> None:
-        rows = requests * width
-        tokens, logits = self._tokens[:rows], self._sampled[:rows]
-        if self._sampler:
-            largest, classes = self._largest[:rows].topk(min(CANDIDATES - 1, self._classes))
-            tokens = torch.cat((tokens, self._places[:rows].gather(1, classes) * self._classes + classes), 1)
-            logits = torch.cat((logits, largest), 1) - largest[:, :1]
-        shape = requests, width, -1
-        self._table.learn(self._slots[:requests], self._counts[:requests], tokens.view(shape), logits.view(shape))
-        self._counts.zero_()
+    def warm_up(self, logits: Tensor) -> None:
+        """Compile the kernels for one row of the model's `logits`, and learn nothing. The sampler must have run."""
+        slots, tokens, chain = (logits.new_zeros(size, dtype=torch.int32) for size in (1, 1, (1, 2)))
+        self._learn_fused(slots, torch.zeros_like(self._ones), tokens, logits, decoding=1, width=1)
+        self._table.draft_fused(slots, chain, self._sampler.generators if self._sampler else None)
 
     def propose(self, batch: Batch, slots: Tensor, locations: Tensor, chain: Tensor) -> None:
-        n = batch.decoding
-        self._slots[:n] = slots
-        self._graphs.run("ngram draft", batch.width, lambda width: self._draft(width, n))
-        chain[:, 1:] = self._drafts[:n, : batch.width - 1]
+        if self.fused:
+            self._table.draft_fused(slots, chain, self._sampler.generators if self._sampler else None)
+            return
+        noise = self._sampler.coming_noise(slots, batch.width - 1) if self._sampler else None
+        chain[:, 1:] = self._table.draft(slots, batch.width - 1, noise)
 
     def observe(self, step: Verified) -> None:
         batch, n = step.batch, step.batch.decoding
+        if not batch.sampling:
+            return
         if new := step.samples[n:]:
             self._start(new, step.slots[n:])
-        if batch.width > 1 and new:
-            self._add(step, slice(0, n), slice(0, batch.decode_tokens), batch.width)
-            self._add(step, slice(n, batch.sampling), slice(batch.decode_tokens, batch.scored_tokens), 1)
-        elif batch.sampling:
-            self._add(step, slice(0, batch.sampling), slice(0, batch.scored_tokens), batch.width)
+        counts = self._ones if isinstance(step.counts, int) else step.counts
+        if self.fused:
+            self._learn_fused(step.slots, counts, step.tokens, step.logits, decoding=n, width=batch.width)
+            return
+        if n:
+            self._learn(step, counts, slice(0, n), slice(0, n * batch.width))
+        if new:
+            self._learn(step, counts, slice(n, batch.sampling), slice(n * batch.width, batch.scored_tokens))
 
-    def _add(self, step: Verified, requests: slice, rows: slice, width: int) -> None:
-        """Learn from some requests of a step, which have `width` of its `rows` each."""
-        n = requests.stop - requests.start
-        self._slots[:n] = step.slots[requests]
-        self._counts[:n] = step.counts if isinstance(step.counts, int) else step.counts[requests]
-        tokens = self._tokens[: n * width].copy_(step.tokens[rows, None])
+    def _learn_fused(
+        self, slots: Tensor, counts: Tensor, tokens: Tensor, logits: Tensor | None, *, decoding: int, width: int
+    ) -> None:
+        from megatron_rollout.kernels.suffix_table import Likeliest
+
+        likeliest = None
+        if self._sampler:
+            assert logits is not None
+            likeliest = Likeliest(logits, self._sampler.vocab_size, self._classes)
+        self._table.learn_fused(slots, counts, tokens, decoding=decoding, width=width, likeliest=likeliest)
+
+    def _learn(self, step: Verified, counts: Tensor, requests: slice, rows: slice) -> None:
+        """Learn from some requests of a step, which have equal shares of its `rows`."""
+        tokens = step.tokens[rows, None].long()
+        logits = torch.zeros_like(tokens, dtype=torch.float)
         if self._sampler:
             assert step.logits is not None
-            self._sampled[: n * width] = step.logits[rows].gather(1, tokens)
             whole = step.logits[rows, : self._sampler.vocab_size // self._classes * self._classes]
-            self._largest[: n * width], self._places[: n * width] = whole.unflatten(1, (-1, self._classes)).max(1)
-        self._graphs.run("ngram learn", width, lambda width: self._learn(width, n))
+            of_classes, places = whole.unflatten(1, (-1, self._classes)).max(1)
+            ranked = of_classes.float().sort(descending=True, stable=True)
+            largest, classes = (each[:, : CANDIDATES - 1] for each in ranked)
+            logits = torch.cat((step.logits[rows].gather(1, tokens).float(), largest), 1) - largest[:, :1]
+            tokens = torch.cat((tokens, places.gather(1, classes) * self._classes + classes), 1)
+        shape = requests.stop - requests.start, -1, tokens.shape[1]
+        self._table.learn(step.slots[requests], counts[requests], tokens.view(shape), logits.view(shape))
 
     def _start(self, samples: list[Sample], slots: Tensor) -> None:
         """Index the text of requests whose prefill has just ended, except for what their groups have had already."""

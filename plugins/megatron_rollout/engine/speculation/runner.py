@@ -27,6 +27,9 @@ from megatron_rollout.model.mtp import MTPHead
 class SpeculativeRunner(ModelRunner):
     """A runner that verifies drafts. It takes the arguments of `ModelRunner`, and the MTP head if that is the drafter.
 
+    Attributes:
+        fused: Whether one kernel locates the requests and one accepts their drafts, or torch's operators do.
+
     Raises:
         ValueError: The configuration asks for MTP drafts, but there is no head.
     """
@@ -35,6 +38,7 @@ class SpeculativeRunner(ModelRunner):
 
     def __init__(self, *args: Any, mtp: MTPHead | None = None) -> None:
         super().__init__(*args)
+        self.fused = device().type == "cuda"
         if self.config.speculative_algorithm == "ngram":
             self.drafter = NgramDrafter(self.config, self.sampler)
         elif mtp is None:
@@ -64,14 +68,20 @@ class SpeculativeRunner(ModelRunner):
             self.graphs.capture(("commit", size), functools.partial(self.forward.commit_states, size))
         logits = self._logits(self._decoder(dummy, self._padded_size(1, prefill=False)), dummy)
         self.sampler.warm_up(logits, self.config.max_requests, Chains(self._newest, *_layout(1, 1, 1)[:2]))
+        if isinstance(self.drafter, NgramDrafter):
+            self.drafter.warm_up(logits)
 
     def _capture_drafting(self, dummy: Batch) -> None:
         self._describe(0, False)
-        for width in range(2, self.config.draft_tokens + 2 if self.graphs else 0):
-            if requests := min(self.config.max_requests, self.config.max_verified_tokens // width):
-                self.graphs.capture(("accept", width), functools.partial(self._accept, width, requests))
-                if not self.forward.decodes_by_length:  # Otherwise `relocate` would also set the lengths of padding.
-                    self.graphs.capture(("locate", width), functools.partial(self._locate, width, requests))
+        for width in range(2, self.config.draft_tokens + 2):
+            requests = min(self.config.max_requests, self.config.max_verified_tokens // width)
+            if not requests:
+                break
+            for kind, run in (("accept", self._accept), ("locate", self._locate)):
+                if self.graphs:
+                    self.graphs.capture((kind, width), functools.partial(run, width, requests))
+                else:  # This compiles the kernel.
+                    run(width, requests)
         self.drafter.capture(self.graphs, dummy)
 
     def _describe(self, decoding: int, lagging: bool) -> None:
@@ -104,6 +114,16 @@ class SpeculativeRunner(ModelRunner):
     def _locate(self, width: int, requests: int) -> None:
         """Fill in the newest tokens, and move each request past the drafts of which the host does not know yet."""
         inputs, block, rows = self.forward.inputs, self.config.block_size_tokens, requests * width
+        loaded = inputs.stacked("positions", "places", "visible")
+        if self.fused:
+            from megatron_rollout.kernels.verification import locate
+
+            locate(
+                inputs, loaded, self._locations, counts=self._counts, newest=self._newest, decoding=self._decoding,
+                lagging=self._lagging, width=width, requests=requests, table_width=self.forward.table_width,
+                block_size=block, sets_lengths=self.forward.decodes_by_length,
+            )  # fmt: skip
+            return
         real, slots = self._decoding_slots(requests)
         offsets = ((self._counts[slots] - 1) * self._lagging)[:, None] + self._offsets[: width + 1]
         index = (inputs["lengths"][:requests, None] - width + offsets) * real[:, None]
@@ -111,16 +131,25 @@ class SpeculativeRunner(ModelRunner):
         positions = inputs["positions"][:rows:width, None] + offsets
         locations = self._locations[:, :requests, : width + 1]
         locations.copy_(torch.stack((positions, blocks * block + index % block, index + 1)))
-        loaded = inputs.stacked("positions", "places", "visible")[:, :rows].unflatten(1, (requests, width))
+        loaded = loaded[:, :rows].unflatten(1, (requests, width))
         self.forward.relocate(torch.where(real[:, None], locations[:, :, 1:], loaded))
         newest = inputs["tokens"][:rows:width]
         newest.copy_(torch.where(real, self._newest[slots], newest))
 
     def _accept(self, width: int, requests: int) -> None:
         """Let each decoding request keep its tokens up to and including the first that differs from the draft."""
+        inputs = self.forward.inputs
+        sampled, chain = (x[: requests * width].view(-1, width) for x in (self._sampled, inputs["tokens"]))
+        matches = self.matches(sampled[:, :-1], chain[:, 1:])
+        if self.fused:
+            from megatron_rollout.kernels.verification import accept
+
+            *_, drawn = self.sampler.generators
+            by_request = self._accepted, self._gained, self._last
+            accept(matches, sampled, inputs["slots"], self._decoding, by_request, (self._counts, self._newest, drawn))
+            return
         _, slots = self._decoding_slots(requests)
-        sampled, chain = (x[: requests * width].view(-1, width) for x in (self._sampled, self.forward.inputs["tokens"]))
-        self._accepted[:requests] = accepted = self.matches(sampled[:, :-1], chain[:, 1:]).cumprod(1).sum(1)
+        self._accepted[:requests] = accepted = matches.cumprod(1).sum(1)
         self._gained[:requests] = self._counts[slots] = counts = accepted + 1
         self.sampler.advance(slots, counts)
         self._last[:requests] = self._rows[:requests] * width + accepted
@@ -159,7 +188,7 @@ class SpeculativeRunner(ModelRunner):
         return sampled == drafts
 
     def _commit_states(self, batch: Batch, counts: Tensor) -> None:
-        """Run the Gated DeltaNet recurrence again over the accepted tokens, so that no state per draft is stored."""
+        """Run the recurrent layers again over the accepted tokens, so that no state per draft is stored."""
         inputs, size = self.forward.inputs, self._padded_size(batch.decode_tokens, prefill=False)
         requests = inputs["state_requests"].view(-1, 6)[: batch.decoding]
         requests[:, 1], requests[:, 3] = counts, requests[:, 2]

@@ -4,19 +4,24 @@ A ring has a record for each of the latest positions: the token that was sampled
 logits. A hash table leads from suffixes of several lengths to a few records each, both within a group and among all groups.
 For a draft, each of those records votes for the token that it would give with the noise of the position to be guessed.
 
-No result depends on the order of parallel writes, so all ranks keep the same table.
+No result depends on the order of parallel writes, so all ranks keep the same table. On a GPU, `kernels.suffix_table` does
+the work of `learn` and `draft`.
 """
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from megatron_rollout.device import device, to_device
+
+if TYPE_CHECKING:
+    from megatron_rollout.kernels.suffix_table import Likeliest, Table
 
 #: The kinds of keys, as (suffix length, whether within a group, weight of a vote). The weights were fitted to SmolLM2's
 #: answers to training questions of GSM8K, except for that of the longest suffix, which lets a verbatim copy prevail.
@@ -46,12 +51,14 @@ class SuffixTable:
         self._requests = zeros(slots + 1, 1 + SUFFIX)
         #: The serial number of the newest record. Empty entries count as overwritten.
         self._serial = zeros(()) + _RECORDS
+        self._next_serial = zeros(())  # A kernel cannot overwrite the number while its other programs read it.
         lengths, grouped, weights = np.array(_KEYS).T
         factors = np.random.default_rng(0).integers(2**63, size=(len(_KEYS), 2 + SUFFIX)) | 1
         factors[:, 0] *= grouped
         factors[:, 1:-1] *= np.arange(SUFFIX, 0, -1) <= lengths[:, None]
-        self._factors, self._offsets = torch.from_numpy(factors).to(device()).split([1 + SUFFIX, 1], 1)
-        self._weights = torch.from_numpy(weights).to(device())[:, None]
+        self._hashing = torch.from_numpy(factors).to(device())
+        self._factors, self._offsets = self._hashing.split([1 + SUFFIX, 1], 1)
+        self._weights = torch.from_numpy(weights.copy()).to(device())[:, None]
         self._columns = torch.arange(64, device=device())
 
     def _hash(self, contexts: Tensor) -> tuple[Tensor, Tensor]:
@@ -126,3 +133,25 @@ class SuffixTable:
             drafts.append(votes[..., 0].gather(1, totals.argmax(1, keepdim=True)))
             contexts = torch.cat((contexts[:, :1], contexts[:, 2:], drafts[-1]), 1)
         return torch.cat(drafts, 1)
+
+    def _for_kernels(self) -> Table:
+        from megatron_rollout.kernels.suffix_table import Table
+
+        records = self._entries, self._tokens, self._logits
+        return Table(*records, self._requests, self._hashing, self._weights, self._serial, _CHECK_BITS)
+
+    def learn_fused(
+        self, slots: Tensor, counts: Tensor, tokens: Tensor, *, decoding: int, width: int, likeliest: Likeliest | None
+    ) -> None:
+        """Learn from a whole step. The arguments are those of `kernels.suffix_table.learn`."""
+        from megatron_rollout.kernels.suffix_table import learn
+
+        step = slots, counts, tokens
+        learn(self._for_kernels(), self._next_serial, *step, decoding=decoding, width=width, likeliest=likeliest)
+        self._serial, self._next_serial = self._next_serial, self._serial
+
+    def draft_fused(self, slots: Tensor, chain: Tensor, generators: tuple[Tensor, ...] | None) -> None:
+        """Write drafts into `chain[:, 1:]`. The arguments are those of `kernels.suffix_table.draft`."""
+        from megatron_rollout.kernels.suffix_table import draft
+
+        draft(self._for_kernels(), slots, chain, generators)
