@@ -149,6 +149,12 @@ STEPS = (
     # These are the quick forms of the benchmarks that also run on a GPU.
     Step("benchmarks-gpu", 30, _BENCHMARKS, _benchmarks('run_gpu.py --quick --without-tests --output "$OUT"')),
     Step(
+        "benchmarks-drafts",
+        10,
+        (*_BENCHMARKS, "tests/simulated_gpu/"),
+        f"SIMULATED_CUDA_DRY=1 {_RUN} tests/simulated_gpu/run python benchmarks/bench_draft_cost.py {_TO_FILE}",
+    ),
+    Step(
         "benchmarks-server",
         20,
         _BENCHMARKS,
