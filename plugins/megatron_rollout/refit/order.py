@@ -59,12 +59,15 @@ class WeightUpdates:
     the update is complete when every tensor has arrived with it, and another version abandons it. A call with neither
     is a complete update of just its tensors.
 
+    The base weights and the LoRA adapter are tracked separately. An update may bring only an adapter, and one that was
+    interrupted leaves the base weights whole for the next.
+
     Args:
         expected: The names of all Hugging Face tensors of the model.
         lacking: Why the initial weights cannot be served, or "".
         group: The ranks of the cell.
         memory: The weights' memory, if it can be released.
-        adapter: The LoRA adapter, which any write unloads.
+        adapter: The LoRA adapter, which a write of the base weights unloads.
         keep_prefix_cache: Whether prefixes that were cached with older weights stay in use.
     """
 
@@ -94,7 +97,11 @@ class WeightUpdates:
         self.released: set[str] = set()
         #: Whether running requests keep their KV cache through an update, whatever the KV cache mode.
         self.in_place = False
+        #: Why the base weights cannot be served, and why the adapter cannot.
         self._lacking = lacking
+        self._adapter_lacking = ""
+        #: Whether the open update has brought the adapter into the state that its sender wants.
+        self._adapter_arrived = False
         self._expected = frozenset(expected)
         #: The tensors that the open update still lacks, or None if none is open.
         self.missing: set[str] | None = None
@@ -109,7 +116,9 @@ class WeightUpdates:
     @property
     def lacking(self) -> str:
         """Why the weights cannot be served, or "" if they can."""
-        return self._lacking and f"{self._lacking}{self._without()}"
+        if self._lacking:
+            return f"{self._lacking}{self._without()}"
+        return self._adapter_lacking
 
     def outlook(self, paused: bool) -> tuple[str, bool]:
         """Return why the weights cannot be served, and whether requests should wait for them. Any thread may call this.
@@ -121,7 +130,9 @@ class WeightUpdates:
                 expected = paused or (bool(self.released) and self._engine.built)
             else:
                 expected = time.monotonic() < self._due
-            return self._lacking if expected else self.lacking, expected
+            if expected:  # The step loop may be changing `missing`.
+                return self._lacking or self._adapter_lacking, True
+            return self.lacking, False
 
     @contextlib.contextmanager
     def call(self) -> Iterator[None]:
@@ -132,7 +143,7 @@ class WeightUpdates:
             yield
             failed = False
         finally:
-            if failed and self._lacking:
+            if failed and (self._lacking or self._adapter_lacking):
                 self._set_due(-math.inf)
             else:
                 self._set_due(None if self.missing is None else time.monotonic() + _NEXT_CALL_S)
@@ -180,8 +191,53 @@ class WeightUpdates:
 
     @contextlib.contextmanager
     def writing(self, lacking: str) -> Iterator[None]:
-        """Enclose a write. It unloads the adapter and marks the weights as `lacking` until `complete`. Collective."""
+        """Enclose a write of base weights. It unloads the adapter, and they are `lacking` until `complete`. Collective."""
         self._lacking = lacking
+        self._adapter_lacking = ""
+        self._adapter_arrived = False
+        with self._without_adapter():
+            yield
+
+    def expect_adapter(self) -> None:
+        """Announce an adapter. If the open update has unloaded the previous one, it cannot end without this one."""
+        if not self._adapter.name:
+            self._adapter_arrived = False
+
+    def check_base(self) -> None:
+        """Raise ValueError unless the base weights are whole, if only in the open update."""
+        if self._lacking and self.missing != set():
+            raise ValueError(f"there are no base weights for the adapter: {self.lacking}")
+
+    @contextlib.contextmanager
+    def writing_adapter(self, lacking: str) -> Iterator[None]:
+        """Unload the adapter, and enclose the write of the next one, if any. Collective.
+
+        The adapter is `lacking` until the open update ends. Without one, it is served at once.
+        """
+        self._adapter_lacking = lacking
+        self._adapter_arrived = False
+        try:
+            with self._without_adapter():
+                yield
+        except BaseException:
+            self._adapter.take_out()  # Some ranks may have all of it, and others a part.
+            raise
+        self._adapter_arrived = True
+        if not (self.has_end or self._lacking):
+            self.complete()
+
+    def unload_adapter(self, name: str) -> None:
+        """Unload the adapter, or what an interrupted update has left in its place. Ignore another name. Collective."""
+        is_interrupted = self._adapter_lacking and not self._adapter.name
+        if self._adapter.name != name and not is_interrupted:
+            return
+        with self.call():
+            self.begin()
+            with self.writing_adapter(f"the update that has unloaded adapter {name} is not complete"):
+                pass
+
+    @contextlib.contextmanager
+    def _without_adapter(self) -> Iterator[None]:
         with together(self._group), torch.no_grad():
             self._adapter.take_out()
             yield
@@ -214,6 +270,7 @@ class WeightUpdates:
         fault_point("refit_stamp")
         self._stamp(self._engine.version if version is None else version)
         self._lacking, self.missing, self.has_end = "", None, False
+        self._adapter_lacking = ""
         self._invalid = False
         fault_point("refit_resume")
         self._resume()
@@ -241,6 +298,7 @@ class WeightUpdates:
     def start(self, version: int | None = None, *, has_end: bool = True) -> None:
         """Open an update, abandoning any open one, whose trainer may have died."""
         self.missing, self.has_end, self._version = set(self._expected), has_end, version
+        self._adapter_arrived = False
 
     def start_over(self) -> None:
         """Expect all tensors of a versioned update again: a new sender may repeat the version of one that died."""
@@ -251,7 +309,7 @@ class WeightUpdates:
 
     def is_complete(self, version: int | None) -> bool:
         """Return whether the weights are those of `version` and no update is open."""
-        return self.missing is None and not self._lacking and version == self._engine.version
+        return self.missing is None and not self.lacking and version == self._engine.version
 
     def arrived(self, names: Iterable[str], version: int | None) -> None:
         """Record written tensors, and complete the update if they were its last."""
@@ -271,12 +329,15 @@ class WeightUpdates:
         """Finish the weight update and serve the new weights.
 
         Raises:
-            ValueError: No update was begun, or tensors are missing. With missing tensors, the cell does not serve.
+            ValueError: No update was begun, or tensors or the adapter are missing. Then the cell does not serve.
         """
         if self.missing is None or not self.has_end:
             raise ValueError("end of a weight update that was not begun")
         self.has_end = False
-        if self.missing:
+        if self._adapter_lacking and not self._adapter_arrived:
+            raise ValueError(f"the weight update ended without its adapter: {self._adapter_lacking}")
+        has_only_adapter = self._adapter_arrived and not self._lacking
+        if self.missing and not has_only_adapter:
             raise ValueError(f"the weight update ended{self._without()}")
         self.complete(self._version)
 

@@ -71,6 +71,7 @@ class SGLangUpdates:
         #: The registered adapter's name and config, and its matrices in the open update.
         self._registered: tuple[str, Mapping[str, Any]] = "", {}
         self._matrices: list[Named] = []
+        self._has_lost_a_bucket = False  # No list says which matrices an adapter has, so any may have been in it.
 
     def do_init_weights_update_group(
         self,
@@ -124,6 +125,7 @@ class SGLangUpdates:
         self.updates.begin()
         self.updates.start()
         self._incomplete, self._matrices, self._bad_format = [], [], ""
+        self._has_lost_a_bucket = False
 
     @update_call
     def do_end_weight_update(self) -> None:
@@ -139,6 +141,10 @@ class SGLangUpdates:
                 dequantize_all(self._incomplete)  # Raises for a scale that no quantized weight has claimed.
         matrices, self._matrices = self._matrices, []
         if any_rank(self.cell_group, bool(matrices)):
+            if self._has_lost_a_bucket:
+                raise ValueError(
+                    "a bucket of this weight update has failed, so its adapter is incomplete; begin a new one"
+                )
             self._load_adapter(*self._registered, lambda: matrices)
         self.updates.end()
 
@@ -267,6 +273,8 @@ class SGLangUpdates:
         except Exception:
             if self.updates.missing is None:
                 self.updates.cancel()
+            else:
+                self._has_lost_a_bucket = True
             raise
 
     @update_call
@@ -327,34 +335,21 @@ class SGLangUpdates:
 
     def do_unload_lora_adapter(self, lora_name: str) -> None:
         """Unload the adapter. An unknown name is ignored, because this cell may be a replacement."""
-        if self.adapter.name == lora_name:
-            with self.updates.call():
-                self.updates.begin()
-                with self.updates.writing(f"adapter {lora_name} is not completely unloaded"):
-                    pass
-                self._adapter_changed()
+        self.updates.unload_adapter(lora_name)
 
     @update_call
     def _load_adapter(self, name: str, config: Mapping[str, Any], receive: Receive) -> None:
+        self.updates.expect_adapter()
         with self._received(receive) as tensors:
             if self.engine.config.true_on_policy:
                 raise ValueError("--true-on-policy does not cover LoRA; start the server without it")
             if self.shares_model:
                 raise ValueError("an adapter cannot be loaded into a model that is shared with the trainer")
-            if self.updates.lacking and self.updates.missing != set():
-                raise ValueError(f"there are no base weights for the adapter: {self.updates.lacking}")
+            self.updates.check_base()
             pairs, scale = adapter_pairs(tensors, self.loader.expected), adapter_scale(config)
-        with self.updates.writing(f"adapter {name} is not completely loaded"):
+        with self.updates.writing_adapter(f"the update of adapter {name} is not complete"):
             self.adapter.load(name, pairs, scale)
-        synchronize()  # The sender reuses its memory once it has the response.
-        self._adapter_changed()
-
-    def _adapter_changed(self) -> None:
-        """Mark the weights as complete, since an adapter update need not carry base weights."""
-        if self.updates.missing is None:
-            self.updates.complete()
-        else:
-            self.updates.missing.clear()
+            synchronize()  # The sender reuses its memory once it has the response.
 
     def do_checksum(self) -> dict[str, str]:
         """Return the checksum of every Hugging Face tensor. Collective over the cell."""
