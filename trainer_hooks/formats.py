@@ -14,6 +14,8 @@ EVENT_LOG_FORMAT = 2
 SPILL_FORMAT = 2
 #: The samples that slime or Miles has drawn and not trained, beside its dataset position.
 OPEN_SAMPLES_FORMAT = 2
+#: The training state that cells save beside Miles' LoRA adapter.
+ADAPTER_STATE_FORMAT = 1
 
 
 class UnsupportedFormat(ValueError):

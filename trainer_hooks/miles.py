@@ -16,6 +16,7 @@ from typing import Any
 from megatron_rollout.patches import Original, patch, patched, wrapper_of
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.launcher.launch import Framework, launch, submit_by_shell
+from trainer_hooks.frameworks.miles.lora_start import use_loaded_adapter
 from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
 from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
@@ -36,6 +37,7 @@ _PROXIES = {
 def use_servers(args: Namespace) -> None:
     """Make Miles start Megatron servers. Raise ImportError or PatchError for an unsupported version."""
     extend_retries(args)
+    use_loaded_adapter(args)
     if has_rollout_manager():
         importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").use_servers()
     else:
@@ -68,6 +70,7 @@ def use_trainer_cells(args: Namespace) -> None:
     """Make the installed version of Miles train in cells. Raise ConfigError for unsupported options."""
     check_trainer_cells(args)
     extend_retries(args)
+    use_loaded_adapter(args)
     if is_package():
         adapter = "rollout_manager.pypi"
     elif has_rollout_manager():

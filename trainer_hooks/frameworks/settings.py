@@ -35,6 +35,8 @@ class Settings:
     given_data_source_path = ""
     given_megatron_init_path = ""
     given_tis_function_path = ""
+    #: With LoRA in cells, the options with which every rank loads the frozen model, also after a restart.
+    base_model_options: dict[str, object] | None = None
     #: A random name of the driver. Its checkpoints hold `args`, and so carry it.
     checkpoint_identity = ""
     dashboard_samples_dir = ""

@@ -62,7 +62,7 @@ def test_a_replacement_loads_no_checkpoint(awaits_heal, monkeypatch):
     )
     actor = SimpleNamespace(load_checkpoint=lambda: loads.append("reference"))
     monkeypatch.setitem(sys.modules, "framework", SimpleNamespace(actor=actor))
-    hooks._checkpoints(SimpleNamespace(awaits_heal=awaits_heal), model)
+    hooks._checkpoints(SimpleNamespace(loads_frozen_weights=False, awaits_heal=awaits_heal), model)
     model.load_checkpoint()
     actor.load_checkpoint()
     assert loads == ([] if awaits_heal else ["model", "reference"])

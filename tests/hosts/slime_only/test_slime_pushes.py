@@ -56,7 +56,7 @@ def test_a_rank_stops_waiting_for_an_engine_that_hangs(tmp_path):
     from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
 
     with forked.cluster(str(tmp_path / "log")):
-        (guard := EngineGuard(None, timeout_s=0.01))._get([Future()])
+        (guard := EngineGuard(None, timeout_s=0.01)).get([Future()])
     assert isinstance(guard.error, TimeoutError)
 
 

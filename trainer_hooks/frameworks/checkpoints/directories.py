@@ -1,7 +1,11 @@
-"""Read the state of Megatron's checkpoint directories. The frameworks number their checkpoints by rollout."""
+"""Read the state of checkpoint directories, which hold Megatron's checkpoints or those of `adapters.py`.
+
+The frameworks number their checkpoints by rollout.
+"""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from megatron_rollout.directories import write_atomically
@@ -10,30 +14,46 @@ from megatron_rollout.directories import write_atomically
 TRACKER = "latest_checkpointed_iteration.txt"
 #: The last file of a distributed checkpoint.
 _MARK = "metadata.json"
+#: The same two for LoRA. Given Megatron's tracker, Miles alone would look for a whole model in the directory, and fail.
+_ADAPTER_TRACKER = "latest_adapter_iteration.txt"
+ADAPTER_MARK = "trainer_state.json"
 
 
 def path_of(directory: str, rollout: int) -> Path:
     return Path(directory, f"iter_{rollout:07d}")
 
 
+def tracker_of(directory: str) -> Path:
+    """Return the file that names the latest checkpoint."""
+    if Path(directory, _ADAPTER_TRACKER).exists() and not Path(directory, TRACKER).exists():
+        return Path(directory, _ADAPTER_TRACKER)
+    return Path(directory, TRACKER)
+
+
+def holds_adapter(directory: str, rollout: int) -> bool:
+    """Return whether this is a complete checkpoint of a LoRA run in cells."""
+    return os.path.exists(path_of(directory, rollout) / ADAPTER_MARK)
+
+
 def tracked(directory: str | None) -> int | None:
     """Return the rollout that the tracker file names, or None if it is missing or holds no number."""
     try:
-        return int(Path(directory, TRACKER).read_text()) if directory else None
+        return int(tracker_of(directory).read_text()) if directory else None
     except (OSError, ValueError):  # A converted checkpoint says "release".
         return None
 
 
 def track(directory: str, rollout: int) -> None:
-    """Make Megatron load the checkpoint of `rollout`."""
+    """Make the checkpoint of `rollout` the one that is loaded."""
     if tracked(directory) != rollout:
-        write_atomically(Path(directory, TRACKER), str(rollout))
+        name = _ADAPTER_TRACKER if holds_adapter(directory, rollout) else TRACKER
+        write_atomically(Path(directory, name), str(rollout))
 
 
 def finish_times(directory: str) -> dict[int, float]:
     """Return when each checkpoint was finished, by rollout. The legacy format has no mark, so its first file counts."""
     times = {}
-    for name in (_MARK, "mp_rank_00*"):
+    for name in (_MARK, ADAPTER_MARK, "mp_rank_00*"):
         for mark in Path(directory).glob(f"iter_*/{name}"):
             number = mark.parent.name.removeprefix("iter_")
             if number.isdigit() and (mark.is_dir() or mark.stat().st_size):
@@ -42,7 +62,9 @@ def finish_times(directory: str) -> dict[int, float]:
 
 
 def is_complete(directory: str, rollout: int) -> bool:
-    """Return whether a distributed checkpoint is complete by its own files, whatever the tracker says."""
+    """Return whether a distributed checkpoint or an adapter's is complete by its own files, whatever the tracker says."""
+    if holds_adapter(directory, rollout):
+        return True
     try:
         return (path_of(directory, rollout) / _MARK).stat().st_size > 0
     except OSError:
@@ -61,4 +83,5 @@ def is_torn(directory: str, rollout: int) -> bool:
 
 def mark_incomplete(directory: str, rollout: int) -> None:
     """Call this before a checkpoint is overwritten, so that a mix of old and new files cannot pass as complete."""
-    (path_of(directory, rollout) / _MARK).unlink(missing_ok=True)
+    for name in (_MARK, ADAPTER_MARK):
+        (path_of(directory, rollout) / name).unlink(missing_ok=True)

@@ -1,7 +1,8 @@
 """Tell which driver has written a checkpoint, from its contents.
 
 Each driver draws an identity and puts it into its options, which Megatron saves in every checkpoint. It therefore stays with
-a checkpoint that is moved or copied, and goes when any other program overwrites it.
+a checkpoint that is moved or copied, and goes when any other program overwrites it. A LoRA adapter's checkpoint has
+no options, so its identity stands in the file that completes it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
-from trainer_hooks.frameworks.checkpoints.directories import path_of, tracked
+from trainer_hooks.frameworks.checkpoints import adapters
+from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, path_of, tracked
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -30,6 +32,8 @@ def identity_of(directory: str, rollout: int) -> str | None:
     """
     path = path_of(directory, rollout)
     try:
+        if holds_adapter(directory, rollout):
+            return adapters.identity_of(path)
         options = _common_state(path).get("args")
     except Exception as error:  # A save may have been cut off anywhere. Megatron reports damage if it loads the file.
         logger.warning("Cannot tell which run has written %s: %r", path, error)

@@ -17,7 +17,14 @@ from pathlib import Path
 from megatron_rollout.config import ConfigError
 from megatron_rollout.directories import set_aside, write_atomically
 from trainer_hooks.cells.quorum import Position
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, finish_times, is_complete, is_torn, track, tracked
+from trainer_hooks.frameworks.checkpoints.directories import (
+    finish_times,
+    is_complete,
+    is_torn,
+    track,
+    tracked,
+    tracker_of,
+)
 from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.settings import roles as role_names
@@ -119,7 +126,7 @@ class History:
         if latest is None:  # A save may have stopped while it rewrote the tracker.
             rollouts = {rollout for rollout in times if is_complete(directory, rollout)}
         else:
-            times[latest] = Path(directory, TRACKER).stat().st_mtime
+            times[latest] = tracker_of(directory).stat().st_mtime
             rollouts = {rollout for rollout in times if rollout <= latest}
         own = {rollout for rollout in rollouts & self._covered if self._wrote(directory, rollout, times[rollout])}
         if latest is not None and latest not in own:  # Whoever has saved since may have changed the dataset positions.
@@ -228,8 +235,9 @@ class History:
         left = [rollout for rollout in complete if self._wrote(directory, rollout, times[rollout])]
         problem = f"The latest checkpoint in --save {directory}, of rollout {latest}, belongs to another run"
         if left:
+            tracker = tracker_of(directory).name
             remedy = (
-                f"To go on from this run's checkpoint of rollout {max(left)}, write that number into {TRACKER} there"
+                f"To go on from this run's checkpoint of rollout {max(left)}, write that number into {tracker} there"
             )
         else:
             remedy = "None of this run's is left there. If you have a copy of them, pass that as --save"
@@ -300,7 +308,8 @@ def prepare_resume(args: Namespace) -> bool:
     position = args.save if is_own and args.save else args.load
     load_own_checkpoint(args, "actor")
     logger.warning("Resuming the run in %s after rollout %d, from %s.", args.output_dir, rollout, args.load)
-    if (interval := option(args, "ref_update_interval")) and rollout + 1 >= interval:
+    interval = option(args, "ref_update_interval")
+    if interval and rollout + 1 >= interval and not option(args, "lora_rank"):  # An adapter's checkpoint has it.
         logger.warning(
             "The reference model is that of --ref-load again until after rollout %d, because checkpoints do not hold the "
             "one that --ref-update-interval has moved.",
@@ -324,6 +333,8 @@ def _warn_about_other_runs(roles: dict[str, Namespace], history: History) -> Non
 
 def _weakness(args: Namespace) -> str:
     """Say what a restart from a role's checkpoints would lose, or return ""."""
+    if option(args, "lora_rank"):  # Cells save its whole state themselves.
+        return ""
     if option(args, "no_save_optim"):
         return "--no-save-optim: a restart from a checkpoint resets the optimizer's moments and master weights."
     on_gpu = option(args, "use_precision_aware_optimizer") and not args.optimizer_cpu_offload
@@ -371,7 +382,7 @@ def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
         args.no_load_rng = args.no_save_rng
         return
     if saved:
-        set_aside(Path(args.save, TRACKER))
+        set_aside(tracker_of(args.save))
     if in_place:  # This is what slime does when --load has no checkpoint.
         args.load = args.ref_load
         args.ckpt_step = args.ref_ckpt_step

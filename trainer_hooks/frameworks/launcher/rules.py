@@ -94,9 +94,6 @@ RULES: dict[tuple[str, str], list[Rule]] = {
         Rule("--use-output-store", "the servers return all outputs inline; leave it out"),
         Rule("--rollout-routed-expert-format", "cells keep experts in bfloat16; leave it out"),
         Rule("--multi-lora", "a cell serves one adapter; train one at a time", when=_sends_adapter),
-        Rule(
-            "--lora-adapter-path", "servers load no adapter files; merge it into --hf-checkpoint", when=_sends_adapter
-        ),
         Rule("--check-lora-weight-equal", "the servers have no adapter checksums; leave it out", when=_sends_adapter),
     ],
     (CELLS, BOTH): [
@@ -127,7 +124,7 @@ RULES: dict[tuple[str, str], list[Rule]] = {
     ],
     (CELLS, "miles"): [
         *_all(
-            "--keep-old-actor --multi-lora --lora-rank --enable-witness --check-weights --control-server-port "
+            "--keep-old-actor --multi-lora --enable-witness --check-weights --control-server-port "
             "--rematerialize-param-from-master-weight",
             "trainer cells do not support this in Miles; leave it out",
         ),

@@ -13,7 +13,7 @@ from miles.utils.replay_base import all_replay_managers
 
 from megatron_rollout.patches import Original, patch, wrapper_of
 from trainer_hooks.frameworks.miles import store as miles_store
-from trainer_hooks.frameworks.miles.push import PushingRank
+from trainer_hooks.frameworks.miles.lora_rank import LoraRank
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
@@ -87,7 +87,7 @@ def _pair(value: _Metric, cells: int) -> tuple[float, float]:
     return total, count / cells if isinstance(count, float) else count
 
 
-class MilesRank(PushingRank):
+class MilesRank(LoraRank):
     """The mixin that makes Miles' train actor a rank of a trainer cell."""
 
     install = install

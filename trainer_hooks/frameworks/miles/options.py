@@ -26,6 +26,7 @@ from trainer_hooks.frameworks.launcher.args import (
     wants_megatron,
 )
 from trainer_hooks.frameworks.launcher.rules import CELLS, ROLLOUTS, rule_problems
+from trainer_hooks.frameworks.miles import lora_options
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
 from trainer_hooks.frameworks.servers.process import replace_sglang
 from trainer_hooks.frameworks.settings import Settings, option
@@ -69,6 +70,8 @@ def read_with[T](
         nonlocal flat
         last_check(args)
         flat = keep(args)
+        if flat.num_trainer_cells is not None and option(flat, "lora_rank"):
+            lora_options.separate_base_model(flat, given.load)
         Settings(flat).derived_sglang_options = {
             name.removeprefix("sglang_"): value
             for name, value in vars(args).items()
@@ -92,7 +95,7 @@ def _translate_ft_components(args: argparse.Namespace) -> None:
 
 def problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option that Megatron rollouts do not support."""
-    return problems_with(args, _served_models)
+    return problems_with(args, _served_models) + lora_options.rollout_problems(args)
 
 
 def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> list[str]:
@@ -117,7 +120,7 @@ def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> lis
 
 def check_trainer_cells(args: argparse.Namespace) -> None:
     """Raise ConfigError listing the options that Miles' trainer does not support in cells."""
-    problems = rule_problems(args, CELLS, "miles")
+    problems = rule_problems(args, CELLS, "miles") + lora_options.cell_problems(args)
     if args.use_critic and is_package():
         same_size = args.critic_num_nodes * args.critic_num_gpus_per_node == args.world_size
         if args.kl_coef or args.colocate or not same_size:
@@ -163,8 +166,11 @@ def engine_command(launch_command: Callable[..., str], command: Sequence[str], *
 
     The server would exit on such a flag, and Miles would keep waiting for it.
     """
-    line = replace_sglang(launch_command, command, *given, **named)
-    names = [word[2:].partition("=")[0] for word in shlex.split(line) if word.startswith("--")]
+    words = shlex.split(replace_sglang(launch_command, command, *given, **named))
+    if "--lora-paths" in words:  # The trainer loads that adapter, and sends it before the first rollout.
+        at = words.index("--lora-paths")
+        del words[at : at + 2]
+    names = [word[2:].partition("=")[0] for word in words if word.startswith("--")]
     if found := option_problems(dict.fromkeys(names)):
         raise ValueError(f"--rollout-backend megatron: Miles starts its engines with --{'; --'.join(found)}")
-    return line
+    return shlex.join(words)

@@ -43,9 +43,12 @@ class PushingRank(FrameworkRank):
             original(engines, *arguments, **options)
             updater.rollout_engines = engines
 
-        name = "_send_base_params" if self.args.colocate else "_update_weight_implementation"
+        base = "_send_base_params" if self.args.colocate else "_update_weight_implementation"
+        adapter = "_send_lora_params" if self.args.colocate else "_update_lora_weight_implementation"
         with self.phase("refit"), ExitStack() as patches:
-            wrapper_of(updater, name, until=patches)(send)
+            wrapper_of(updater, base, until=patches)(send)
+            if self.args.lora_rank:
+                wrapper_of(updater, adapter, until=patches)(send)
             wrapper_of(updater, "connect_rollout_engines", until=patches)(connect)
             yield
 

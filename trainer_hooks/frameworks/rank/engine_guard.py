@@ -130,13 +130,13 @@ class EngineGuard:
 
     def install_in(self, broadcasting: ModuleType, colocated: ModuleType, *others: ModuleType) -> None:
         """Patch the modules of a framework's two updaters, and the `others` through which they call the engines."""
-        guarded = SimpleNamespace(**vars(ray) | {"get": self._get})
+        guarded = SimpleNamespace(**vars(ray) | {"get": self.get})
         for updater_module in (broadcasting, colocated, *others):
             patch(updater_module, "ray", guarded, reason="A dead engine must not raise on one rank of a cell.")
         for updater_module in (broadcasting, colocated):
             params = "args", "group_name", "rollout_engines"
             wrapper_of(updater_module, "connect_rollout_engines_from_distributed", params=params)(self._connect)
-            wrapper_of(updater_module, "update_weights_from_distributed")(self._broadcast)
+            wrapper_of(updater_module, "update_weights_from_distributed")(self.broadcast)
         wrapper_of(colocated, "_send_to_colocated_engine", params=("ipc_engine", "ipc_gather_group"))(self._send)
 
     def abort(self) -> None:
@@ -151,7 +151,7 @@ class EngineGuard:
         self._updater._model_update_groups = None
         calls = [engine.destroy_weights_update_group.remote(self._updater._group_name) for engine in engines]
         dist.destroy_process_group(group)
-        self._get(calls)
+        self.get(calls)
 
     def fail(self, error: Exception) -> None:
         """End the current update with `error`, unless it has failed already. Any thread may call this."""
@@ -159,9 +159,21 @@ class EngineGuard:
             self.error = error
             self.abort()
 
-    def _get(self, references: ray.ObjectRef | list[ray.ObjectRef]) -> object:
-        if not isinstance(references, list):  # An updater calls its lock one at a time, and its engines in lists.
-            return ray.get(references)
+    def get_one(self, reference: ray.ObjectRef) -> object:
+        """Wait for a call whose errors are the caller's: to the lock, or to unload an adapter that an engine may lack."""
+        deadline = time.monotonic() + self._timeout_s
+        while True:
+            try:
+                return ray.get(reference, timeout=_POLL_S)
+            except ray.exceptions.GetTimeoutError as error:
+                if time.monotonic() > deadline:
+                    self.fail(error)
+                if self.error is not None:
+                    raise
+
+    def get(self, references: ray.ObjectRef | list[ray.ObjectRef]) -> object:
+        if not isinstance(references, list):
+            return self.get_one(references)
         deadline = time.monotonic() + self._timeout_s
         while self.error is None:
             try:
@@ -183,7 +195,7 @@ class EngineGuard:
             group = in_thread(lambda: original(args, name, engines, **kwargs))
             while self.error is None and not wait([group], 1.0).done:
                 pings = [getattr(engine, self._ping).remote() for engine in engines]
-                self._get(ray.wait(pings, num_returns=len(pings), timeout=0.2)[0])
+                self.get(ray.wait(pings, num_returns=len(pings), timeout=0.2)[0])
                 if time.monotonic() > deadline:
                     self.fail(TimeoutError(f"the engines did not connect within {self._timeout_s:g} s"))
         if not wait([group], 1.0).done:
@@ -194,7 +206,7 @@ class EngineGuard:
             self.fail(error)
             return None
 
-    def _broadcast(self, original: Original, *args: object, **kwargs: object) -> Any:
+    def broadcast(self, original: Original, *args: object, **kwargs: object) -> Any:
         """Stop the broadcasts when an engine has died."""
         if self.error is None:
             try:

@@ -85,6 +85,11 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
     """Correct the loss scales, which the frameworks derive from one cell's ranks and micro-batches. Padding gets 0."""
     from megatron.core.transformer.moe.moe_utils import MoEAuxLossAutoScaler
     from megatron.core.transformer.multi_token_prediction import MTPLossAutoScaler
+    from megatron.core.utils import get_model_config
+
+    def divides_by_all_tokens() -> bool:
+        """Miles does not tell a LoRA model about --calculate-per-token-loss, so Megatron averages its micro-batches."""
+        return bool(get_model_config(rank.model[0]).calculate_per_token_loss)
 
     @wrapper_of(model, "loss_function")
     def loss_over_cells(
@@ -94,6 +99,8 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
         value, normalizer, log = original(args, *rest, **options)
         if not args.calculate_per_token_loss:
             value = value * rank.num_cells
+        elif not divides_by_all_tokens():
+            value = value * rank.part
         if rank.padding.is_running:  # The logged values begin with the number of samples or tokens.
             return value * 0, normalizer, log | {"values": torch.zeros_like(log["values"])}
         return value, normalizer, log
@@ -104,7 +111,7 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
         def backward_over_cells(original: Original, context: object, gradient: Tensor) -> tuple[Tensor, Tensor]:
             """Average auxiliary losses over the real micro-batches of all cells."""
             passed_on, own = original(context, gradient)
-            weight = 1.0 if model.get_args().calculate_per_token_loss else rank.part
+            weight = 1.0 if divides_by_all_tokens() else rank.part
             return passed_on, own * (0.0 if rank.padding.is_running else weight)
 
 
@@ -148,8 +155,10 @@ def _checkpoints(rank: FrameworkRank, model: ModuleType) -> None:
 
         @wrapper_of(module, "load_checkpoint")
         def load_unless_healed(original: Original, *arguments: object, **options: object) -> object:
-            """Load nothing in a replacement, which gets its state from a heal."""
-            return (0, 0) if rank.awaits_heal else original(*arguments, **options)
+            """Load nothing in a replacement, unless it needs frozen weights that no heal brings."""
+            if rank.awaits_heal and not rank.loads_frozen_weights:
+                return 0, 0
+            return original(*arguments, **options)
 
     @wrapper_of(model, "save_checkpoint")
     def save_unless_complete(original: Original, *arguments: object, **options: object) -> None:

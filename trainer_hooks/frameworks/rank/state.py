@@ -57,6 +57,8 @@ class StatefulRank(CellRank):
 
     #: Whether this rank is a replacement that is being initialized.
     awaits_heal = False
+    #: Whether a replacement loads the frozen weights itself, because its heal brings only the others.
+    loads_frozen_weights = False
     #: Whether the running save must leave Megatron's checkpoint as it is.
     keeps_checkpoint = False
     #: Whether an attempt has started and not completed.
@@ -159,11 +161,13 @@ class StatefulRank(CellRank):
         The backup "actor" normally equals the model and is left out. In the middle of a rollout it holds the old
         policy.
         """
+        algorithm, keys, *position = np.random.get_state()
+        numpy_state = algorithm, np.asarray(keys).tolist(), *position  # torch loads no arrays from a file.
         state: dict[str, Any] = {
             "model": [model_state(chunk) for chunk in self.model],
             "optimizer": live_optimizer_state(self.optimizer),
             "scheduler": self.opt_param_scheduler.state_dict(),
-            "random": [torch.get_rng_state(), random_states(), random.getstate(), np.random.get_state()],
+            "random": [torch.get_rng_state(), random_states(), random.getstate(), numpy_state],
             "random_cuda": torch.cuda.get_rng_state(),
             "unfinished": self._unfinished,
             "sleeps": self.offloading.sleeps_after_heal,

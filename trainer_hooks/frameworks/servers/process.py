@@ -330,6 +330,8 @@ def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Se
         for name in names
         if (value := getattr(options, name)) not in (None, False, [], getattr(defaults, name))
     }
+    if option(args, "lora_adapter_path"):  # The trainer loads that adapter, and sends it before the first rollout.
+        asked.pop("lora_paths", None)
     asked["host"] = str(options.host).strip("[]")
     server = Server([*server_command(args), *flags], asked, ServerActor.standby)
     if options.node_rank == 0:

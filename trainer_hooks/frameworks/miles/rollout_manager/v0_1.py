@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 
+import ray
+import torch.distributed as dist
 from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 from miles.ray.train import actor_factory
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
+from miles.utils.lora import LORA_ADAPTER_NAME, lora_rollout_enabled
 from ray.actor import ActorHandle
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import Original, patch, wrapper_of
 from trainer_hooks.frameworks.launcher.launch import derive_actor
 from trainer_hooks.frameworks.miles.actor import MilesRank
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
@@ -24,8 +29,35 @@ class CellActor(MilesRank, MegatronTrainRayActor):
     def push(self, version: int, info: object, rollout_manager: ActorHandle | None = None) -> int:
         self.rollout_manager = rollout_manager
         with self._guarded(info) as engines:
-            super().push(version, engines)
+            if not lora_rollout_enabled(self.args):
+                super().push(version, engines)
+            elif self.args.colocate:
+                super().push(version, engines)
+                self._set_version(version + 1, engines.rollout_engines)
+            else:
+                with self._guarding_adapter(engines.rollout_engines):
+                    super().push(version, engines)
         return version + 1
+
+    def _set_version(self, version: int, engines: Sequence[ActorHandle]) -> None:
+        """Miles sends a colocated adapter without a version, and a replaced server waits for one before it generates."""
+        if dist.get_rank() == 0:
+            self._guard.get([engine.update_weight_version.remote(weight_version=str(version)) for engine in engines])
+
+    @contextmanager
+    def _guarding_adapter(self, engines: Sequence[ActorHandle]) -> Iterator[None]:
+        def replace_adapter(original: Original, matrices: object) -> None:
+            """Unload the adapter wherever it is, and stop the next one's broadcast when an engine has died."""
+            for call in [engine.unload_lora_adapter.remote(lora_name=LORA_ADAPTER_NAME) for engine in engines]:
+                with suppress(ray.exceptions.RayError):  # SGLang rejects this if it has no adapter.
+                    self._guard.get_one(call)
+            self._guard.broadcast(original, matrices)
+
+        # Miles unloads only if this process has sent an adapter before, but cells and engines are replaced separately.
+        self.weight_updater._lora_loaded = False
+        with ExitStack() as patches:
+            wrapper_of(self.weight_updater, "_update_lora_weight_implementation", until=patches)(replace_adapter)
+            yield
 
 
 class ReleaseCells(ManagedCells, ObjectStoreCells):

@@ -1,0 +1,91 @@
+"""The checkpoint of a LoRA run in Miles' trainer cells.
+
+iter_0000009/adapter/              Miles' own files, which lack Adam's moments and the master weights
+iter_0000009/trainer_state/        for each rank of a cell, what a heal would copy
+iter_0000009/trainer_state.json    the `Manifest`, which is written last
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from argparse import Namespace
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TypedDict
+
+from megatron_rollout.directories import write_atomically
+from trainer_hooks.formats import ADAPTER_STATE_FORMAT, check_format
+from trainer_hooks.frameworks.checkpoints.directories import ADAPTER_MARK
+from trainer_hooks.frameworks.settings import Settings
+
+#: Miles' file with the first rank's part of the adapter.
+_FIRST_SHARD = "adapter/adapter_megatron_rank0.pt"
+
+
+class Manifest(TypedDict):
+    """Describes a complete checkpoint.
+
+    Attributes:
+        identity: That of the driver, as in `identity.py`.
+        layout: The result of `layout_of`.
+        digests: That of each rank's state.
+        adapter: The digest of one of Miles' files, which changes if Miles alone saves in the same place.
+    """
+
+    format: int
+    identity: str
+    layout: dict[str, object]
+    digests: list[str]
+    adapter: str
+
+
+def layout_of(args: Namespace, cell_size: int) -> dict[str, object]:
+    """Return what a run must keep to load its ranks' files. The number of cells may change."""
+    return {
+        "GPUs per trainer cell": cell_size,
+        "--tensor-model-parallel-size": args.tensor_model_parallel_size,
+        "--pipeline-model-parallel-size": args.pipeline_model_parallel_size,
+        "--expert-model-parallel-size": args.expert_model_parallel_size,
+        "--expert-tensor-parallel-size": args.expert_tensor_parallel_size,
+        "--optimizer": args.optimizer,
+        "--lora-rank": args.lora_rank,
+        "--lora-alpha": args.lora_alpha,
+        "--lora-type": args.lora_type,
+        "--target-modules": sorted(args.target_modules or ()),
+    }
+
+
+def state_file(checkpoint: Path, rank: int) -> Path:
+    return checkpoint / "trainer_state" / f"rank{rank}.pt"
+
+
+def write_manifest(checkpoint: Path, args: Namespace, digests: Sequence[str]) -> None:
+    """Complete a checkpoint whose other files are all written. `digests` has one entry per rank."""
+    manifest = Manifest(
+        format=ADAPTER_STATE_FORMAT,
+        identity=Settings(args).checkpoint_identity,
+        layout=layout_of(args, len(digests)),
+        digests=list(digests),
+        adapter=_adapter_digest(checkpoint),
+    )
+    write_atomically(checkpoint / ADAPTER_MARK, json.dumps(manifest, indent=1))
+
+
+def read_manifest(checkpoint: Path) -> Manifest:
+    """Raises OSError, or ValueError if the file is damaged or comes from a newer release."""
+    path = checkpoint / ADAPTER_MARK
+    manifest: Manifest = json.loads(path.read_text())
+    check_format(manifest.get("format"), ADAPTER_STATE_FORMAT, path)
+    return manifest
+
+
+def identity_of(checkpoint: Path) -> str:
+    """Return the identity of the driver that has written a checkpoint, or "" if Miles alone has overwritten it since."""
+    manifest = read_manifest(checkpoint)
+    return manifest["identity"] if manifest["adapter"] == _adapter_digest(checkpoint) else ""
+
+
+def _adapter_digest(checkpoint: Path) -> str:
+    with open(checkpoint / _FIRST_SHARD, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

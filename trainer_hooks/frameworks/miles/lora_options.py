@@ -1,0 +1,131 @@
+"""Which LoRA runs of Miles can work, and where their ranks find the base model and the adapter."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Iterator
+from pathlib import Path
+
+from trainer_hooks.frameworks.checkpoints import adapters
+from trainer_hooks.frameworks.checkpoints.directories import TRACKER, holds_adapter, path_of, tracked
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.launcher.args import wants_megatron
+from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
+from trainer_hooks.frameworks.settings import Settings, option
+
+#: The options with which Miles loads the base model. A restart changes them to select the adapter's checkpoint.
+_BASE_OPTIONS = ("load", "ckpt_step", "finetune", "no_load_optim", "no_load_rng")
+
+
+def separate_base_model(args: Namespace, given_load: str | None) -> None:
+    """Keep the options that load the base model, and let --load name the adapter checkpoints of an earlier run in cells.
+
+    Call this after Miles' validation. It replaces a `given_load` that has no whole model by --ref-load or --hf-checkpoint.
+    """
+    base = {name: getattr(args, name) for name in _BASE_OPTIONS}
+    latest = tracked(given_load)
+    if given_load is not None and latest is not None and holds_adapter(given_load, latest) and not args.finetune:
+        base["ckpt_step"] = None
+        args.load = given_load
+        args.start_rollout_id = None
+    Settings(args).base_model_options = base
+
+
+def adapter_checkpoint(args: Namespace) -> tuple[int, Path] | None:
+    """Return the rollout and the path of the adapter's checkpoint that a run in cells continues from, if any."""
+    rollout = loaded_rollout(args)
+    if rollout is None or not holds_adapter(args.load, tracked(args.load) or 0):
+        return None
+    return rollout, path_of(args.load, rollout)
+
+
+def rollout_problems(args: Namespace) -> list[str]:
+    """Return one message for each reason why Miles could not send an adapter to Megatron servers."""
+    if option(args, "multi_lora") or option(args, "lora_train_only"):  # The former has its own rule.
+        return []
+    found = [*_path_problems(args), *_update_problems(args)]
+    sends_nothing = option(args, "debug_rollout_only") or option(args, "debug_skip_weight_update")
+    if option(args, "lora_adapter_path") and sends_nothing:
+        found.append("--lora-adapter-path: servers get it only in a weight update, which a --debug option turns off")
+    return found
+
+
+def cell_problems(args: Namespace) -> list[str]:
+    """Return one message for each reason why trainer cells could not train, send or resume an adapter."""
+    if option(args, "multi_lora"):
+        return []
+    if not option(args, "lora_rank"):
+        return [*_path_problems(args), *_checkpoint_problems(args)]
+    if is_package():
+        return ["--lora-rank: trainer cells do not support LoRA in miles-rl; use Miles v0.1.0"]
+    if args.megatron_to_hf_mode != "bridge":
+        return ["--lora-rank: Miles adds its adapters through megatron-bridge; add --megatron-to-hf-mode bridge"]
+    found = [*_path_problems(args), *_checkpoint_problems(args)]
+    several = args.num_trainer_cells > 1
+    if not (args.debug_train_only or option(args, "lora_train_only")):
+        found += _update_problems(args)
+        if args.colocate and several:
+            found.append(
+                "--colocate: Miles cannot send an adapter to the servers of a dead cell; leave it out, or use "
+                "--num-trainer-cells 1"
+            )
+        if not (has_rollout_manager() or wants_megatron(args)):
+            found.append(
+                "--lora-rank: in this Miles, only one cell could update SGLang; use --rollout-backend megatron"
+            )
+    elif several and args.pipeline_model_parallel_size > 1:
+        found.append(
+            "--pipeline-model-parallel-size: Miles names an adapter's files by rank, and cells number their stages "
+            "differently; use 1, or --num-trainer-cells 1"
+        )
+    base = Settings(args).base_model_options or {}
+    if args.ref_update_interval and args.ref_load and base.get("load") != args.ref_load:
+        found.append(
+            "--ref-update-interval: heals copy only the adapter, so --ref-load must be the base model in --load"
+        )
+    if args.save and Path(args.save, TRACKER).exists():
+        found.append(f"--save {args.save} holds checkpoints of a whole model; give the adapter's their own directory")
+    return found
+
+
+def _path_problems(args: Namespace) -> Iterator[str]:
+    """Miles would only warn about an adapter that it cannot load, and train a new one."""
+    path = option(args, "lora_adapter_path")
+    if not path:
+        return
+    if not args.lora_rank:
+        yield "--lora-adapter-path: Miles does not read the adapter's shape; add its --lora-rank and --target-modules"
+    elif args.megatron_to_hf_mode == "bridge" and not any(Path(path).glob("adapter_megatron_*.pt")):
+        yield f"--lora-adapter-path {path} has no adapter_megatron_*.pt; name a folder that Miles saved, SAVE/iter_N/adapter"
+
+
+def _update_problems(args: Namespace) -> Iterator[str]:
+    if not option(args, "lora_rank"):
+        return
+    if args.colocate:
+        trainer_gpus = args.actor_num_nodes * args.actor_num_gpus_per_node
+        if args.rollout_num_gpus > trainer_gpus:
+            yield (
+                f"--rollout-num-gpus {args.rollout_num_gpus}: with --colocate, Miles sends an adapter only to servers on "
+                f"the trainer's {trainer_gpus} GPUs; lower it, or leave --colocate out"
+            )
+        return
+    if args.pipeline_model_parallel_size > 1:
+        yield "--pipeline-model-parallel-size: Miles broadcasts an adapter from one stage only; use 1, or --colocate"
+    if args.check_weight_update_equal:
+        yield "--check-weight-update-equal: it erases the base weights, which Miles does not send with LoRA; leave it out"
+
+
+def _checkpoint_problems(args: Namespace) -> Iterator[str]:
+    selected = adapter_checkpoint(args)
+    if selected is None:
+        return
+    _, checkpoint = selected
+    try:
+        saved = adapters.read_manifest(checkpoint)["layout"]
+    except (OSError, ValueError) as error:
+        yield f"{checkpoint} cannot be loaded ({error}); restore it, or choose another with --ckpt-step"
+        return
+    own = adapters.layout_of(args, args.actor_num_nodes * args.actor_num_gpus_per_node // args.num_trainer_cells)
+    if changed := [f"{name} {saved[name]}, not {own[name]}" for name in saved if saved[name] != own[name]]:
+        yield f"the adapter in {checkpoint} was trained with {'; '.join(changed)}; resume with the same"

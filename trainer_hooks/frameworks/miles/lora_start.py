@@ -1,0 +1,49 @@
+"""Let Miles' trainer keep the adapter that it loads from --lora-adapter-path.
+
+Miles restores the optimizer's step count, but leaves its moments uninitialized, and its master weights on the new adapter
+that the model was built with. The first step then undoes the load, or gives NaN.
+"""
+
+from __future__ import annotations
+
+import importlib
+from argparse import Namespace
+from collections.abc import Sequence
+from typing import Any
+
+from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.settings import Settings, option
+
+
+def use_loaded_adapter(args: Namespace) -> None:
+    """Make each train actor call `install`, if the run starts from an adapter. Call this in the driver, once or more."""
+    own = f"{__name__}.install"
+    if (
+        option(args, "lora_adapter_path")
+        and args.megatron_to_hf_mode == "bridge"
+        and args.custom_megatron_init_path != own
+    ):
+        Settings(args).given_megatron_init_path = args.custom_megatron_init_path
+        args.custom_megatron_init_path = own
+
+
+def install(args: Namespace) -> None:
+    """Patch Miles in this process, after running the script's own `--custom-megatron-init-path`."""
+    from miles.backends.megatron_utils import checkpoint
+
+    if path := Settings(args).given_megatron_init_path:
+        importlib.import_module("miles.utils.misc").load_function(path)(args)
+
+    @wrapper_of(checkpoint, "load_lora_adapter", params=("model", "adapter_path", "optimizer"))
+    def load_weights_only(
+        original: Original, model: Sequence[object], directory: str, *, optimizer: Any = None, **_: object
+    ) -> tuple[bool, None]:
+        """Start from --lora-adapter-path with a new optimizer, whose master weights are the adapter's."""
+        is_loaded, _iteration = original(model, directory)
+        if not is_loaded:  # Miles would train a new adapter on this rank.
+            raise FileNotFoundError(
+                f"--lora-adapter-path {directory} lacks this rank's file; use the GPUs and the layout that saved it"
+            )
+        if optimizer is not None:
+            optimizer.reload_model_params()
+        return True, None
