@@ -37,6 +37,7 @@ ENVIRONMENTS = {
     "slime-0.20": 'tests/hosts/make_env.sh slime "$ENVS/slime-0.20" "$SLIME_ROOT" 0.20.1',
     "miles-rl": 'tests/hosts/make_env.sh miles "$ENVS/miles-rl"',
     "miles": 'tests/hosts/make_env.sh miles "$ENVS/miles" "$MILES_ROOT"',
+    "miles-lora": 'tests/hosts/lora/make_env.sh "$ENVS/miles-lora" "$MILES_ROOT"',
     "miles-dev": 'tests/hosts/make_env.sh miles "$ENVS/miles-dev" "$MILES_DEV_ROOT"',
     **{name: f'{_RUN} tests/clients/make_env.sh {name} "$ENVS/{name}"' for name in _CLIENTS},
 }
@@ -118,6 +119,7 @@ STEPS = (
     Step("slime-0.20", 30, _HOSTS, _hosts("slime-0.20", "tests/hosts/test_cells.py")),
     Step("slime-0.20-te", 20, _HOSTS, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
     Step("miles", 60, _HOSTS, _hosts("miles", "tests/hosts")),
+    Step("miles-lora", 40, _HOSTS, _hosts("miles-lora", "tests/hosts/lora --transformer-engine -m slow")),
     Step("miles-dev", 60, _HOSTS, _hosts("miles-dev", "tests/hosts")),
     *(Step(f"{name}-slow", 40, _HOSTS, _hosts(name, "tests/hosts -m slow")) for name in _MILES),
     Step(

@@ -10,16 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
-from drawn_options import RESTART, ROLLOUTS, Trial
+from drawn_options import EPSILON, RESTART, ROLLOUTS, TOLERANCE, Trial
 from torch.distributed.checkpoint import FileSystemReader
 from trial_runs import Job, State
 
 from trainer_hooks.audit import audit
 from trainer_hooks.log import read_events
-
-_EPSILON = {"bfloat16": 2.0**-7, "float32": 2.0**-23}
-#: The relative error of a gradient. bfloat16 rounds each activation. In float32, long sums in another order dominate.
-TOLERANCE = {"bfloat16": 4 * _EPSILON["bfloat16"], "float32": 1e-4}
 
 
 @dataclass
@@ -53,7 +49,7 @@ class Comparison:
             allowed = (
                 TOLERANCE[dtype] * np.linalg.norm(size) * (2 if kind == "exp_avg_sq" else 1)
             )  # A square doubles it.
-            allowed += _EPSILON[dtype if kind == "weight" else "float32"] * np.linalg.norm(right)
+            allowed += EPSILON[dtype if kind == "weight" else "float32"] * np.linalg.norm(right)
             self.within(f"{when}, {kind} of {name}", np.linalg.norm(found[kind, name] - right), allowed)
 
     def logs(self, found: list[dict[str, float]], expected: list[dict[str, float]]) -> None:

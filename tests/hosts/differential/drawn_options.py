@@ -14,6 +14,9 @@ ROLLOUTS = len(STEPS)
 #: The cells restart from a checkpoint before this rollout.
 RESTART = 2
 BATCH = 6
+EPSILON = {"bfloat16": 2.0**-7, "float32": 2.0**-23}
+#: The relative error of a gradient. bfloat16 rounds each activation. In float32, long sums in another order dominate.
+TOLERANCE = {"bfloat16": 4 * EPSILON["bfloat16"], "float32": 1e-4}
 
 _MOE = (
     "--moe-grouped-gemm --moe-router-score-function sigmoid --moe-router-pre-softmax --moe-router-enable-expert-bias "

@@ -34,6 +34,7 @@ _LIBRARIES = [
     "megatron.core",
     "megatron.training",
     "sglang.srt.layers.quantization.fp8_utils",
+    *["megatron.bridge.training.config"] * bool(importlib.util.find_spec("megatron.bridge")),
 ]
 _AT_EXIT = contextlib.ExitStack()
 atexit.register(_AT_EXIT.close)
