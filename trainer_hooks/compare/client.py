@@ -12,7 +12,7 @@ import contextlib
 import resource
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -24,6 +24,8 @@ from trainer_hooks.compare.episode import Episode, Turn
 
 #: How many replies are read at once. The others wait in the kernel's buffers.
 _READERS = 16
+#: How many requests are being sent at once. Any number of them may wait for their replies.
+_WRITERS = 256
 _READ_BUFFER = 1 << 14
 #: Seconds for which an idle connection is reused. SGLang closes it after 5.
 _KEEPALIVE_S = 2.0
@@ -68,6 +70,7 @@ class Client:
         self._routed_experts = routed_experts
         self._seeded = seeded
         self._readers = asyncio.Semaphore(_READERS)
+        self._writers = asyncio.Semaphore(_WRITERS)
         self._http = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_KEEPALIVE_S),
             headers={"Authorization": f"Bearer {api_key}"} if api_key else {},
@@ -83,14 +86,8 @@ class Client:
 
     async def call(self, route: str, body: Mapping[str, Any] | None = None) -> bytes:
         """Send `body` as JSON, or else a GET, and return the reply. Raises ServerError unless its status is 200."""
-        method = "GET"
-        options: dict[str, Any] = {"allow_redirects": False}
-        if body is not None:
-            method = "POST"
-            options["data"] = orjson.dumps(body, option=orjson.OPT_SERIALIZE_NUMPY)
-            options["headers"] = {"Content-Type": "application/json"}
         try:
-            async with self._http.request(method, self._url + route, **options) as response, self._readers:
+            async with await self._send(self._url + route, body) as response, self._readers:
                 reply = await response.read()
         except (aiohttp.ClientError, OSError) as error:
             raise ServerError(f"it does not answer {route} ({str(error) or type(error).__name__})") from error
@@ -98,6 +95,21 @@ class Client:
             text = " ".join(reply.decode(errors="replace").split())
             raise ServerError(f"it has answered {route} with HTTP {response.status}: {text[:300]}")
         return reply
+
+    async def _send(self, url: str, body: Mapping[str, Any] | None) -> aiohttp.ClientResponse:
+        """Return the response once its headers have arrived. The body's JSON exists only until it has been sent."""
+        if body is None:
+            return await self._http.get(url, allow_redirects=False)
+        async with contextlib.AsyncExitStack() as turn:
+            await turn.enter_async_context(self._writers)
+            unsent = [orjson.dumps(body, option=orjson.OPT_SERIALIZE_NUMPY)]
+            headers = {"Content-Type": "application/json", "Content-Length": str(len(unsent[0]))}
+
+            async def pieces() -> AsyncIterator[bytes]:
+                yield unsent.pop()
+                await turn.aclose()
+
+            return await self._http.post(url, data=pieces(), headers=headers, allow_redirects=False)
 
     async def answers(self, route: str) -> bool:
         """Return whether a GET succeeds."""

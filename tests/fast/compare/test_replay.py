@@ -6,6 +6,8 @@ import json
 
 import pytest
 import torch
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from stand_in_server import END, LETTERS, StandIn
 
 from trainer_hooks.compare.cli import main
@@ -68,6 +70,23 @@ def test_turns_have_the_recorded_lengths_and_none_goes_past_its_end(tmp_path):
     assert next(calls, None) is None
     assert replay.continuations == ended_early > 5 and differing > 5
     assert replay.tokens == sum(episode.generated for episode in episodes)
+
+
+def test_the_limit_on_requests_being_sent_is_none_on_those_that_wait(monkeypatch):
+    monkeypatch.setattr("trainer_hooks.compare.client._WRITERS", 2)
+
+    async def play():
+        all_arrived = asyncio.Barrier(20)
+
+        async def answer(request):
+            assert request.content_length == len(await request.read()), "as from slime, the body comes in no chunks"
+            await all_arrived.wait()
+            return web.json_response(await request.json())
+
+        async with RawTestServer(answer) as server, Client(str(server.make_url(""))) as client, asyncio.timeout(60):
+            return await asyncio.gather(*(client.call("/generate", {"number": number}) for number in range(20)))
+
+    assert [json.loads(reply)["number"] for reply in asyncio.run(play())] == list(range(20))
 
 
 def test_running_servers_get_equal_work_on_a_cold_cache_and_are_not_changed(compare, tmp_path):
