@@ -147,6 +147,8 @@ class CellState:
         self.harmed = False
         #: Makes the error that its processes raise in every step, if they do.
         self.wear = None
+        #: The attempt and the rows that a rank has last begun to compute.
+        self.computes = None
         self.slow_until = 0.0
         self.silent_since = 0.0
         self.silent_until = -math.inf
@@ -307,7 +309,10 @@ class Rank(CellRank):
             self.world.rules.harm(self.cell_state)
             raise torch.OutOfMemoryError(_OCCUPIED)
         if self.world.bad_input in rows:
+            if self.cell_state.computes == (self._attempt, rows):  # A peer began before the fault, and is now stranded.
+                self.world.rules.harm(self.cell_state)
             raise ValueError("a sample has no response")
+        self.cell_state.computes = self._attempt, rows
         if node.has("steps_hang"):
             self.world.rules.harm(self.cell_state)
             self.hangs = True
