@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 
 import pytest
 import torch
-from engine_support import finish, prompts
-from gpu_ranks import rank_pool
+from engine_support import prompts
+from gpu_ranks import GPUS, rank_pool
 from megatron_ranks import build_rank
 from shapes import SHAPES, write_checkpoint
 from sizes import sized
@@ -34,19 +35,41 @@ def test_kernels_depend_neither_on_the_batch_nor_on_the_shards():
     exact_kernels.check_logprobs(new, 151936)
 
 
-def _generate(rank, world, checkpoint, vocabulary, drafts):
-    """Five answers of 2,048 tokens, and many short ones that arrive in waves, with chunked prefills and CUDA graphs."""
+def _generate(rank, world, checkpoint, vocabulary, drafts, lengths, longest_prompt):
+    """Generate answers of these `lengths`, which arrive in waves, with chunked prefills and CUDA graphs.
+
+    Only the pool limits the time, because it shows the stacks of all ranks. The printed steps tell a hang from a slow run.
+    """
     sizes = dict(max_sequence_length=3072, max_requests=64, max_tokens=1024, buffer_size_gb=4.0, num_cuda_graphs=4)
     options = dict(dtype="bfloat16", true_on_policy=True, speculative_algorithm="ngram" if drafts else None)
     engine, outputs = build_rank(checkpoint, tp=world, **sizes, **options).engine, {}
-    texts = prompts(30, vocabulary, longest=900)
-    for number in range(60):
-        length = 2048 if number % 12 == 0 else 20 + number
+    texts = prompts(30, vocabulary, longest=longest_prompt)
+    began, steps = time.monotonic(), 0
+
+    def step():
+        nonlocal steps
+        outputs.update({output.request_id: output for output in engine.step().finished})
+        steps += 1
+        if steps % 20 == 0:
+            print(f"rank {rank}: step {steps} after {time.monotonic() - began:.1f} s", flush=True)
+
+    for number, length in enumerate(lengths):
         sampling = SamplingParams(temperature=TEMPERATURE, max_new_tokens=length, ignore_eos=True, seed=number)
         engine.add(GenerationRequest(str(number), texts[number % 30], sampling))
         for _ in range(20 * (number in (0, 30, 37))):
-            outputs |= {output.request_id: output for output in engine.step().finished}
-    return [(o.prompt_ids, o.output_ids, o.logprobs) for o in (outputs | finish(engine)).values()]
+            step()
+    while engine.has_work:
+        step()
+    assert engine.draft_counts.proposed or not drafts
+    return [(o.prompt_ids, o.output_ids, o.logprobs) for o in outputs.values()]
+
+
+@pytest.mark.gpus(2)
+def test_two_ranks_that_time_their_drafts_reach_the_same_collectives(tmp_path):
+    checkpoint = str(write_checkpoint("0.5b", tmp_path))
+    with rank_pool(2) as pool:
+        first, second = pool.run(_generate, checkpoint, SHAPES["0.5b"]["vocab_size"], True, [70, *range(20, 30)], 40)
+    assert first == second
 
 
 def _largest_differences(rank, world, checkpoint, samples):
@@ -71,8 +94,12 @@ def _largest_differences(rank, world, checkpoint, samples):
 )
 def test_logprobs_of_ten_thousand_tokens_are_bitwise_equal(tmp_path, model, server, trainer, drafts):
     checkpoint = str(write_checkpoint(model, tmp_path))
+    lengths, longest_prompt = [2048 if number % 12 == 0 else 20 + number for number in range(60)], 900
+    if server > GPUS:
+        # Ranks that share a GPU take turns on it in each of a step's 50 collectives, so reach as far in fewer steps.
+        lengths, longest_prompt = [140 + number for number in range(60)], 2800
     with rank_pool(server) as pool:
-        samples = pool.run(_generate, checkpoint, SHAPES[model]["vocab_size"], drafts)[0]
+        samples = pool.run(_generate, checkpoint, SHAPES[model]["vocab_size"], drafts, lengths, longest_prompt)[0]
     assert sum(len(output) for _, output, _ in samples) >= 10_000
     with rank_pool(trainer) as pool:
         assert pool.run(_largest_differences, checkpoint, samples)[0] == [0.0, 0.0]
