@@ -4,7 +4,8 @@
 
 On the simulated GPU, it runs plain steps, idle drafts, and one and three drafts, with 14 and 256 requests, Qwen3-4B's
 vocabulary and one of its layers. For each it lists the launches inside and outside CUDA graphs, the bytes that they move,
-the host's waits, and the host's time without that of the simulation. `draft_model.py` turns these counts into times.
+the host's waits, and the host's time without that of the simulation. That time is noisy, and includes torch's detour into
+the simulation; `bench_host.py --only drafts` measures it better. `draft_model.py` turns the counts into times.
 
 | Figure | Meaning | Target |
 | --- | --- | --- |
@@ -28,7 +29,7 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 from typing import Any
 
 from draft_cases import DRAFTS, LOADS, decoding_engines
@@ -72,7 +73,7 @@ def count() -> dict[str, dict[str, Any]]:
             "megabytes": round(sum(launch.bytes for launch in around) / 1e6, 1),
             "sampler_instructions": sampling,
             "waits": waits,
-            "host_ms": round(1e3 * min(step[3] for step in steps), 2),
+            "host_ms": round(1e3 * median(step[3] for step in steps), 2),
             "around_decoder_us": round(sum(launch_us(launch.name, launch.bytes, *load) for launch in around), 1),
             "kernels": ", ".join(
                 f"{n} {name}" for name, n in collections.Counter(x.name for x in around).most_common()
