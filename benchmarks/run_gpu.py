@@ -5,7 +5,7 @@
 
 STEPS is the list of everything that needs a GPU. It begins with the comparisons with SGLang, which give the
 README's figures and run only with --sglang-python. The step `prepare` writes their weights and compiles their kernels
-side by side. Those weights take 45 GB in the temporary directory until the last of these comparisons has run. The tests of
+side by side. Those weights take 45 GB in the temporary directory until those comparisons or this run end. The tests of
 torch's new NCCL backend run only with --newest-python. The engine's tests need the extras `gpu` and `fla`.
 
 Each step has its own time limit, log and output folder, and a failure does not stop the others. Before a step is stopped
@@ -24,6 +24,7 @@ skipped steps.
 from __future__ import annotations
 
 import argparse
+import hashlib
 import json
 import os
 import shlex
@@ -43,6 +44,7 @@ from step_runner import ENDING_S, run_step, write_record
 
 HERE = Path(__file__).parent
 WEIGHTS = Path(tempfile.gettempdir()) / "run-gpu-weights"
+_SETUP_S = 300.0
 
 
 @dataclass(frozen=True)
@@ -51,8 +53,8 @@ class Step:
 
     Attributes:
         command: The arguments of `python`, or a command that starts with `env`. {out} expands to the step's output
-            folder, {weights} to WEIGHTS, {sglang} to --sglang-python, {setup} to --sglang-setup, and {newest} to
-            --newest-python.
+            folder, {weights} to WEIGHTS, {sglang} to --sglang-python, {setup} to --sglang-setup, {newest} to
+            --newest-python, and {tests} to the tests of changed kernels.
         limit_s: The time limit of this step.
         quick: The command to use with --quick, or "" to skip the step then.
     """
@@ -84,14 +86,14 @@ _PREPARE = "benchmarks/prepare_gpu.py --logs {out} --models"
 _PREPARED = "--weights-dir {weights}"
 #: The tests of the kernels that have changed since they last ran on a GPU.
 _CHANGED_KERNELS = (
-    "-q -rA -n 3 -p no:cacheprovider -k 'sampling or suffix or delta or foresee' tests/gpu/test_kernels.py"
+    "-q -rA -n 3 -p no:cacheprovider -k 'sampling or suffix or delta or foresee or turned' tests/gpu/test_kernels.py"
     " tests/gpu/test_speculation_gpu.py tests/gpu/test_engine_scenarios.py -m 'not real_gpu'"
 )
 STEPS = (
     Step(
         "prepare",
         f"{_PREPARE} qwen3-4b qwen3.5-4b qwen3-4b-fp8 qwen3-4b-rank-of-2 30b-a3b-rank-of-8 {_PREPARED} {_sglang()}"
-        f' --sglang-setup {{setup}} --tests="{_CHANGED_KERNELS}"',
+        " --sglang-setup {setup} --tests={tests}",
         240,
         f"{_PREPARE} tiny-cpu --weights-dir {{out}}",
     ),
@@ -272,6 +274,14 @@ def _machine() -> dict[str, Any]:
     return machine
 
 
+def _once(command: str) -> str:
+    """Return a shell command that runs `command` unless that has succeeded on this machine."""
+    if not command:
+        return ""
+    done = shlex.quote(f"{tempfile.gettempdir()}/run-gpu-setup-{hashlib.sha256(command.encode()).hexdigest()[:16]}")
+    return f"[ -e {done} ] || {{ sh -c {shlex.quote(command)} && touch {done}; }}"
+
+
 def main() -> int:
     names = [step.name for step in STEPS]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -280,7 +290,11 @@ def main() -> int:
         "--sglang-python", metavar="COMMAND", help="a Python that has SGLang, such as 'env PYTHONPATH=DIR python'"
     )
     parser.add_argument(
-        "--sglang-setup", default="", metavar="COMMAND", help="a shell command for `prepare`, such as unpacking SGLang"
+        "--sglang-setup",
+        default="",
+        metavar="COMMAND",
+        help="a shell command, such as unpacking SGLang, that runs beside `prepare` or before the first step that needs it. "
+        "It is repeated until it has succeeded on this machine, so it must begin by removing a partial copy.",
     )
     parser.add_argument("--newest-python", metavar="COMMAND", help="a Python with a plain install of the plugin")
     parser.add_argument("--budget", type=float, default=float("inf"), help="total time limit in seconds")
@@ -290,6 +304,13 @@ def main() -> int:
     parser.add_argument("--without-tests", action="store_true", help="run only the benchmarks")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM also stops the running step.
+    try:
+        return _run_steps(args)
+    finally:
+        shutil.rmtree(WEIGHTS, ignore_errors=True)
+
+
+def _run_steps(args: argparse.Namespace) -> int:
     output = args.output.resolve()
     output.mkdir(parents=True, exist_ok=True)
     summary = output / "summary.json"
@@ -298,8 +319,10 @@ def main() -> int:
     end = time.monotonic() + args.budget
     asked: dict[str, dict[str, Any]] = {}
     pythons = {"sglang": args.sglang_python, "newest": args.newest_python}
-    last_with_weights = [step for step in STEPS if "{weights}" in step.command][-1:]
-    for step in STEPS:
+    setup = shlex.quote(_once(args.sglang_setup))
+    for number, step in enumerate(STEPS):
+        if not any("{weights}" in later.command for later in STEPS[number:]):  # The other steps need the disk.
+            shutil.rmtree(WEIGHTS, ignore_errors=True)
         command = step.quick if args.quick and step.quick is not None else step.command
         if step.name not in args.only or not command or (args.without_tests and "-m pytest" in command):
             continue
@@ -307,9 +330,11 @@ def main() -> int:
             print(f"{step.name}: it needs --{missing[0]}-python", flush=True)
             asked[step.name] = {"status": "not run"}
             continue
+        needs_setup = args.sglang_setup and "{sglang}" in command and "{setup}" not in command
         for name, python in pythons.items():
             command = command.replace(f"{{{name}}}", python or "")
-        command = command.replace("{setup}", shlex.quote(args.sglang_setup))
+        command = command.replace("{setup}", setup)
+        command = command.replace("{tests}", shlex.quote("" if args.without_tests else _CHANGED_KERNELS))
         what = {"command": command, **here}
         files = output / step.name
         before = kept.get(step.name, {})
@@ -317,6 +342,12 @@ def main() -> int:
         if same and before["status"] in ("passed", "partly skipped"):
             asked[step.name] = before
             continue
+        if needs_setup and (left := min(_SETUP_S, end - time.monotonic() - ENDING_S - 5)) > 0:
+            status = run(f"env sh -c {setup}", left, output, output / "sglang-setup.log")["status"]
+            if status != "passed":
+                print(f"{step.name}: it needs --sglang-setup, whose status is: {status}", flush=True)
+                asked[step.name] = {"status": "not run"}
+                continue
         limit = min(step.limit_s, end - time.monotonic() - ENDING_S - 5)
         if limit <= 0:
             print(f"{step.name}: no time is left for it", flush=True)
@@ -331,8 +362,6 @@ def main() -> int:
         found = run(command, limit, files, output / f"{step.name}.log")
         asked[step.name] = kept[step.name] = what | found
         write_record(summary, kept)
-        if step in last_with_weights:  # Later steps need the disk.
-            shutil.rmtree(WEIGHTS, ignore_errors=True)
         print(f"{step.name}: {found['status']} after {found['seconds']:g} s: {str(found['result'])[:300]}", flush=True)
     print(json.dumps(asked))
     well = {"passed", "partly skipped", *(["skipped"] if args.quick else [])}

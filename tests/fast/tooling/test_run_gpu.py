@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -94,6 +95,7 @@ def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatc
 
     monkeypatch.setattr(run_gpu, "STEPS", (run_gpu.Step("a", "full", 9, "quick"),))
     monkeypatch.setattr(run_gpu, "run", run)
+    monkeypatch.setattr(run_gpu, "WEIGHTS", tmp_path / "weights")
     monkeypatch.setattr(run_gpu, "_machine", lambda: machine)
     monkeypatch.setattr(run_gpu, "product_digest", lambda: "the same")
     assert main("--quick") == (0, ["quick"])
@@ -110,6 +112,29 @@ def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatc
     monkeypatch.setattr(run_gpu, "STEPS", (run_gpu.Step("a", "compare {sglang}", 9),))
     assert main() == (1, []), "a comparison without SGLang is still owed"
     assert main("--sglang-python", "other") == (0, ["compare other"])
+
+
+def test_the_setup_runs_until_it_succeeds_and_the_weights_go_when_no_step_needs_them(tmp_path, monkeypatch):
+    ran = []
+
+    def run(command, *_):
+        if command.startswith("env sh"):
+            return {"status": "failed" if subprocess.call(shlex.split(command)) else "passed"}
+        ran.append((command, run_gpu.WEIGHTS.exists()))
+        run_gpu.WEIGHTS.mkdir(exist_ok=True)
+        return {"status": "failed", "seconds": 1.0, "result": ""}
+
+    commands = dict(a="a {sglang}", b="b {sglang} {weights} {tests}", c="c {sglang} {weights}", d="d {weights}", e="e")
+    monkeypatch.setattr(run_gpu, "STEPS", [run_gpu.Step(name, command, 9) for name, command in commands.items()])
+    for name, value in dict(run=run, _machine=dict, product_digest=str, WEIGHTS=tmp_path / "weights").items():
+        monkeypatch.setattr(run_gpu, name, value)
+    monkeypatch.setattr(run_gpu.tempfile, "tempdir", str(tmp_path))
+    fails_once = f"echo >> {tmp_path}/tries; [ $(wc -l < {tmp_path}/tries) -gt 1 ]"
+    options = ["--sglang-python", "S", "--sglang-setup", fails_once, "--without-tests", "--only", *"abce"]
+    monkeypatch.setattr(sys, "argv", ["run_gpu.py", "--output", str(tmp_path), *options])
+    run_gpu.main()
+    assert ran == [("b S {weights} ''", False), ("c S {weights}", True), ("e", False)]
+    assert (tmp_path / "tries").read_text() == "\n\n" and not run_gpu.WEIGHTS.exists()
 
 
 def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
