@@ -62,6 +62,21 @@ def test_gumbel_drafts_foresee_the_kernels_noise_and_change_no_sample(make_rank,
     assert drafting.draft_counts.accepted if adaptive else drafting.draft_counts.tokens_per_step > 1.5
 
 
+def test_the_kernels_for_drafts_can_be_turned_off(make_rank, monkeypatch):
+    runs = []
+    for setting in ("1", "0"):
+        monkeypatch.setenv("MEGATRON_ROLLOUT_DRAFT_KERNELS", setting)
+        engine = make_rank("small-cpu", sampling_noise="gumbel", max_requests=4, num_cuda_graphs=1, **NGRAM).engine
+        assert engine.runner.fused == engine.runner.drafter.fused == engine.sampler.bound_noise == (setting == "1")
+        add_all(
+            engine,
+            prompts(3, 8000),
+            lambda i: SamplingParams(max_new_tokens=16, ignore_eos=True, temperature=i, seed=i),
+        )
+        runs.append(({name: out.output_ids for name, out in finish(engine).items()}, engine.draft_counts))
+    assert runs[0] == runs[1] and runs[0][1].accepted
+
+
 @pytest.mark.parametrize("model", ["0.5b", "latent", "delta"])
 def test_verification_in_bfloat16_is_as_accurate_as_the_plain_forward(make_rank, long_prompts, model):
     """Greedy random models repeat themselves, so n-gram drafts are often right. No step may synchronize."""

@@ -10,8 +10,9 @@ from megatron_rollout.kernels.logprobs import VOCAB_CHUNK
 
 # This is inverse-transform sampling in one pass over the logits. The first kernel reduces each chunk of a row to its
 # maximum, sum of exponentials and argmax. The second finds the chunk in which the CDF crosses the row's uniform draw,
-# and searches only that chunk. Gumbel noise takes two logarithms per token, so with it the first kernel only bounds each
-# chunk's noisy logits from above. The second then draws the noise of the chunks that can hold the winner, mostly one.
+# and searches only that chunk. With Gumbel noise, the first kernel finds each chunk's winner, and the second the best.
+# That noise takes two logarithms per token. As an option, the first kernel therefore only bounds each chunk's noisy logits
+# from above, and `_draw_gumbel` draws the noise of the chunks that can hold the winner, mostly one.
 
 
 @triton.jit
@@ -57,7 +58,7 @@ def _scaled(LOGITS, row, column, row_stride, temperature, VOCAB: tl.constexpr):
 
 @triton.jit
 def _reduce_chunks(
-    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, BOUND, row_stride,
+    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, NOISY, BOUND, row_stride,
     VOCAB: tl.constexpr, CHUNK: tl.constexpr, CHUNKS: tl.constexpr,
 ):  # fmt: skip
     row = tl.program_id(0).to(tl.int64)
@@ -70,10 +71,15 @@ def _reduce_chunks(
     safe = tl.where(largest == -float("inf"), 0.0, largest)
     tl.store(LARGEST + row * CHUNKS + chunk, largest)
     tl.store(TOTAL + row * CHUNKS + chunk, tl.sum(tl.exp(x - safe), 0))
-    if BOUND is not None:
+    if NOISY is not None or BOUND is not None:
         drawn = tl.load(DRAW + slot)
         if AHEAD is not None:
             drawn += tl.load(AHEAD + row)
+    if NOISY is not None:
+        noise = token_noise(tl.load(SEED + slot), drawn, column)
+        x += tl.where(tl.load(GREEDY + slot) != 0, 0.0, noise)
+        tl.store(NOISY + row * CHUNKS + chunk, tl.max(x, 0))
+    if BOUND is not None:
         bound = tl.max(x + _gumbel_bound(_random_bits(_random_bits(tl.load(SEED + slot), drawn), column)), 0)
         tl.store(BOUND + row * CHUNKS + chunk, tl.where(tl.load(GREEDY + slot) != 0, largest, bound))
     else:
@@ -109,7 +115,7 @@ def _store_token(LOGITS, TOKEN, LOGPROB, row, row_stride, token, temperature, to
 
 @triton.jit
 def _draw(
-    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, TOKEN, LOGPROB, row_stride,
+    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, NOISY, TOKEN, LOGPROB, row_stride,
     VOCAB: tl.constexpr, CHUNK: tl.constexpr, CHUNKS: tl.constexpr, CHUNKS_PAD: tl.constexpr,
 ):  # fmt: skip
     row = tl.program_id(0).to(tl.int64)
@@ -144,6 +150,9 @@ def _draw(
     sampled = tl.min(tl.where((mass > 0) & (inside > rest), column, last_inside), 0)
     most_likely = tl.min(tl.where(largest == top, place, VOCAB - 1), 0)
     token = tl.where(tl.load(GREEDY + slot) != 0, most_likely, sampled)
+    if NOISY is not None:
+        noisy = tl.load(NOISY + row * CHUNKS + chunks, mask=real, other=-float("inf"))
+        token = tl.min(tl.where(noisy == tl.max(noisy, 0), place, VOCAB - 1), 0)
     _store_token(LOGITS, TOKEN, LOGPROB, row, row_stride, token, temperature, top, whole, VOCAB)
 
 
@@ -199,6 +208,8 @@ def sample(
     vocab_size: int,
     ahead: torch.Tensor | None = None,
     gumbel: bool = False,
+    *,
+    bound_noise: bool = False,
 ) -> torch.Tensor:
     """Sample one token per row, and return the logprobs as float32 [n].
 
@@ -213,19 +224,22 @@ def sample(
         vocab_size: Columns beyond it are padding.
         ahead: int64 [n], added to the counters, which are then left unchanged.
         gumbel: Use the Gumbel-max trick instead of the inverse CDF.
+        bound_noise: With `gumbel`, find the same tokens in fewer instructions.
     """
     n, chunks = logits.shape[0], triton.cdiv(vocab_size, VOCAB_CHUNK)
     # Triton would compile again for each alignment of these arrays, so the rows are rounded up.
-    scratch = torch.empty((3, -(-n // 4) * 4, chunks), dtype=torch.float32, device=logits.device)
-    # Each chunk's maximum and sum of exponentials, and its argmax or the bound on its noisy logits.
-    largest, total, third = scratch.unbind()
-    place, bound = (None, third) if gumbel else (third.view(torch.int32), None)
+    scratch = torch.empty((4, -(-n // 4) * 4, chunks), dtype=torch.float32, device=logits.device)
+    # Each chunk's maximum, sum of exponentials and argmax, and its winner under Gumbel noise or a bound on that.
+    largest, total, place, noisy = scratch.unbind()
     logprobs = torch.empty(n, dtype=torch.float32, device=logits.device)
-    sizes = dict(VOCAB=vocab_size, CHUNK=VOCAB_CHUNK, CHUNKS=chunks)
+    sizes = dict(VOCAB=vocab_size, CHUNK=VOCAB_CHUNK, CHUNKS=chunks, num_warps=8)
     shared = (logits, slots, temperature, greedy, seed, draw, ahead, largest, total)
-    _reduce_chunks[(n, chunks)](*shared, place, bound, logits.stride(0), **sizes, num_warps=8)
-    (_draw_gumbel if gumbel else _draw)[(n,)](
-        *shared, bound if gumbel else place, tokens, logprobs, logits.stride(0),
-        **sizes, CHUNKS_PAD=triton.next_power_of_2(chunks), num_warps=8,
-    )  # fmt: skip
+    results = (tokens, logprobs, logits.stride(0))
+    if gumbel and bound_noise:
+        _reduce_chunks[(n, chunks)](*shared, None, None, noisy, logits.stride(0), **sizes)
+        _draw_gumbel[(n,)](*shared, noisy, *results, **sizes, CHUNKS_PAD=triton.next_power_of_2(chunks))
+    else:
+        winners = (place.view(torch.int32), noisy if gumbel else None)
+        _reduce_chunks[(n, chunks)](*shared, *winners, None, logits.stride(0), **sizes)
+        _draw[(n,)](*shared, *winners, *results, **sizes, CHUNKS_PAD=triton.next_power_of_2(chunks))
     return logprobs

@@ -20,7 +20,7 @@ from megatron_rollout.types import GenerationRequest, SamplingParams
 
 def _sampler(device, vocab, slots, *, gumbel=True, fused=False):
     sampler = RequestSampler(vocab, torch.device(device), gumbel=gumbel)
-    sampler.fused = fused
+    sampler.fused = sampler.bound_noise = fused
     for slot in range(slots):
         sampler.register(slot, SamplingParams(temperature=(1, 0.7, 0, 1.5)[slot % 4]), seed=slot - 3, drawn=slot)
     sampler._write_tables()

@@ -129,6 +129,8 @@ class RequestSampler:
         self.invariant = invariant
         self.device = device
         self.fused = device.type == "cuda"
+        #: Whether the kernels bound Gumbel noise before they draw it. Only engines with drafts turn this on.
+        self.bound_noise = False
         types = (torch.long, torch.bool, torch.long, torch.long, torch.float, torch.float)
         self._tables = {
             name: torch.zeros(0, dtype=dtype, device=device)
@@ -384,9 +386,8 @@ class RequestSampler:
 
             tokens = torch.empty(len(slots), dtype=torch.long, device=self.device)
             temperature, greedy, seed, draw = tables
-            return tokens, sample(
-                logits, slots, temperature, greedy, seed, draw, tokens, self.vocab_size, ahead, self.gumbel
-            )
+            arguments = logits, slots, temperature, greedy, seed, draw, tokens, self.vocab_size, ahead, self.gumbel
+            return tokens, sample(*arguments, bound_noise=self.bound_noise)
         temperature, greedy, seed, draw = (table[slots] for table in tables)
         if ahead is None:
             self._tables["draw"][slots] += 1

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from typing import Protocol
 
 from torch import Tensor
 
+from megatron_rollout.device import on_gpu
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import CudaGraphs
 from megatron_rollout.engine.sample import Sample
+
+
+def uses_draft_kernels() -> bool:
+    """Return whether drafts have their own Triton kernels, as on a GPU unless MEGATRON_ROLLOUT_DRAFT_KERNELS is 0."""
+    return on_gpu() and os.environ.get("MEGATRON_ROLLOUT_DRAFT_KERNELS") != "0"
 
 
 @dataclass

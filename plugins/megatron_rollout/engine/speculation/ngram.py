@@ -18,7 +18,7 @@ from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import CudaGraphs
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.engine.sampler.sampler import RequestSampler
-from megatron_rollout.engine.speculation.drafter import Verified
+from megatron_rollout.engine.speculation.drafter import Verified, uses_draft_kernels
 from megatron_rollout.engine.speculation.suffix_table import CANDIDATES, SUFFIX, SuffixTable
 
 #: The most tokens of a request's text that are indexed at its start.
@@ -66,7 +66,7 @@ class NgramDrafter:
     """
 
     def __init__(self, config: EngineConfig, sampler: RequestSampler | None = None) -> None:
-        self.fused = device().type == "cuda"
+        self.fused = uses_draft_kernels()
         self._sampler = sampler if sampler and sampler.gumbel else None
         self._table = SuffixTable(config.max_requests, CANDIDATES if self._sampler else 1)
         self._groups = Groups()

@@ -18,7 +18,7 @@ from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.runner import ModelRunner
 from megatron_rollout.engine.sampler.sampler import Chains
-from megatron_rollout.engine.speculation.drafter import Drafter, Verified
+from megatron_rollout.engine.speculation.drafter import Drafter, Verified, uses_draft_kernels
 from megatron_rollout.engine.speculation.mtp import MTPDrafter
 from megatron_rollout.engine.speculation.ngram import NgramDrafter
 from megatron_rollout.model.mtp import MTPHead
@@ -38,7 +38,7 @@ class SpeculativeRunner(ModelRunner):
 
     def __init__(self, *args: Any, mtp: MTPHead | None = None) -> None:
         super().__init__(*args)
-        self.fused = device().type == "cuda"
+        self.fused = self.sampler.bound_noise = uses_draft_kernels()
         if self.config.speculative_algorithm == "ngram":
             self.drafter = NgramDrafter(self.config, self.sampler)
         elif mtp is None:
@@ -68,7 +68,7 @@ class SpeculativeRunner(ModelRunner):
             self.graphs.capture(("commit", size), functools.partial(self.forward.commit_states, size))
         logits = self._logits(self._decoder(dummy, self._padded_size(1, prefill=False)), dummy)
         self.sampler.warm_up(logits, self.config.max_requests, Chains(self._newest, *_layout(1, 1, 1)[:2]))
-        if isinstance(self.drafter, NgramDrafter):
+        if self.fused and isinstance(self.drafter, NgramDrafter):
             self.drafter.warm_up(logits)
 
     def _capture_drafting(self, dummy: Batch) -> None:
@@ -77,10 +77,13 @@ class SpeculativeRunner(ModelRunner):
             requests = min(self.config.max_requests, self.config.max_verified_tokens // width)
             if not requests:
                 break
-            for kind, run in (("accept", self._accept), ("locate", self._locate)):
+            runs = {"accept": self._accept}
+            if self.fused or not self.forward.decodes_by_length:  # `relocate` would also set the lengths of padding.
+                runs["locate"] = self._locate
+            for kind, run in runs.items():
                 if self.graphs:
                     self.graphs.capture((kind, width), functools.partial(run, width, requests))
-                else:  # This compiles the kernel.
+                elif self.fused:  # This compiles the kernel.
                     run(width, requests)
         self.drafter.capture(self.graphs, dummy)
 
