@@ -102,6 +102,8 @@ class WeightUpdates:
         self._adapter_lacking = ""
         #: Whether the open update has brought the adapter into the state that its sender wants.
         self._adapter_arrived = False
+        #: Whether the open update has tried to load an adapter while there was none.
+        self._adapter_expected = False
         self._expected = frozenset(expected)
         #: The tensors that the open update still lacks, or None if none is open.
         self.missing: set[str] | None = None
@@ -199,8 +201,9 @@ class WeightUpdates:
             yield
 
     def expect_adapter(self) -> None:
-        """Announce an adapter. If the open update has unloaded the previous one, it cannot end without this one."""
+        """Announce an adapter. Unless the previous one is still loaded, the open update cannot end without this one."""
         if not self._adapter.name:
+            self._adapter_expected = True
             self._adapter_arrived = False
 
     def check_base(self) -> None:
@@ -299,6 +302,7 @@ class WeightUpdates:
         """Open an update, abandoning any open one, whose trainer may have died."""
         self.missing, self.has_end, self._version = set(self._expected), has_end, version
         self._adapter_arrived = False
+        self._adapter_expected = False
 
     def start_over(self) -> None:
         """Expect all tensors of a versioned update again: a new sender may repeat the version of one that died."""
@@ -334,11 +338,11 @@ class WeightUpdates:
         if self.missing is None or not self.has_end:
             raise ValueError("end of a weight update that was not begun")
         self.has_end = False
-        if self._adapter_lacking and not self._adapter_arrived:
-            raise ValueError(f"the weight update ended without its adapter: {self._adapter_lacking}")
-        has_only_adapter = self._adapter_arrived and not self._lacking
-        if self.missing and not has_only_adapter:
+        concerns_adapter = bool(self._adapter_lacking) or self._adapter_expected
+        if self.missing and (self._lacking or not concerns_adapter):
             raise ValueError(f"the weight update ended{self._without()}")
+        if concerns_adapter and not self._adapter_arrived:
+            raise ValueError("the weight update ended without its adapter; send it again")
         self.complete(self._version)
 
     def set_version(self, version: int) -> None:

@@ -137,14 +137,14 @@ class SGLangUpdates:
         with together(self.cell_group):
             if self.updates.has_end and self._bad_format:
                 raise BadWeights(self._bad_format)
+            if self.updates.has_end and self._has_lost_a_bucket and self._registered[0]:
+                raise ValueError(
+                    "a bucket of this update has failed, so its adapter may be incomplete; begin a new one"
+                )
             if self.updates.missing == set():
                 dequantize_all(self._incomplete)  # Raises for a scale that no quantized weight has claimed.
         matrices, self._matrices = self._matrices, []
         if any_rank(self.cell_group, bool(matrices)):
-            if self._has_lost_a_bucket:
-                raise ValueError(
-                    "a bucket of this weight update has failed, so its adapter is incomplete; begin a new one"
-                )
             self._load_adapter(*self._registered, lambda: matrices)
         self.updates.end()
 
@@ -228,11 +228,12 @@ class SGLangUpdates:
         """Return a function that receives these tensors and leaves the group on failure."""
         # The other ranks finish the rendezvous right after the leader.
         ready = group_name in self._joined and (self.cell_rank > 0 or self._joined[group_name][1].done())
-        if any_rank(self.cell_group, not ready):
-            raise ValueError(f"group {group_name!r} was not joined, or is not formed yet")
-        link, formed = self._joined[group_name]
+        all_ready = not any_rank(self.cell_group, not ready)
 
         def receive() -> list[Named]:
+            if not all_ready:  # Raised here, this counts as a failed transfer of the open update.
+                raise ValueError(f"group {group_name!r} was not joined, or is not formed yet")
+            link, formed = self._joined[group_name]
             formed.result(WIRE_TIMEOUT_S)
             link.within(WIRE_TIMEOUT_S)
             try:

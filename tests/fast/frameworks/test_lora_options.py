@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 from argparse import Namespace
 
 import pytest
@@ -50,6 +51,7 @@ def save(args, rollout):
     ("changes", "flag", "also_without_cells"),
     [
         (dict(colocate=True), "--colocate", False),
+        (dict(use_critic=True), "--lora-rank", False),
         (dict(megatron_to_hf_mode="raw"), "--lora-rank", False),
         (dict(ref_update_interval=2, ref_load="other"), "--ref-update-interval", False),
         (dict(pipeline_model_parallel_size=2, lora_train_only=True), "--pipeline-model-parallel-size", False),
@@ -135,6 +137,15 @@ def test_load_continues_the_checkpoint_of_another_run_if_it_fits(tmp_path):
     (checkpoint / directories.ADAPTER_MARK).write_text(json.dumps({"format": 99}))
     (line,) = lora_options.cell_problems(options(str(tmp_path)))
     assert "upgrade megatron-rollout" in line
+
+
+def test_an_earlier_checkpoint_can_be_chosen_when_the_latest_is_gone(tmp_path):
+    first = save(options(save=str(tmp_path)), 0)
+    shutil.rmtree(save(options(save=str(tmp_path)), 3))
+    (line,) = lora_options.cell_problems(options(str(tmp_path)))
+    assert "iter_0000003 cannot be loaded" in line
+    args = options(str(tmp_path), ckpt_step=0)
+    assert lora_options.adapter_checkpoint(args) == (0, first) and lora_options.cell_problems(args) == []
 
 
 def test_adapters_are_not_saved_among_whole_models(tmp_path):

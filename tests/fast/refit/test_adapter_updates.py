@@ -2,12 +2,14 @@
 
 import pickle
 import random
+from itertools import product
 from unittest import mock
 
 import pytest
 
 pytestmark = pytest.mark.e2e
 CONFIG = {"r": 4, "lora_alpha": 8}
+NO_GROUP = dict(group_name="gone", names=[], dtypes=[], shapes=[])
 
 
 class Sender:
@@ -72,6 +74,11 @@ class Sender:
         with pytest.raises((ValueError, RuntimeError)):
             self.rank.do_load_lora_adapter_from_tensors("a", CONFIG, [b"cut off"])
 
+    def lose_group(self):
+        """The broadcast is refused, as after a failure in its group."""
+        with pytest.raises(ValueError, match="was not joined"):
+            self.rank.do_load_lora_adapter_from_distributed("a", CONFIG, **NO_GROUP)
+
     def fail_halfway(self):
         """The last rank fails after it has written a half of the adapter. The others write all of it."""
         load = self.rank.adapter.load
@@ -101,25 +108,34 @@ def _interruptions(rank, world, checkpoint):
         assert "adapter a is not complete" in sender.serves()
         sender.update(0)
         assert sender.serves() == 0
-    for interruption in (sender.lose_adapter, sender.fail_halfway):  # The sender's other ranks finish its update.
+    unloads = sender.unload, lambda: sender.send(sender.base)
+    for unload, interruption in product(unloads, (sender.lose_adapter, sender.lose_group, sender.fail_halfway)):
         sender.begin()
-        sender.unload()
+        unload()
         interruption()
         with pytest.raises(ValueError, match="ended without its adapter"):
-            sender.end()
-        sender.update(1)
+            sender.end()  # The sender's other ranks finish its update.
+        sender.begin()
+        unload()
+        sender.load(1)
+        sender.end()
         assert sender.serves() == 1
 
     sender.rank.do_register_lora_adapter("a", CONFIG)
     matrices = [(f"a:{name}", matrix) for name, matrix in sender.adapters[0].items()]
+    failures = (
+        lambda: sender.rank.do_update_weights_from_tensor([b"cut off"]),
+        lambda: sender.rank.do_update_weights_from_distributed(**NO_GROUP),
+    )
+    for arrived, fail in product((matrices[:4], sender.base), failures):
+        sender.begin()
+        sender.send(arrived)
+        with pytest.raises((ValueError, RuntimeError)):
+            fail()
+        with pytest.raises(ValueError, match="its adapter may be incomplete"):
+            sender.end()
     sender.begin()
-    sender.send(matrices[:4])
-    with pytest.raises((ValueError, RuntimeError)):
-        sender.rank.do_update_weights_from_tensor([b"cut off"])
-    with pytest.raises(ValueError, match="its adapter is incomplete"):
-        sender.end()
-    sender.begin()
-    sender.send(matrices)
+    sender.send(sender.base + matrices)
     sender.end()
     assert sender.serves() == 0
 

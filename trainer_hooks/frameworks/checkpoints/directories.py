@@ -30,6 +30,11 @@ def tracker_of(directory: str) -> Path:
     return Path(directory, TRACKER)
 
 
+def tracks_adapters(directory: str | None) -> bool:
+    """Return whether a LoRA run in cells has saved in `directory`, even if its latest checkpoint is gone."""
+    return bool(directory) and tracker_of(str(directory)).name == _ADAPTER_TRACKER
+
+
 def holds_adapter(directory: str, rollout: int) -> bool:
     """Return whether this is a complete checkpoint of a LoRA run in cells."""
     return os.path.exists(path_of(directory, rollout) / ADAPTER_MARK)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.frameworks.checkpoints import adapters
-from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, path_of, tracked
+from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, path_of, tracked, tracks_adapters
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -46,7 +46,10 @@ def loaded_rollout(args: Namespace) -> int | None:
     latest = None if option(args, "finetune") else tracked(option(args, "load"))
     if latest is None:
         return None
-    return int(option(args, "ckpt_step") or latest)
+    step = option(args, "ckpt_step")
+    if step is None or (step == 0 and not tracks_adapters(args.load)):  # Megatron takes 0 for no step.
+        return latest
+    return int(step)
 
 
 def _common_state(path: Path) -> dict[str, Any]:

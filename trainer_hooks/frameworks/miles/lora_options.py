@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from trainer_hooks.frameworks.checkpoints import adapters
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, holds_adapter, path_of, tracked
+from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracks_adapters
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
@@ -23,8 +23,7 @@ def separate_base_model(args: Namespace, given_load: str | None) -> None:
     Call this after Miles' validation. It replaces a `given_load` that has no whole model by --ref-load or --hf-checkpoint.
     """
     base = {name: getattr(args, name) for name in _BASE_OPTIONS}
-    latest = tracked(given_load)
-    if given_load is not None and latest is not None and holds_adapter(given_load, latest) and not args.finetune:
+    if tracks_adapters(given_load) and not args.finetune:
         base["ckpt_step"] = None
         args.load = given_load
         args.start_rollout_id = None
@@ -34,7 +33,7 @@ def separate_base_model(args: Namespace, given_load: str | None) -> None:
 def adapter_checkpoint(args: Namespace) -> tuple[int, Path] | None:
     """Return the rollout and the path of the adapter's checkpoint that a run in cells continues from, if any."""
     rollout = loaded_rollout(args)
-    if rollout is None or not holds_adapter(args.load, tracked(args.load) or 0):
+    if rollout is None or not tracks_adapters(args.load):
         return None
     return rollout, path_of(args.load, rollout)
 
@@ -58,6 +57,10 @@ def cell_problems(args: Namespace) -> list[str]:
         return [*_path_problems(args), *_checkpoint_problems(args)]
     if is_package():
         return ["--lora-rank: trainer cells do not support LoRA in miles-rl; use Miles v0.1.0"]
+    if option(args, "use_critic"):
+        return [
+            "--lora-rank: trainer cells cannot resume a critic beside an adapter; use another --advantage-estimator"
+        ]
     if args.megatron_to_hf_mode != "bridge":
         return ["--lora-rank: Miles adds its adapters through megatron-bridge; add --megatron-to-hf-mode bridge"]
     found = [*_path_problems(args), *_checkpoint_problems(args)]

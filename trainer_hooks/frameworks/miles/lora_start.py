@@ -39,6 +39,8 @@ def install(args: Namespace) -> None:
         original: Original, model: Sequence[object], directory: str, *, optimizer: Any = None, **_: object
     ) -> tuple[bool, None]:
         """Start from --lora-adapter-path with a new optimizer, whose master weights are the adapter's."""
+        if not checkpoint.is_lora_model(model):  # A critic keeps what it has loaded.
+            return False, None
         is_loaded, _iteration = original(model, directory)
         if not is_loaded:  # Miles would train a new adapter on this rank.
             raise FileNotFoundError(
