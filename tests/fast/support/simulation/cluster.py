@@ -233,6 +233,7 @@ class Cluster:
         self._groups.remove(group)
         for node, gpu in group.places.values():
             node.reserved.discard(gpu)
+        self._place()  # Ray gives these GPUs to the groups that wait.
 
     def placement_group_table(self, group):
         return {"bundles_to_node_id": {bundle: node.id for bundle, (node, _) in group.places.items()}}

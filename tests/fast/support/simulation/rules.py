@@ -282,9 +282,8 @@ class Rules:
             return False
         if world.servers is None:
             return True
-        serving = {
-            one.url for one in world.servers.processes if one.joined and one.accepts_weights and not one.is_stale
-        }
+        sound = [one for one in world.servers.processes if not (one.is_stale or one.computes_nan)]
+        serving = {one.url for one in sound if one.joined and one.accepts_weights}
         stranded = 0
         if self.plan.options["colocate"]:  # Server i lies on the first GPU of cell i.
             stranded = sum(self._is_stranded(number) for number in range(self.plan.servers))
