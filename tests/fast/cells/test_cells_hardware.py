@@ -133,6 +133,31 @@ def test_roles_that_share_gpus_share_a_request_until_neither_wants_it(four_nodes
         assert (requested.call_count, removed.call_count) == (1, count)
 
 
+@pytest.mark.parametrize("loss", ["proof", "node"])
+def test_a_spare_that_waits_for_a_suspect_cell_goes_back_when_another_has_no_gpus(
+    four_nodes, relocation, monkeypatch, loss
+):
+    table = SlotTable(four_nodes, 2)
+    placed = {four_nodes[0].group.id: dict(enumerate("aabbccdd"))}
+    monkeypatch.setattr(ray.util, "placement_group_table", lambda one: {"bundles_to_node_id": placed.get(one.id, {})})
+    monkeypatch.setattr(ray.util, "remove_placement_group", removed := mock.Mock())
+    spares = [SimpleNamespace(id=name) for name in ("first", "second")]
+    monkeypatch.setattr(ray.util, "placement_group", mock.Mock(side_effect=spares))
+    relocation.move(CELL, table, table.span(0), table.of_cell(0))
+    relocation.note_useful_work(CELL, still_wants_spare=True)
+    placed["first"] = {0: "z", 1: "z"}
+    other = {**CELL, "cell": 1}
+    if loss == "proof":
+        relocation.exclude(other, place_of(table.of_cell(1)), "", "")
+        relocation.move(other, table, table.span(1), table.of_cell(1))
+    else:
+        placed[four_nodes[0].group.id] |= {2: "", 3: ""}
+        monkeypatch.setattr(hardware, "live_nodes", lambda: {name: name for name in "acdz"})
+        table.refresh(force=True)
+        relocation.replace_lost(other, table, table.span(1))
+    removed.assert_called_once_with(spares[0])
+
+
 def test_a_cell_that_another_role_has_moved_does_not_move_again(four_nodes, relocation):
     table = SlotTable(four_nodes, 8)
     actor = SharedHardware(table, {0: table.of_cell(0)})

@@ -132,6 +132,7 @@ class Relocation:
             old = [slots[index] for index in indices]
             if must_leave:
                 _divide_idle(table, old)
+                self._free_unused_spares()
 
             def may_use(other: Place) -> bool:
                 if must_leave:
@@ -152,7 +153,10 @@ class Relocation:
         with self._lock:
             slots = table.slots
             lost = [index for index in span if not slots[index].node]
-            if not (lost and table.idle) or is_placed([slots[index] for index in lost]):
+            if not (lost and (table.idle or self._requests)) or is_placed([slots[index] for index in lost]):
+                return
+            self._free_unused_spares()
+            if not table.idle:
                 return
             first = slots[lost[0]]
             lost_at = self._lost_at.setdefault((first.group.id, first.bundle, first.address), time.monotonic())
@@ -193,6 +197,12 @@ class Relocation:
             self._withdraw(owner)
             table.idle.remove(best)
         return best
+
+    def _free_unused_spares(self) -> None:
+        """Give back the GPUs that Ray has found for merely suspect places, because another cell has none at all."""
+        for owner, request in list(self._requests.items()):
+            if self.ledger.proved.isdisjoint(place_of(request.instead_of)) and is_placed(request.slots):
+                self._withdraw(owner)
 
     def _withdraw(self, owner: Owner) -> None:
         with self._lock:
