@@ -11,6 +11,7 @@ from typing import Any
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.families import Activation
 
 #: A row-parallel product, and the sum over the experts, consists of this many parts.
 SLICES = 8
@@ -52,7 +53,11 @@ def _unknown(settings: Any) -> Iterator[str]:
     for field in dataclasses.fields(settings):
         default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
         value = getattr(settings, field.name)
-        if field.name not in known and value != (None if default is dataclasses.MISSING else default):
+        if field.name in known or value == (None if default is dataclasses.MISSING else default):
+            continue
+        if value in ("relu2", Activation("relu2")):
+            yield "squared ReLU"
+        else:
             yield _NAMES.get(field.name) or f"{field.name}={value!r}"
 
 
