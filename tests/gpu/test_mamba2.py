@@ -21,9 +21,10 @@ LONG = sized(2100, 200)
 DECODES = [(1, 0, 0, 8, 1), (4, 1, -1, 9, 2), (3, 2, 2, 10, 4)]
 PREFILLS = [(LONG, -1, 3, 11, 77), (1, 12, 4, 0, 0), (64, 5, 5, 13, 64), (130, 12, 6, 14, 1), (2, -1, 7, 0, 0)]
 SLOTS, PADDING = 16, 5
-#: Heads, their size, groups and state size: Nano 30B, Nano 4B, one rank of Ultra, and sizes that fill no tile.
+#: Heads, their size, groups and state size: Nano 30B, Nano 4B, one rank of Ultra, sizes that fill no tile, and a
+#: large state, which gets shorter chunks.
 SIZES = sized([(64, 64, 8, 128), (96, 80, 8, 128), (32, 64, 1, 128)], [(4, 64, 2, 128), (3, 80, 1, 128)])
-SIZES += [(6, 12, 2, 10)]
+SIZES += [(6, 12, 2, 10), (2, 64, 1, 256)]
 
 
 def _layer(heads, head_dim, groups, state_size, dtype):

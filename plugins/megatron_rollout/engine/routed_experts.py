@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Buffer
 from dataclasses import dataclass
@@ -12,6 +13,8 @@ import numpy as np
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.model.architecture import Architecture
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -72,6 +75,7 @@ class RoutedExperts:
         num_experts: The number of things that a token chooses from.
         padded: Whether -1 stands for no choice.
         saved_as: The attribute of `Sample` that holds its entries once it has lost its blocks.
+        copies: How many ranks on this host have such a table.
 
     Raises:
         ValueError: The table is larger than the host's memory.
@@ -87,6 +91,7 @@ class RoutedExperts:
         num_experts: int,
         padded: bool = False,
         saved_as: str = "routing",
+        copies: int = 1,
     ) -> None:
         dtype = np.min_scalar_type(-num_experts if padded else num_experts - 1)
         needed = blocks * block_size * layers * top_k * dtype.itemsize
@@ -94,6 +99,14 @@ class RoutedExperts:
             raise ValueError(
                 f"replay needs {needed / 1e9:.0f} GB of host memory for the {blocks * block_size:,} tokens of the KV "
                 f"cache, and the host has {memory / 1e9:.0f} GB; lower --rollout-kv-cache-gb"
+            )
+        if needed * copies > memory:  # A table takes memory only as the cache fills, so short runs still work.
+            logger.warning(
+                "Once the KV cache is full, replay needs %.0f GB of host memory on each of %d ranks, and the host has "
+                "%.0f GB; lower --rollout-kv-cache-gb",
+                needed / 1e9,
+                copies,
+                memory / 1e9,
             )
         self._table = np.zeros((blocks, block_size, layers, top_k), dtype)
         self._lent: dict[int, _Page] = {}  # Outputs may still refer to these blocks.

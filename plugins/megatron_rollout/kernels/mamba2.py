@@ -22,8 +22,8 @@ from torch import Tensor
 
 from megatron_rollout.kernels.convolution import convolve
 
-#: The tokens in a chunk.
-_CHUNK = 64
+#: The tokens in a chunk, and the most bytes of its B. A larger chunk would exceed the shared memory of Ada GPUs.
+_CHUNK, _CHUNK_BYTES = 64, 16384
 #: The rows of a state per program, and the most requests that run side by side.
 _DECODE_ROWS, _DECODES = 16, 64
 _PREFILL_ROWS, _PREFILLS = 32, 16
@@ -174,9 +174,9 @@ def mamba2(
     sizes = dict(GROUPS=groups, HEADS=heads_per_group, P=head_dim, N=state_size, N_PAD=padded)
     _decode[(triton.cdiv(head_dim, _DECODE_ROWS), heads, min(rows, _DECODES))](*inputs, **sizes, ROWS=_DECODE_ROWS)
     if prefills:
+        chunk = max(_LEAST_TILE, min(_CHUNK, _CHUNK_BYTES // (padded * x.itemsize)))
         _prefill[(triton.cdiv(head_dim, _PREFILL_ROWS), heads, min(rows, _PREFILLS))](
-            *inputs, plan["request_count"], **sizes, ROWS=_PREFILL_ROWS, CHUNK=_CHUNK,
-            num_stages=1 if x.dtype == torch.float32 else 2,  # Two stages of float32 exceed some GPUs' shared memory.
+            *inputs, plan["request_count"], **sizes, ROWS=_PREFILL_ROWS, CHUNK=chunk, num_warps=8, num_stages=2,
         )  # fmt: skip
     out = x.new_empty(read.shape)
     _gated_norm[(tokens, groups)](

@@ -27,7 +27,7 @@ from megatron_rollout.model.quantization import (
 
 INDEX = "model.safetensors.index.json"
 SINGLE = "model.safetensors"
-_FUSED = (".experts.gate_up_proj", ".experts.down_proj")
+_FUSED = (".experts.gate_up_proj", ".experts.down_proj", ".experts.up_proj")
 _DTYPES = {
     "F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "I64": torch.int64,
     "I32": torch.int32, "I8": torch.int8, "F8_E4M3": torch.float8_e4m3fn, "F8_E5M2": torch.float8_e5m2,
@@ -120,7 +120,7 @@ class HFReader:
         """Return the fused tensors that are stored as [experts, inputs, outputs], as in Qwen3-VL checkpoints."""
         found = set()
         for gate_up in self._stored:
-            if gate_up.endswith(_FUSED[0]) and (down := gate_up.replace(*_FUSED)) in self._stored:
+            if gate_up.endswith(_FUSED[0]) and (down := gate_up.replace(*_FUSED[:2])) in self._stored:
                 *_, inputs, outputs = self._slice(down).get_shape()
                 if self._slice(gate_up).get_shape()[1:] == [outputs, 2 * inputs]:
                     found |= {gate_up, down}

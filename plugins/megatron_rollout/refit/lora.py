@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -56,8 +56,12 @@ def adapter_scale(config: Mapping[str, Any]) -> float:
     return alpha / (math.sqrt(rank) if config.get("use_rslora") else rank)
 
 
-def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ...]]) -> Pairs:
+def adapter_pairs(
+    tensors: Iterable[Named], expected: Mapping[str, tuple[int, ...]], own_name: Callable[[str], str] = str
+) -> Pairs:
     """Group an adapter's matrices by the weight that they adapt, given the model's `expected` shapes.
+
+    `own_name` translates a weight's name to the model's.
 
     Raises BadWeights with every matrix that belongs to no linear layer or embedding, or has the wrong shape.
     """
@@ -68,7 +72,7 @@ def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ..
         shared.setdefault(_EXPERT.sub("", weight), []).append(weight)
     for name, tensor in tensors:
         match = _MATRIX.fullmatch(name)
-        weight, which = (f"{match[1]}.weight", match[2]) if match else ("", "")
+        weight, which = (own_name(f"{match[1]}.weight"), match[2]) if match else ("", "")
         if weight in expected:
             found.setdefault(weight, {})[which] = tensor
         elif match and len(expected.get(match[1], ())) == 3:

@@ -347,7 +347,8 @@ class SGLangUpdates:
             if self.shares_model:
                 raise ValueError("an adapter cannot be loaded into a model that is shared with the trainer")
             self.updates.check_base()
-            pairs, scale = adapter_pairs(tensors, self.loader.expected), adapter_scale(config)
+            pairs = adapter_pairs(tensors, self.loader.expected, self.loader.own_name)
+            scale = adapter_scale(config)
         with self.updates.writing_adapter(f"the update of adapter {name} is not complete"):
             self.adapter.load(name, pairs, scale)
             synchronize()  # The sender reuses its memory once it has the response.

@@ -215,7 +215,7 @@ class HFLoader:
         """Give a trainer's tensors this checkpoint's names, and split fused experts unless the model takes them so."""
         a = self.weight_map.architecture
         if not (a.experts and a.experts.names.fused):
-            tensors = unfused(tensors, a.hidden_size)
+            tensors = unfused(tensors, (a.experts and a.experts.latent_size) or a.hidden_size)
         return [(self.own_name(name), tensor) for name, tensor in tensors]
 
     def takes_fp8(self, name: str) -> bool:

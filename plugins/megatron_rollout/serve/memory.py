@@ -60,13 +60,14 @@ def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
 
 
 def dividing_layouts(architecture: Architecture) -> Iterator[tuple[int, int]]:
-    """Yield the (TP, PP) that divide the model, with the fewest GPUs first."""
+    """Yield the (TP, PP) that divide the model and give each stage attention, with the fewest GPUs first."""
     for tp, pp in _LAYOUTS:
         try:
             architecture.over(tp).check_parallel(tp=tp, pp=pp)
         except ValueError:
             continue
-        yield tp, pp
+        if all(any(map(architecture.has_kv_cache, stage)) for stage in architecture.stages(pp)):
+            yield tp, pp
 
 
 def room_for_cache(

@@ -81,3 +81,13 @@ def test_arrays_from_the_buffer_of_routed_experts_stay_valid():
     tensor = torch.frombuffer(kept, dtype=torch.int32)
     _reusing_freed_memory = [np.full(len(values), -1, np.int32) for _ in range(20)]
     assert array.tolist() == tensor.tolist() == values.tolist()
+
+
+def test_tables_that_together_exceed_the_host_get_a_warning(caplog):
+    from megatron_rollout.engine.routed_experts import RoutedExperts
+
+    sizes = dict(layers=88, top_k=22, num_experts=512)
+    RoutedExperts(4, 64, **sizes, copies=8)
+    assert not caplog.text
+    RoutedExperts(4, 64, **sizes, copies=10**9)
+    assert "on each of 1000000000 ranks" in caplog.text

@@ -67,6 +67,12 @@ def test_tp_must_divide_the_groups_of_mamba():
         architecture_from_config(NANO).over(16).check_parallel(tp=16, pp=1)
 
 
+def test_every_stage_of_a_suggested_layout_has_attention():
+    from megatron_rollout.serve.memory import dividing_layouts
+
+    assert {pp for _, pp in dividing_layouts(architecture_from_config(NANO))} == {1, 2, 4}
+
+
 def test_weights_do_not_stay_in_fp8(tmp_path):
     from megatron_rollout.model.fp8_layout import with_fp8
 
@@ -242,7 +248,8 @@ def _other_forms(rank, world, first, second, quantized):
     for name, weight in reference.named_parameters():
         if name.endswith("_proj.weight"):
             a, b = torch.randn(4, weight.shape[1]) / 8, torch.randn(len(weight), 4) / 16
-            module = "base_model.model.backbone." + name.removeprefix("model.").removesuffix(".weight")
+            prefix = "backbone." if ".0." in name else "model."  # PEFT's names depend on the modeling code.
+            module = f"base_model.model.{prefix}" + name.removeprefix("model.").removesuffix(".weight")
             matrices += [(f"{module}.lora_A.weight", a), (f"{module}.lora_B.weight", b)]
             weight.data += b @ a
     rollout.do_load_lora_adapter_from_tensors(
@@ -255,7 +262,7 @@ def _other_forms(rank, world, first, second, quantized):
 def test_an_fp8_checkpoint_the_names_of_transformers_and_an_adapter(two_ranks, versions, tmp_path):
     from megatron_rollout.model.quantization import Fp8Matrix
 
-    first, second = versions("nemotron_h-dense")
+    first, second = versions("nemotron_h")
     config, plain = json.loads(Path(first, "config.json").read_text()), load_file(f"{first}/model.safetensors")
     quantized = dict(plain)
     for name in [name for name in plain if name.endswith("_proj.weight")]:
