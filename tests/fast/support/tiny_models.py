@@ -198,7 +198,7 @@ def load_reference(directory: str | Path) -> Any:
 
 
 def without_least_time_step(model: Any) -> Any:
-    """Undo the clamp that older releases of transformers, such as the frameworks', put on Mamba-2's time step."""
+    """Undo the clamp that transformers 5.24 puts on Mamba-2's time step. 5.12.1 differs in more, and is no reference."""
     import transformers
     from packaging.version import Version
 
