@@ -32,7 +32,7 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.serve import attention_dp
 from megatron_rollout.serve.ignored_flags import DIFFERENCES, HARMLESS, OTHER_NAMES
-from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
+from megatron_rollout.serve.memory import can_shard, describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.rank_process import START_S
 from megatron_rollout.serve.sglang_variables import Variables, read_variables
 from megatron_rollout.serve.slowdowns import Server, slowdowns
@@ -189,7 +189,7 @@ def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None
         args.attention_dp = 1
     args.tp_size, args.pp_size = found = layout(architecture, tp, pp, exact=args.true_on_policy)
     if asked != found and args.attention_dp == 1:
-        why = "is not exact" if _fits(architecture, tp, pp) else "does not divide this model"
+        why = "is not exact" if can_shard(architecture, tp, pp) else "does not divide this model"
         logger.warning("TP %d x PP %d %s: the server has TP %d x PP %d", *asked, why, *found)
 
 
@@ -232,22 +232,13 @@ def layout(architecture: Architecture, tp: int, pp: int, *, exact: bool = False)
     """
     for ranks in range(tp * pp, 0, -1):
         for stages in (n for n in range(pp, ranks + 1) if ranks % n == 0):
-            if _fits(architecture, ranks // stages, stages) and not (exact and SLICES % (ranks // stages)):
+            if can_shard(architecture, ranks // stages, stages) and not (exact and SLICES % (ranks // stages)):
                 if ranks < tp * pp:
                     raise ValueError(f"{tp * pp} GPUs per server do not divide this model; {ranks} would")
                 return ranks // stages, stages
     raise ValueError(
         f"{pp} pipeline stages of this model's {architecture.num_layers} layers: one would have no attention"
     )
-
-
-def _fits(architecture: Architecture, tp: int, pp: int) -> bool:
-    try:
-        architecture.over(tp).check_parallel(tp=tp, pp=pp)
-    except ValueError:
-        return False
-    # megatron-core's engine needs a layer with a KV cache in every stage.
-    return all(any(map(architecture.has_kv_cache, stage)) for stage in architecture.stages(pp))
 
 
 def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None, *, exact: bool = False) -> list[str]:

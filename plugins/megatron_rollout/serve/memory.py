@@ -59,14 +59,19 @@ def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
     return max(stages)
 
 
+def can_shard(architecture: Architecture, tp: int, pp: int) -> bool:
+    """Return whether TP and PP divide the model, and give each stage the KV cache that megatron-core's engine needs."""
+    try:
+        architecture.over(tp).check_parallel(tp=tp, pp=pp)
+    except ValueError:
+        return False
+    return all(any(map(architecture.has_kv_cache, stage)) for stage in architecture.stages(pp))
+
+
 def dividing_layouts(architecture: Architecture) -> Iterator[tuple[int, int]]:
     """Yield the (TP, PP) that divide the model and give each stage attention, with the fewest GPUs first."""
     for tp, pp in _LAYOUTS:
-        try:
-            architecture.over(tp).check_parallel(tp=tp, pp=pp)
-        except ValueError:
-            continue
-        if all(any(map(architecture.has_kv_cache, stage)) for stage in architecture.stages(pp)):
+        if can_shard(architecture, tp, pp):
             yield tp, pp
 
 
