@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from argparse import Namespace
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -84,11 +85,11 @@ def test_a_forked_process_has_its_proxys_input_status_and_lifetime(tmp_path_fact
                 "-c", "import sys; print('decimal' in sys.modules, input(), sys.argv[1]); sys.exit(3)", "b"
             ) as one:
                 assert one.communicate(b"a\n", 60)[0] == b"True a b\n" and one.returncode == 3
-            for kills_the_fork in (True, False):
+            for kills_the_fork, number in product((True, False), (signal.SIGKILL, signal.SIGTERM)):
                 with start("-c", "import os, time; print(os.getpid()); time.sleep(600)") as proxy:
                     fork = int(proxy.stdout.readline())
-                    os.kill(fork if kills_the_fork else proxy.pid, signal.SIGKILL)
-                    assert proxy.wait(60) == -signal.SIGKILL
+                    os.kill(fork if kills_the_fork else proxy.pid, number)
+                    assert proxy.wait(60) == -number
                 wait_for(lambda pid=fork: process_stat(pid) is None)
         finally:
             server.kill()

@@ -14,6 +14,7 @@ from simulated_cuda.tensors import on_device
 
 #: torch's version and kind, and CUDA's own 64 bytes: the GPU's number, the process, its file, and that file's name.
 _HANDLE = struct.Struct("<2s3q40s")
+_MFD_CLOEXEC = 1
 
 
 def install():
@@ -26,7 +27,7 @@ def _share(storage):
     block = storage.block
     gpu.submit("sharing over CUDA IPC", lambda: None, [block], [], block.device)
     name = secrets.token_hex(20)
-    file = os.memfd_create(name)
+    file = ctypes.CDLL(None).memfd_create(name.encode(), _MFD_CLOEXEC)
     weakref.finalize(block, os.close, file)
     with open(file, "wb", closefd=False) as copy:
         copy.write(ctypes.string_at(block.host.data_ptr(), storage.nbytes()))

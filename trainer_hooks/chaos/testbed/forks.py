@@ -16,10 +16,10 @@ import importlib
 import json
 import os
 import runpy
-import select
 import signal
 import socket
 import sys
+import threading
 import zlib
 from typing import NoReturn, TypedDict
 
@@ -121,12 +121,14 @@ def _fork_for(link: socket.socket) -> _Request:
 
 def _watch(child: int, link: socket.socket) -> NoReturn:
     """Pass the proxy's signals to the child, and the child's status to the proxy."""
-    exited = os.pidfd_open(child)
-    while exited not in select.select([exited, link.fileno()], [], [])[0]:
-        number = link.recv(1)
-        os.kill(child, number[0] if number else signal.SIGKILL)
-        if not number:
-            break
+
+    def pass_signals() -> None:
+        with contextlib.suppress(ProcessLookupError):
+            while number := link.recv(1):
+                os.kill(child, number[0])
+            os.kill(child, signal.SIGKILL)
+
+    threading.Thread(target=pass_signals, daemon=True).start()
     status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     with contextlib.suppress(OSError):
         link.send(str(status).encode())
