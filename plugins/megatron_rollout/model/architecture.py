@@ -265,6 +265,10 @@ class Architecture:
             sizes = list(starting_with_indexers(tuple(sizes), self.indexer.shared))
         return [range(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
 
+    def state_gb(self, tp: int, pp: int) -> float:
+        """Return one request's recurrent state, in GB, on the rank that holds the most of it."""
+        return max(self.recurrent.state_gb(stage, tp) for stage in self.stages(pp)) if self.recurrent else 0.0
+
     def check_context(self, option: str, length: int | None) -> None:
         """Raise ValueError, naming `option`, if `length` is outside the model's context."""
         if length is not None and not 1 <= length <= self.max_positions:

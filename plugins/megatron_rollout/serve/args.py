@@ -344,11 +344,9 @@ def _warn_if_slower(args: argparse.Namespace, spec: RolloutSpec, architecture: A
 
 def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp: int) -> int:
     """Limit the batch size so that recurrent states use at most half the cache, and round it to a multiple of TP."""
-    requests = engine.max_requests
-    if architecture.recurrent is not None:
-        each = max(architecture.recurrent.state_gb(stage, tp) for stage in architecture.stages(pp))
-        while requests * each > engine.buffer_size_gb / 2:
-            requests //= 2
+    requests, each = engine.max_requests, architecture.state_gb(tp, pp)
+    while requests * each > engine.buffer_size_gb / 2:
+        requests //= 2
     requests = max(1, requests // tp) * tp
     if requests != engine.max_requests:
         logger.warning("this server decodes %d samples at once, not %d", requests, engine.max_requests)

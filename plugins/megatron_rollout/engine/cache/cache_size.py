@@ -118,7 +118,7 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
     """
     recurrent = architecture.recurrent
     if recurrent is not None:
-        needed = config.max_requests * max(recurrent.state_gb(stage, tp) for stage in architecture.stages(pp))
+        needed = config.max_requests * architecture.state_gb(tp, pp)
         if needed > config.buffer_size_gb / 2:
             raise ValueError(
                 f"max_requests {config.max_requests} needs {needed:.1f} GB for {recurrent.name} states, more than half of "
