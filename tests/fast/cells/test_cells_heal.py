@@ -178,6 +178,7 @@ def _heal_trainer(rank, world, checkpoint, distributed, source_steps, target_ste
     return usage.fixed / parameters, usage.sharded / parameters
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("distributed", [False, True])
 @pytest.mark.parametrize("steps", [(2, 0), (2, 1), (0, 1)], ids=["fresh", "resumed", "source without steps"])
 def test_a_trainer_heals_in_place_and_continues_bitwise(one_rank, checkpoints, distributed, steps):

@@ -46,6 +46,7 @@ def _healed_goes_on_as_its_source(
     return sums + [[str(source.learning_rate), str(healed.learning_rate)]]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("distributed", [False, True])
 @pytest.mark.parametrize(("dtype", "steps"), [("float32", 0), ("float32", 2), ("bfloat16", 2)])
 def test_a_restored_rank_continues_bitwise(

@@ -86,6 +86,7 @@ def test_a_failed_load_also_fails_on_the_source(members: Members) -> None:
     members.configure()
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("how", ["kill", "stop"])
 def test_a_source_that_dies_midway_is_replaced_by_another(members: Members, how: str) -> None:
     source, other, healing = members.live

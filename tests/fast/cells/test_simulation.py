@@ -53,6 +53,7 @@ def test_no_rule_is_broken(seeds):
     assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}
 
 
+@pytest.mark.e2e
 def test_no_rule_is_broken_with_the_default_timeouts():
     outcomes = (simulate(seed, plan=draw(seed, default_timeouts=True)) for seed in (*range(15), *FOUND))
     assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}

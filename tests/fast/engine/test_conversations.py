@@ -197,6 +197,7 @@ def _assert_gain(with_rule, without):
     assert with_rule <= 2 and without >= 2 * with_rule
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("rewrite", [False, pytest.param(True, marks=pytest.mark.e2e)])
 def test_agents_that_exceed_the_cache_repeat_little_prefill(one_rank, checkpoints, rewrite):
     _assert_gain(*one_rank.run(_with_and_without, str(checkpoints["qwen3"]), None, rewrite, {})[0])
@@ -273,6 +274,7 @@ def _with_updates(rank, world, checkpoint, clients):
     return schedules
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("clients", ["responses in parts", "agents"])
 def test_a_cache_that_an_update_has_emptied_is_no_evidence_of_competition(one_rank, checkpoints, clients):
     [((with_rule, pays), (without, _))] = one_rank.run(_with_updates, str(checkpoints["qwen3"]), clients)
@@ -321,6 +323,7 @@ def test_single_requests_do_not_wait_behind_held_conversations(one_rank, checkpo
     assert counts.returned_turns == 24 * 11 and not counts.overdue_turns
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("bound", ["max_hold_seconds", pytest.param("max_hold_steps", marks=pytest.mark.e2e)])
 def test_no_turn_is_held_beyond_the_bound(one_rank, checkpoints, bound):
     [(waits, _, counts)] = one_rank.run(_waits, str(checkpoints["qwen3"]), {bound: 60})

@@ -33,6 +33,7 @@ MAMBA = "nemotron_h", dict(max_tokens=100, kv_cache_management_mode="offload", m
 EVENTS = {"stop", "length", "abort", "prefix hit", "preemption", "retract", "update", "sleep"}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seeds", [(0, 1, 5), pytest.param(range(6, 26), marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("family", "options"),
@@ -91,6 +92,7 @@ def _conversations(rank, world, checkpoint, options):
     return conversation_scenarios.converse(engine, conversation_scenarios.scripts(reference, seed=0), seed=0)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("family", "options"), [CASES[0], pytest.param(*CASES[3], marks=pytest.mark.e2e)])
 def test_returning_conversations_do_not_affect_each_other(one_rank, checkpoints, family, options):
     (seen,) = one_rank.run(_conversations, str(checkpoints[family]), options | dict(max_tokens=4 * BLOCK))

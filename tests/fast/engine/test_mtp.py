@@ -77,6 +77,7 @@ def _drafts_of(rank, world, checkpoint, fp8_weights):
     return rollout.mtp.decoder.layers[0].mlp.fc1.dtype, script.proposed
 
 
+@pytest.mark.e2e
 def test_the_head_of_an_fp8_checkpoint_stays_in_fp8(one_rank, tmp_path):
     path = make_checkpoints("glm4_moe_lite", tmp_path) / "fp8" / "model.safetensors"
     weights = {name: tensor.clone() for name, tensor in load_file(path).items()}

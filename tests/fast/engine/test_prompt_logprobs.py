@@ -80,6 +80,7 @@ def _cell(rank, world, check, checkpoint, options):
             end(loop)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("layout", [{"tp": 2, "sequence_parallel": True}, {"pp": 2}], ids=["tp", "pp"])
 def test_prompt_logprobs_match_transformers(two_ranks, checkpoints, layout):
     two_ranks.run(_cell, _check, str(checkpoints["qwen3"]), layout)
@@ -93,6 +94,7 @@ def _chat_without_limit(loop, checkpoint):
     assert answer["usage"]["total_tokens"] == card["max_model_len"] == loop.rank.engine.max_request_tokens < 512
 
 
+@pytest.mark.e2e
 def test_a_chat_without_max_tokens_fits_a_small_kv_cache(one_rank, checkpoints):
     options = dict(max_sequence_length=512, buffer_size_gb=5e-5, max_requests=2)
     one_rank.run(_cell, _chat_without_limit, str(checkpoints["qwen3"]), options)

@@ -86,6 +86,7 @@ def _before_and_after_refit(rank, world, first, second, options):
     return [name for name, weight in ours.model.named_parameters() if weight.element_size() == 1]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("family", "ranks", "options"),
     [

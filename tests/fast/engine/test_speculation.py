@@ -22,6 +22,7 @@ def _lives(rank, world, checkpoint, seeds, options, shared):
     return speculative_lives(checkpoint, seeds, options, **shared)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 21), marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("family", "options"),
@@ -62,6 +63,7 @@ def _sampling_options(rank, world, checkpoint):
     return [(outputs[name], expected) for name, expected in script.answers.items()]
 
 
+@pytest.mark.e2e
 def test_penalties_limits_and_nuclei_see_the_accepted_drafts(one_rank, checkpoints):
     for found, expected in one_rank.run(_sampling_options, str(checkpoints["qwen3"]))[0]:
         assert found.drafts.accepted and found.nucleus_logprobs == pytest.approx(expected.nucleus_logprobs, abs=1e-4)
@@ -103,6 +105,7 @@ def _next_turns(rank, world, checkpoint):
     return hits
 
 
+@pytest.mark.e2e
 def test_a_next_turn_resumes_from_the_right_recurrent_state(one_rank, checkpoints):
     (hits,) = one_rank.run(_next_turns, str(checkpoints["qwen3_5_text"]))
     assert hits[2:12] == [16] * 10 and hits[-1] == 32

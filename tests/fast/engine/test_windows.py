@@ -152,6 +152,7 @@ _OPTIONS = (
 
 
 # With seed 0, one token's two best experts differ by 2e-6 in transformers too, so rounding decides their order.
+@pytest.mark.e2e
 @pytest.mark.parametrize("seed", [8, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
 def test_random_events_change_no_sample_and_no_routing(one_rank, checkpoints, mistral, seed):
     checkpoint = mistral if seed // 4 % 2 else checkpoints["gpt_oss"]

@@ -236,6 +236,7 @@ def train(world):
     world.set_memory(ALL_MEMORY)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seed", range(30))
 def test_overlapping_faults_never_expose_stale_weights_and_end_at_full_size(seed):
     world = started(count=1 + seed % 4, colocated=seed % 3 == 0, copies=seed % 5 > 0, max_restarts=100, seed=seed)

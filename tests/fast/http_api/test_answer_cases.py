@@ -94,6 +94,7 @@ def test_a_prompt_may_open_a_thought_whose_tags_are_several_tokens():
         assert client.engine.refused[0] == len(client.engine.script) - 1, "one token ends the tag and spoils the JSON"
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("family", THOUGHTS)
 @pytest.mark.parametrize("seed", range(3))
 def test_any_response_keeps_its_budget_and_its_grammar(family, seed):

@@ -399,6 +399,7 @@ def test_an_incomplete_request_times_out(monkeypatch):
             assert slow.recv(4096) == b""
 
 
+@pytest.mark.e2e
 def test_many_incomplete_requests_do_not_block_other_clients():
     """Partial requests must not exhaust the file descriptors. Here 200 of them meet a limit of 150."""
     script = str(Path(__file__).parents[1] / "support/frontend_support.py")

@@ -58,6 +58,7 @@ def _poll_and_abort(rank, world, checkpoint, sampling):
     return starts, start_of, pairs, left, (rejected.status_code, rejected.text)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("ranks", "sampling"), [("one_rank", {}), ("one_rank", TOP_P), ("two_ranks", {})])
 def test_a_copy_equals_the_aborted_response(request, checkpoints, ranks, sampling):
     found, *_ = request.getfixturevalue(ranks).run(_poll_and_abort, str(checkpoints["llama"]), sampling)

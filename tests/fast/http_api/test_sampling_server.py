@@ -18,6 +18,8 @@ from dist_utils import wait_for
 from rank_server import rank_server
 from safetensors.torch import load_file, save_file
 
+pytestmark = pytest.mark.e2e
+
 TOKENIZER = chat_tokenizer()
 PROMPT = TOKENIZER.encode("the cat sat")
 MESSAGES = [{"role": "user", "content": "hi"}]

@@ -142,6 +142,7 @@ DELIMITERS |= {"deepseekv32": (json.dumps("</｜DSML｜parameter>")[1:-1],)}
 seeded = settings(max_examples=300)
 
 
+@pytest.mark.e2e
 @seeded
 @given(formats, st.lists(calls, min_size=1, max_size=3), chunkings)
 def test_well_formed_calls_parse_back_at_any_chunking(form, written, cuts):
@@ -167,6 +168,7 @@ def damaged_calls(draw):
     return text[:start] + text[start + draw(st.integers(0, 12)) :]
 
 
+@pytest.mark.e2e
 @seeded
 @given(
     st.lists(texts | damaged_calls(), max_size=4).map("".join),

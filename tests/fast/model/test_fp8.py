@@ -50,6 +50,7 @@ def _life(rank, world, first, second, layout):
     assert sum(p.numel() for p in weights if p.dtype == torch.float8_e4m3fn) > 0.85 * sum(p.numel() for p in weights)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("family", ["glm4_moe_lite", "qwen3_5_text"])
 def test_logprobs_equal_transformers_through_sleep_refits_and_lora(one_rank, models, family):
     one_rank.run(_life, models(family), models(family, 1), {})

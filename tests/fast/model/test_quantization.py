@@ -157,6 +157,7 @@ def _quantized(rank: int, world: int, checkpoint: str, directory: str, kind: str
     return result
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("kind", QUANTISED)
 def test_checkpoints_and_updates_are_dequantized(
     two_ranks: RankPool, checkpoints: dict[str, Path], tmp_path: Path, kind: str

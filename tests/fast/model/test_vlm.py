@@ -70,6 +70,7 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
     return {"same": answers == {alone}, "changed": changed}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("family", ["qwen3_5_text", "qwen3_5_moe_text", "deepseek_v3"])
 def test_a_vlm_generates_text_and_keeps_its_vision_weights(
     one_rank: RankPool, checkpoints: dict[str, Path], tmp_path: Path, family: str

@@ -49,6 +49,7 @@ def _in_flight_case(rank: int, world: int, checkpoint: str, mode: str, sleep: bo
     }
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("sleep", [False, True], ids=["refit", "sleep"])
 @pytest.mark.parametrize("mode", ["persist", "offload", "recompute"])
 def test_requests_in_flight_survive_a_suspend_in_every_kv_mode(
@@ -155,6 +156,7 @@ def _sleep_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return {"asleep": asleep, "awake": awake, "same": same}
 
 
+@pytest.mark.e2e
 def test_ten_sleep_cycles_leak_no_memory(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_sleep_case, str(checkpoints["llama"]))
     assert all(result["same"])

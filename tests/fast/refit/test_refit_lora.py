@@ -187,6 +187,7 @@ def _generation(rank, world, checkpoint, layout, embedding=False):
     assert logprobs() == expected and recapture.call_count == 2
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("family", "layout"),
     [

@@ -14,6 +14,7 @@ def _save(rank, world, checkpoint, directory, options):
     torch.save((None, {"model": _trainer(checkpoint, **options).state()["model"]}), directory / f"{rank}.pt")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("tp", "pp"), [(2, 1), (1, 2)])
 @pytest.mark.parametrize(
     ("family", "role"),

@@ -99,6 +99,7 @@ def write_table(rng, rows, stem):
     return path
 
 
+@pytest.mark.e2e
 def test_a_table_loads_as_the_same_samples_in_every_format(tmp_path):
     refused = 0
     for seed in range(400):

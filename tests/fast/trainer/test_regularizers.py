@@ -45,6 +45,7 @@ def bandit(text, steps=40, samples=32):
     return {"kl": (scores.exp() * (scores - reference)).sum().item(), "entropy": entropy.item()}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("option", "metric", "sign"),
     [

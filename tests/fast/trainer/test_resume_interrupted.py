@@ -43,6 +43,7 @@ def test_only_an_unfinished_run_in_a_named_directory_resumes(output):
         start(SAVING)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("saves", [False, True])
 def test_commands_that_started_over_in_earlier_releases_still_do(output, saves, caplog):
     if saves:

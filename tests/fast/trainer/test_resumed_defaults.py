@@ -28,6 +28,7 @@ def test_a_run_that_began_with_k1_keeps_it_and_is_warned(tmp_path, monkeypatch, 
     assert ("with which this run began" in caplog.text) == (kind == "k1")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("recorded", [False, True])
 def test_the_built_in_task_keeps_its_recipe(tmp_path, recorded):
     job = prepare(parse_args(["--output-dir", str(tmp_path / "first")]))

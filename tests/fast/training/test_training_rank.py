@@ -336,6 +336,7 @@ def _gradient_case(rank: int, world: int, checkpoint: str, directory: str, repla
     return {name: float((g - theirs[name]).norm() / theirs[name].norm()) for name, g in ours.items() if g.any()}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("family", "replay"), [*((family, False) for family in MIXTURES), ("qwen3_moe", True)])
 def test_moe_gradients_match_transformers(
     one_rank: RankPool, checkpoints: dict[str, Path], tmp_path: Path, family: str, replay: bool
