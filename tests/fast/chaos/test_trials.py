@@ -260,6 +260,7 @@ def test_weight_comparison_rejects_nan(name):
         distance(finite, finite | {name: torch.tensor([0.0, torch.nan])})
 
 
+@pytest.mark.e2e
 def test_slimes_workers_stay_in_its_environment_under_uv(tmp_path):
     variables = os.environ | {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "1"} | Slime(tmp_path, sys.executable)._variables()
     code = "from ray._private import ray_constants; print(ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV)"

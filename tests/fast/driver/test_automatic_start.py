@@ -35,6 +35,7 @@ def test_the_first_connection_is_left_to_the_script(init):
     init.assert_called_once_with()
 
 
+@pytest.mark.e2e
 def test_a_generation_that_outlives_ray_ends_without_starting_it(init, checkpoints):
     config = RolloutConfig(colocate=False)
     with (

@@ -198,7 +198,7 @@ def _assert_gain(with_rule, without):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("rewrite", [False, pytest.param(True, marks=pytest.mark.e2e)])
+@pytest.mark.parametrize("rewrite", [False, True])
 def test_agents_that_exceed_the_cache_repeat_little_prefill(one_rank, checkpoints, rewrite):
     _assert_gain(*one_rank.run(_with_and_without, str(checkpoints["qwen3"]), None, rewrite, {})[0])
 
@@ -317,6 +317,7 @@ def _waits(rank, world, checkpoint, options):
     return waits, engine.scheduler.samples, engine.prefill_counts
 
 
+@pytest.mark.e2e
 def test_single_requests_do_not_wait_behind_held_conversations(one_rank, checkpoints):
     [(waits, left, counts)] = one_rank.run(_waits, str(checkpoints["qwen3"]), {"max_hold_seconds": 1e6})
     assert waits["turn"] > 150 and 0 < waits["single"] <= 30 and not left
@@ -324,7 +325,7 @@ def test_single_requests_do_not_wait_behind_held_conversations(one_rank, checkpo
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("bound", ["max_hold_seconds", pytest.param("max_hold_steps", marks=pytest.mark.e2e)])
+@pytest.mark.parametrize("bound", ["max_hold_seconds", "max_hold_steps"])
 def test_no_turn_is_held_beyond_the_bound(one_rank, checkpoints, bound):
     [(waits, _, counts)] = one_rank.run(_waits, str(checkpoints["qwen3"]), {bound: 60})
     # Overdue turns wait only for those before them, which take up to 20 steps.

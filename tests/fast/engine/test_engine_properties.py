@@ -93,7 +93,7 @@ def _conversations(rank, world, checkpoint, options):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize(("family", "options"), [CASES[0], pytest.param(*CASES[3], marks=pytest.mark.e2e)])
+@pytest.mark.parametrize(("family", "options"), [CASES[0], CASES[3]])
 def test_returning_conversations_do_not_affect_each_other(one_rank, checkpoints, family, options):
     (seen,) = one_rank.run(_conversations, str(checkpoints[family]), options | dict(max_tokens=4 * BLOCK))
     assert set(seen) >= conversation_scenarios.EVENTS

@@ -205,6 +205,7 @@ def rendered(url: str, profile: Path) -> tuple[str, str]:
     return page, re.sub(r"\s+", " ", re.sub(r"<[^>]+>", " ", page))
 
 
+@pytest.mark.e2e
 @needs_chromium
 def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
     page, text = rendered(clicked, tmp_path)

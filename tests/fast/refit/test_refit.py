@@ -21,6 +21,8 @@ CASES = [
     Case("disk", "qwen2", BF16, Layout(), Layout(tp=2)),
     Case("colocated", "qwen3", F32, Layout(tp=2), Layout(pp=2)),
     Case("reshard", "glm4_moe", F32, Layout(tp=2), Layout()),
+]
+E2E_CASES = [
     Case("broadcast", "qwen3_moe", BF16, Layout(tp=2), Layout()),
     Case("disk", "qwen2_moe", F32, Layout(), Layout(tp=2)),
     Case("reshard", "deepseek_v3", F32, Layout(tp=2), Layout()),
@@ -46,7 +48,13 @@ def store() -> Any:
 
 
 @pytest.mark.parametrize(
-    "case", [*CASES, *(pytest.param(case, marks=pytest.mark.slow) for case in SLOW_CASES)], ids=str
+    "case",
+    [
+        *CASES,
+        *(pytest.param(case, marks=pytest.mark.e2e) for case in E2E_CASES),
+        *(pytest.param(case, marks=pytest.mark.slow) for case in SLOW_CASES),
+    ],
+    ids=str,
 )
 def test_a_refit_is_exact(
     case: Case, one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any, tmp_path: Path

@@ -198,6 +198,7 @@ def test_samples_round_trip_through_the_sglang_api():
         output_of(request, {"meta_info": {"finish_reason": {"type": "stop"}}})
 
 
+@pytest.mark.e2e
 def test_a_hung_external_server_is_reported_dead(monkeypatch: pytest.MonkeyPatch) -> None:
     """A hung server keeps its connections open. A slow but healthy one is not reported."""
     monkeypatch.setattr(external, "_QUIET_S", 0.0)

@@ -60,6 +60,7 @@ def _serve(rank, world, spec):
         end(loop)
 
 
+@pytest.mark.e2e
 def test_a_server_streams_stops_and_reports_acceptance(one_rank, tmp_path):
     spec = _spec(make_checkpoint(tmp_path, characters="abcdefghijklmnopqrstuvwxyz"), "algorithm=NGRAM")
     ((first, second, metrics),) = one_rank.run(

@@ -17,6 +17,7 @@ def test_a_spare_becomes_a_server_and_copies_the_weights_of_another(tmp_path):
     check_takeover_and_copy(tmp_path, sender_tp=2)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("cause", ["its owner exits", "the environment changes"])
 def test_an_unused_spare_leaves_no_process(cause, tmp_path, monkeypatch):
     args = add_launcher_arguments(ArgumentParser()).parse_args([])

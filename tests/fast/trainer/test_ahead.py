@@ -185,6 +185,7 @@ def test_the_quota_spreads_the_longest_response_over_the_steps(synchronous, undi
     assert undisturbed.rows[2]["rollout/staleness_mean"] == pytest.approx((2 * 44 + 34) / 110)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seed", range(2))
 def test_a_driver_that_is_killed_20_times_trains_the_same_bits(tmp_path, seed):
     rng, options, kills = random.Random(seed), "--max-rollouts-ahead 2 --num-rollout 24 --save-interval 3", []

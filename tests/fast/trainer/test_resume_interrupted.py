@@ -32,6 +32,7 @@ def output(tmp_path, monkeypatch):
     return output
 
 
+@pytest.mark.e2e
 def test_only_an_unfinished_run_in_a_named_directory_resumes(output):
     assert start(SAVING).args.load == str(output / "checkpoints")
     assert [path.name for path in output.glob("events*")] == ["events.jsonl"]

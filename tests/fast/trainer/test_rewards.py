@@ -169,6 +169,7 @@ def test_a_failing_function_is_named_with_its_cause() -> None:
     assert "return 1.0 / len(sample.response)" in "".join(story) and "Traceback" not in summary
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "never",
     [
@@ -189,6 +190,7 @@ def test_hanging_reward_times_out(never: str) -> None:
         rewarded(never, answered("x", index=5), answered("x", index=6), rm_timeout=0.05)
 
 
+@pytest.mark.e2e
 def test_the_timeout_restarts_with_each_reward() -> None:
     """The samples run in turn and together exceed the timeout. On a slow machine the test ends early but passes."""
     samples = [answered("x", index=i) for i in range(5)]

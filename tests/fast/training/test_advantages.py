@@ -96,6 +96,7 @@ def test_kl_in_the_reward():
     torch.testing.assert_close(got, torch.tensor([-0.05, 0.0, 0.975]))
 
 
+@pytest.mark.e2e
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.integers(0, 300), max_size=5), UNIT, UNIT, st.integers(0, 10**6))
 def test_gae_and_returns_equal_a_plain_loop(lengths, gamma, lambd, seed):

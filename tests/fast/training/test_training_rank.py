@@ -245,6 +245,7 @@ def _experts_case(rank: int, world: int, checkpoint: str, dtype: str) -> tuple[i
     return tokens, others
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("dtype", "share"), [("float32", 0.0), ("bfloat16", 0.005)])
 def test_training_routes_tokens_to_the_same_experts_as_the_rollout(
     one_rank: RankPool, checkpoints: dict[str, Path], dtype: str, share: float
