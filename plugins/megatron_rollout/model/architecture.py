@@ -266,7 +266,7 @@ class Architecture:
         return [range(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
 
     def state_gb(self, tp: int, pp: int) -> float:
-        """Return one request's recurrent state, in GB, on the rank that holds the most of it."""
+        """Return one request's Mamba or Gated DeltaNet state, in GB, on the rank that holds the most of it."""
         return max(self.recurrent.state_gb(stage, tp) for stage in self.stages(pp)) if self.recurrent else 0.0
 
     def check_context(self, option: str, length: int | None) -> None:
