@@ -47,9 +47,10 @@ def serve_forks_of_this_process() -> None:
         if pid := os.fork():
             return pid
         try:
-            pipes = {os.fstat(descriptor).st_ino for descriptor in kept}
+            # The server and the resource tracker end when all other ends of their pipes are closed.
+            pipes = {os.fstat(descriptor).st_ino for descriptor in (*kept, tracker)}
             for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - set(kept):
-                with contextlib.suppress(OSError):  # The server ends when all other ends of its pipe are closed.
+                with contextlib.suppress(OSError):
                     if os.fstat(descriptor).st_ino in pipes:
                         os.close(descriptor)
             exec(command[-1], {})
@@ -59,7 +60,7 @@ def serve_forks_of_this_process() -> None:
     for module in _PRELOAD:
         importlib.import_module(module)
     gc.freeze()
-    resource_tracker.ensure_running()
+    tracker = resource_tracker.getfd()  # This starts the tracker, which must not be a copy.
     with mock.patch.object(multiprocessing.util, "spawnv_passfds", fork):
         forkserver.ensure_running()
 
