@@ -119,6 +119,7 @@ def test_the_audit_accepts_the_logs(release, capsys):
     assert "died" in dict(discard["votes"])[1]
 
 
+@pytest.mark.e2e
 def test_the_dashboard_serves_the_run(release):
     command = [sys.executable, "-m", "trainer_hooks.view", "grpo"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as view:
