@@ -10,7 +10,8 @@ as its tested commit. A step runs again only if that hash changes, or with --aga
 Only "passed" is a pass. A step with a skipped test is "partly skipped", and one that passes with a hash with which it has
 failed is "passed on retry". Random trials take their seed from the hash, after repeating the last seed if that has failed.
 
-Several processes may run at once, each with its own --only and --work. The exit status is 0 if every chosen step has passed.
+Several processes may run at once, each with its own --only and --work. The steps ci-fast, ci-e2e, slow-* and simulated-gpu-*
+use two cores each. The exit status is 0 if every chosen step has passed.
 """
 
 from __future__ import annotations

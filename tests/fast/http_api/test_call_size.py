@@ -21,6 +21,8 @@ from megatron_rollout.http.calls import Frontend
 VOCAB, CONTEXT = 32768, 40000
 #: The server's process may take so many bytes more than it has at the start.
 ROOM = 3 << 29
+#: A full response sorts the vocabulary 4,095 times, which takes over a minute on a free core.
+CALL_LIMIT_S = 600
 CHAT = dict(messages=[dict(role="user", content="a")], max_tokens=1)
 FLAT = dict(return_flat_raw_top_logprobs=True, return_flat_raw_top_logprobs_b64=True)
 
@@ -154,7 +156,8 @@ def beginning_of_reply(http, path, body):
 
     def call():
         content = body if isinstance(body, str) else json.dumps(body)
-        with http.stream("POST", path, content=content, headers={"content-type": "application/json"}) as reply:
+        headers = {"content-type": "application/json"}
+        with http.stream("POST", path, content=content, headers=headers, timeout=CALL_LIMIT_S) as reply:
             return reply.status_code, next(reply.iter_text())
 
     with ThreadPoolExecutor(1) as thread:
@@ -183,6 +186,7 @@ def test_other_extreme_bodies_leave_the_server_healthy(capped):
     assert beginning_of_reply(capped, "/v1/chat/completions", deep)[0] in (200, 400)
 
 
+@pytest.mark.timeout(CALL_LIMIT_S + 60)
 @pytest.mark.parametrize(
     "body",
     [
