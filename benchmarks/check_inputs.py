@@ -76,10 +76,21 @@ def _python_code(path: str, content: bytes) -> str:
         has_body = isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
         if has_body and ast.get_docstring(node, clean=False) is not None:
             del node.body[0]
-    code = ast.unparse(tree)
     if path == _VERSION_FILE:
-        return re.sub(r"(?m)^RELEASE = .*$", "", code)
-    return code
+        tree.body = [node for node in tree.body if not ast.unparse(node).startswith("RELEASE = ")]
+    return _text_of(tree)
+
+
+def _text_of(node: object) -> str:
+    """Return a syntax tree as text. That of `ast.unparse` and `ast.dump` depends on the release of Python."""
+    if isinstance(node, list):
+        return f"[{','.join(map(_text_of, node))}]"
+    if isinstance(node, ast.JoinedStr):  # Some releases put empty strings between the parts.
+        return "f" + _text_of([part for part in node.values if not isinstance(part, ast.Constant) or part.value])
+    if isinstance(node, ast.AST):
+        fields = (f"{name}={_text_of(value)}" for name, value in ast.iter_fields(node) if value not in (None, []))
+        return f"{type(node).__name__}({','.join(fields)})"
+    return ascii(node)
 
 
 def _digest(content: bytes) -> str:

@@ -187,3 +187,11 @@ def test_every_benchmark_and_recipe_is_a_step_here_or_on_a_gpu():
 def test_the_steps_depend_on_paths_that_exist():
     paths = {path for step in release_steps.STEPS for path in step.depends_on}
     assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_the_hashed_form_of_code_is_the_same_in_every_release_of_python():
+    """Releases of Python 3.12 unparse f-strings differently, and a record must hold on every machine."""
+    assert check_inputs.code_of("a.py", b"""f"{a['b']:{c}}" """) == (
+        b"Module(body=[Expr(value=f[FormattedValue(value=Subscript(value=Name(id='a',ctx=Load()),slice=Constant(value='b'),"
+        b"ctx=Load()),conversion=-1,format_spec=f[FormattedValue(value=Name(id='c',ctx=Load()),conversion=-1)])])])"
+    )
