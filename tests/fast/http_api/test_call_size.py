@@ -151,13 +151,13 @@ def capped(tmp_path_factory):
         yield http
 
 
-def beginning_of_reply(http, path, body):
+def beginning_of_reply(http, path, body, timeout=httpx.USE_CLIENT_DEFAULT):
     """Return the status and the first bytes of a reply, and check that the server is healthy during and after the call."""
 
     def call():
         content = body if isinstance(body, str) else json.dumps(body)
         headers = {"content-type": "application/json"}
-        with http.stream("POST", path, content=content, headers=headers, timeout=CALL_LIMIT_S) as reply:
+        with http.stream("POST", path, content=content, headers=headers, timeout=timeout) as reply:
             return reply.status_code, next(reply.iter_text())
 
     with ThreadPoolExecutor(1) as thread:
@@ -201,5 +201,5 @@ def test_other_extreme_bodies_leave_the_server_healthy(capped):
     ],
 )
 def test_a_call_within_the_limit_fits_into_little_more_memory(capped, body):
-    status, text = beginning_of_reply(capped, "/generate", body)
+    status, text = beginning_of_reply(capped, "/generate", body, CALL_LIMIT_S)
     assert status == 200 and '"finish_reason":{"type":"length"' in text, text[:300]
