@@ -82,7 +82,7 @@ def _python_code(path: str, content: bytes) -> str:
 
 
 def _text_of(node: object) -> str:
-    """Return a syntax tree as text. That of `ast.unparse` and `ast.dump` depends on the release of Python."""
+    """Return a syntax tree as text to hash. `ast.unparse` and `ast.dump` give other text in other Python releases."""
     if isinstance(node, list):
         return f"[{','.join(map(_text_of, node))}]"
     if isinstance(node, ast.JoinedStr):  # Some releases put empty strings between the parts.

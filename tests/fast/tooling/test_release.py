@@ -190,7 +190,7 @@ def test_the_steps_depend_on_paths_that_exist():
 
 
 def test_the_hashed_form_of_code_is_the_same_in_every_release_of_python():
-    """Releases of Python 3.12 unparse f-strings differently, and a record must hold on every machine."""
+    """Releases of Python 3.12 unparse f-strings differently, which must not outdate the release check."""
     assert check_inputs.code_of("a.py", b"""f"{a['b']:{c}}" """) == (
         b"Module(body=[Expr(value=f[FormattedValue(value=Subscript(value=Name(id='a',ctx=Load()),slice=Constant(value='b'),"
         b"ctx=Load()),conversion=-1,format_spec=f[FormattedValue(value=Name(id='c',ctx=Load()),conversion=-1)])])])"

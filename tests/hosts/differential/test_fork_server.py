@@ -1,4 +1,4 @@
-"""The fork server of the trials does not keep the process that started it from exiting."""
+"""pytest can exit after the differential tests have started their multiprocessing fork server."""
 
 import importlib
 import os
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.transformer_engine
 
 
 def test_the_server_does_not_hold_the_pipe_of_the_resource_tracker():
-    """Later releases of Python 3.12 wait for the tracker at exit, and it runs until that pipe is closed."""
+    """Python 3.12.15 waits at exit for multiprocessing's resource tracker, which runs until its pipe is closed."""
     importlib.import_module("forked").serve_forks_of_this_process()
     pipe = f"pipe:[{os.fstat(resource_tracker.getfd()).st_ino}]"
     files = Path(f"/proc/{forkserver._forkserver._forkserver_pid}/fd")
