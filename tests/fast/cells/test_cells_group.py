@@ -89,6 +89,7 @@ def test_a_tensor_mismatch_leaves_the_group_usable(members: Members) -> None:
     assert each(members.live, "reduce", elements=5) == [10.0] * 4
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP"])
 @pytest.mark.parametrize("victim", [0, 2])
 def test_an_abort_frees_survivors_during_an_all_reduce(members: Members, how: str, victim: int) -> None:

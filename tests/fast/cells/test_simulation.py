@@ -59,6 +59,7 @@ def test_no_rule_is_broken_with_the_default_timeouts():
     assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}
 
 
+@pytest.mark.e2e
 def test_a_seed_replays_exactly():
     first = [simulate(seed).digest for seed in range(8)]
     again = [simulate(seed).digest for seed in reversed(range(8))]

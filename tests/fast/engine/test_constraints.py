@@ -104,6 +104,7 @@ def test_filtered_rows_change_no_bit_of_the_others():
 CHAIN = {"$defs": {f"d{i}": {"$ref": f"#/$defs/d{i + 1}"} for i in range(5000)} | {"d5000": {}}, "$ref": "#/$defs/d0"}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("fields", "message"),
     [

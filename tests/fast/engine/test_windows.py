@@ -108,6 +108,7 @@ def _reuse(rank, world, checkpoint, first, added, answer):
     return reused / earlier, [run(system + text(150), 1).cached_tokens for _ in range(5)]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "lengths", [(200, 30, 2), *(pytest.param(one, marks=pytest.mark.slow) for one in ((90, 150, 1), (100, 20, 50)))]
 )

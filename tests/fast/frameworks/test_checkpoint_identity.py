@@ -214,6 +214,7 @@ def wrong_resumes(root, seed):
     return wrong
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seed", range(12))
 def test_no_order_of_launches_makes_a_run_load_other_weights(tmp_path, seed):
     assert wrong_resumes(tmp_path, seed) == 0

@@ -64,6 +64,7 @@ BODY = {
 }  # fmt: skip
 
 
+@pytest.mark.e2e
 def test_a_reply_in_chunks_passes_through_whole(router):
     body = {"input_ids": [5] * 6000, "return_logprob": True, "logprob_start_len": 0, "top_logprobs_num": 20}
     body |= {"rid": "long", "sampling_params": {"max_new_tokens": 0}}

@@ -226,6 +226,7 @@ def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
     assert "1 of 8 samples" in text and "sample 29 of rollout 3" in text
 
 
+@pytest.mark.e2e
 @needs_chromium
 def test_the_pause_before_a_run_is_extended_takes_no_room_on_the_timeline(tmp_path, monkeypatch):
     now = SimpleNamespace(seconds=1_700_000_000)
@@ -250,6 +251,7 @@ def test_the_pause_before_a_run_is_extended_takes_no_room_on_the_timeline(tmp_pa
     assert bars == [("train", "0", "50"), ("train", "50", "50"), ("end pause", "50", "0")]
 
 
+@pytest.mark.e2e
 @needs_chromium
 def test_the_generation_of_a_framework_is_drawn_on_the_servers_that_were_ready(tmp_path, monkeypatch):
     now = SimpleNamespace(seconds=1_700_000_000)

@@ -60,7 +60,8 @@ def imports(node):
         yield from ((alias.asname or alias.name.split(".")[0], prefix + alias.name) for alias in node.names)
     elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
         for child in ast.iter_child_nodes(node):
-            yield from imports(child)
+            if not isinstance(child, ast.expr):  # An expression holds no statement.
+                yield from imports(child)
 
 
 def level(path):

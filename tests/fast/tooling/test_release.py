@@ -64,6 +64,7 @@ def release(tmp_path):
     return release
 
 
+@pytest.mark.e2e
 def test_a_step_runs_again_only_when_its_files_change(release, tmp_path):
     assert release("--status") == (1, {"unit": "not run", "host": "not run"})
     assert release() == (1, {"unit": "passed", "host": "not run"}), "the checkout is missing"
@@ -152,6 +153,7 @@ def test_the_check_expects_the_commits_that_the_launchers_call_tested():
         assert framework.tested in next(ROOT / one for one in places if (ROOT / one).exists()).read_text()
 
 
+@pytest.mark.e2e
 def test_a_pass_after_a_failure_is_no_pass(release):
     assert release("--only", "unit", behavior="false") == (1, {"unit": "failed"})
     assert release("--only", "unit") == (1, {"unit": "failed"})
