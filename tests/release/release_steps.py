@@ -99,7 +99,7 @@ _SHORT_RECIPE = '--num-rollout 1 --output-dir "$OUT/run"'
 STEPS = (
     Step("ci-lint", 10, ("",), ".ci/run lint"),
     Step("ci-fast", 20, ("",), ".ci/run fast"),
-    Step("ci-e2e", 40, (*_FAST, ".ci/run", "install.py"), ".ci/run e2e"),
+    Step("ci-e2e", 60, (*_FAST, ".ci/run", "install.py"), ".ci/run e2e"),
     Step("ci-simulator", 10, (*_GPU, ".ci/run"), ".ci/run simulator"),
     Step("ci-simulated-gpu", 20, (*_GPU, ".ci/run"), ".ci/run simulated-gpu"),
     Step("ci-megatron", 10, (*_FAST, ".ci/run", "tests/with_megatron.sh"), ".ci/run megatron"),

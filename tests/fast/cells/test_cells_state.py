@@ -80,6 +80,7 @@ def _step_of_the_live_cells(
     return found
 
 
+@pytest.mark.e2e
 def test_uneven_shards_sum_to_the_gradient_of_one_cell(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     """16 samples over 3 cells, and 206 or 5 over 4 cells, all give the step of a single cell."""
     cases = [(16, 3, "equal"), (16, 3, "free"), (206, 4, "free"), (5, 4, "free")]

@@ -137,6 +137,7 @@ def newer(data):
     return b'{"format": 99,' + data[1:].replace(b'"format": 2,', b"", 1)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("pattern", "change", "options", "message"),
     [
@@ -164,6 +165,7 @@ def test_a_failed_load_gives_one_message_and_changes_nothing(release, pattern, c
     assert "\n" not in str(raised.value) and files() == before
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("option", "change", "message", "by_size"),
     [
@@ -198,6 +200,7 @@ def test_loading_into_another_model_changes_nothing(release, option, change, mes
     assert files() == before
 
 
+@pytest.mark.e2e
 def test_a_failed_load_does_not_write_the_built_in_task(release):
     before = files()
     with pytest.raises(ValueError, match="--prompt-data was 7 prompts"):
@@ -217,6 +220,7 @@ def test_a_resumed_run_keeps_its_task_files_under_their_old_names(release):
     assert files() == before | {Path("ppo/.lock"): b""}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("rewritten", [False, True])
 @pytest.mark.parametrize("damage", [lambda text: "", lambda text: text[:-9], lambda text: text[: text.rindex("\n{")]])
 def test_a_damaged_spill_file_is_reported_and_not_used(release, rewritten, damage, caplog):

@@ -28,6 +28,7 @@ def _counted(rank, world, checkpoint, sequence_parallel):
     return output, reduce.call_count / 4, engine.architecture.num_layers
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("family", "sequence_parallel"), [("deepseek_v3", False), ("qwen2_moe", True)])
 def test_a_layer_with_a_shared_expert_reduces_twice(two_ranks, checkpoints, family, sequence_parallel):
     (output, per_step, layers), _ = two_ranks.run(_counted, str(checkpoints[family]), sequence_parallel)

@@ -59,6 +59,7 @@ def test_a_group_reads_its_prompt_once():
     assert (plan["decode_items"][:, 2] - plan["decode_items"][:, 1]).sum() == 4096 + 8 * 10
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seed", range(5))
 def test_a_reused_plan_covers_every_key_and_follows_new_requests_and_prefixes(seed):
     rng, sizes = np.random.default_rng(seed), dict(block_size=64, workers=7, queries=8)

@@ -43,6 +43,7 @@ class Machine:
         return plain / chosen, plain / best
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 24))])
 def test_a_rollout_is_never_slower_and_nearly_as_fast_as_with_the_best_lengths(seed):
     rng = np.random.default_rng(seed)

@@ -43,7 +43,10 @@ def _greedy_case(rank: int, world: int, checkpoint: str, tp: int, pp: int, sp: b
     return {"wrong": wrong, "worst": worst, "tokens": tokens, "reasons": {o.finish_reason for o in outputs.values()}}
 
 
-@pytest.mark.parametrize("family", sorted({*FAMILIES, *MIXTURES, *OTHERS}))
+@pytest.mark.parametrize(
+    "family",
+    [*FAMILIES, *(pytest.param(one, marks=pytest.mark.e2e) for one in sorted({*MIXTURES, *OTHERS} - {*FAMILIES}))],
+)
 def test_greedy_output_matches_transformers(one_rank: RankPool, checkpoints: dict[str, Path], family: str) -> None:
     (result,) = one_rank.run(_greedy_case, str(checkpoints[family]), 1, 1)
     assert result["wrong"] == []

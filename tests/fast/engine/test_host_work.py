@@ -4,6 +4,7 @@ import gc
 import itertools
 import random
 
+import pytest
 from engine_scenarios import BLOCK, gpu_like_engine
 from megatron_ranks import drain
 
@@ -65,5 +66,6 @@ def _objects_left(rank, world, checkpoint):
     return counts[2] - counts[1]
 
 
+@pytest.mark.e2e
 def test_finished_requests_leave_no_objects(one_rank, checkpoints):
     assert one_rank.run(_objects_left, str(checkpoints["qwen3"]))[0] < 64

@@ -126,6 +126,7 @@ def mixed_batches(rank, world, seeds):
         assert not sampler.penalties._counts.numel()
 
 
+@pytest.mark.e2e
 def test_every_row_gets_the_result_of_its_own_options(one_rank):
     one_rank.run(mixed_batches, range(4))
 

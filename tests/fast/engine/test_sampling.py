@@ -113,6 +113,7 @@ def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return result
 
 
+@pytest.mark.e2e
 def test_sampling_aborts_and_versions(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_sampling_case, str(checkpoints["qwen3"]))
     assert result["same seeds, other order"]

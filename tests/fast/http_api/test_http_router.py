@@ -144,6 +144,7 @@ def test_a_cell_without_current_weights_gets_no_request_until_a_refit(router):
         engine.close()
 
 
+@pytest.mark.e2e
 def test_which_fields_the_router_forwards(router):
     """The router forwards known /generate fields and the worker's token, but drops unknown and extra fields."""
     engine = FakeEngine(TOKENIZER)

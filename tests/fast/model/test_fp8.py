@@ -119,6 +119,7 @@ def test_a_parameter_takes_one_byte_from_the_start_as_estimated(one_rank, models
     one_rank.run(_memory, models("qwen3"))
 
 
+@pytest.mark.e2e
 def test_kimi_k2_fits_sixteen_h200_only_in_fp8():
     sizes = dict(
         num_hidden_layers=61, hidden_size=7168, num_attention_heads=64, vocab_size=163840, n_routed_experts=384

@@ -117,6 +117,7 @@ FIXED_IN_NEMOTRON = {"use_bias", "mamba_proj_bias", "residual_in_fp32", "tie_wor
 WITH_OWN_CLASS = [name for name, family in FAMILIES.items() if not family.config_type]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "family", [pytest.param(f, marks=() if f == "glm" else pytest.mark.slow) for f in WITH_OWN_CLASS]
 )
@@ -135,6 +136,7 @@ def test_logprobs_match_transformers_with_each_key_left_out(one_rank, checkpoint
 WITHOUT_TEXT_FAMILY = ["qwen3_vl", "qwen3_vl_moe"]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("name", WITHOUT_TEXT_FAMILY)
 def test_qwen3_vl_resolves_as_in_transformers_with_each_key_left_out(name):
     from transformers import AutoConfig
@@ -148,6 +150,7 @@ def test_qwen3_vl_resolves_as_in_transformers_with_each_key_left_out(name):
             assert ours.tied_embeddings == theirs.tie_word_embeddings
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("name", sorted(FAMILIES.keys() - {*WITH_OWN_CLASS, *WITHOUT_TEXT_FAMILY}))
 def test_derived_families_resolve_as_their_base_with_each_key_left_out(checkpoints, name):
     def outcome(config):

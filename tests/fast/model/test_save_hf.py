@@ -54,6 +54,7 @@ def _train_and_export(rank, world, checkpoint, directory):
     return [list(map(int, tokens)) for tokens in data["tokens"]], [row.tolist() for row in trainer.logprobs(data)]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("key", ["dtype", "torch_dtype"])
 def test_a_plain_load_of_a_bfloat16_model_trained_in_float32_gives_the_trainers_logprobs(
     two_ranks, checkpoints, tmp_path, key

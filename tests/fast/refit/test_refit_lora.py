@@ -201,6 +201,7 @@ def test_generation_equals_merged_float32_weights(two_ranks, checkpoints, family
     two_ranks.run(_generation, str(checkpoints[family]), layout)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("family", "layout"),
     [("qwen3", {"tp": 2}), ("qwen3-tied", {"tp": 2, "sequence_parallel": True}), ("qwen3-tied", {"pp": 2})],

@@ -207,6 +207,7 @@ def _ask_twice(rank: int, world: int, job: Job, checkpoint: str, directory: str)
     return answers
 
 
+@pytest.mark.e2e
 def test_a_refit_invalidates_the_prefix_cache(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any, tmp_path: Path
 ) -> None:
@@ -290,6 +291,7 @@ def _expected(rank: int, world: int, checkpoint: str, factor: float) -> dict[str
     return checksums(shard_of(checkpoint, Layout(), factor=factor))
 
 
+@pytest.mark.e2e
 def test_a_failed_refit_leaves_all_ranks_consistent_and_the_next_one_works(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any
 ) -> None:

@@ -94,6 +94,7 @@ def _cell_on_the_wire(rank: int, world: int, port: int, checkpoint: str) -> Any:
     return found, states, older, grown
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("family", ["qwen2", "qwen3-tied", "qwen3_moe"])
 def test_a_plain_torch_trainer_refits_over_a_process_group(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], family: str

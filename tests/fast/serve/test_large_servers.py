@@ -102,6 +102,7 @@ def test_attention_dp_divides_the_ranks_and_the_limits(spec_on_h200, caplog, con
     assert "no effect" not in caplog.text and "does not divide" not in caplog.text
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("config", "flags", "groups", "reason"),
     [

@@ -202,6 +202,7 @@ def test_training_recomputes_the_rollouts_logprobs(
     assert worst <= 1e-4
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("family", ["qwen3", "qwen3_moe"])
 def test_the_built_in_model_agrees_to_a_millionth(one_rank: RankPool, tmp_path: Path, family: str) -> None:
     """This uses float32 and the usual small weights. The other tests' weights are ten times as large."""
