@@ -140,6 +140,34 @@ def test_servers_that_never_come_back_end_the_wait(max_restarts, mishap):
     assert "--max-cell-restarts" in world.supervisor.failure and not world.supervisor.holds_requests
 
 
+def move_when_given_up(world, places):
+    """Let the only server's starts hang, and give it the next of `places` whenever it is given up."""
+    world.odds["start hangs"] = 1.0
+    world.processes[0].alive = False
+    server = world.supervisor.servers[0]
+    for gpu in places:
+        world.until(lambda: server.given_up)
+        if world.supervisor.failure:
+            return
+        world.supervisor.follow_hardware({0: [Slot(None, gpu, "node", gpu=gpu)]})
+
+
+def test_a_server_that_goes_back_and_forth_between_bad_places_ends_the_wait():
+    world = started(count=1)
+    move_when_given_up(world, [1, 0, 1, 0])
+    assert "no rollout server came back within 600 s" in world.supervisor.failure
+    assert world.events().count(("cell_given_up", 0)) == 2 and not world.supervisor.holds_requests
+
+
+def test_a_server_gets_a_second_place_however_long_it_has_hung_on_the_first():
+    world = started(count=1)
+    for gpu in (1, 2):  # The count begins again once it has served.
+        move_when_given_up(world, [gpu])
+        world.odds.clear()
+        world.run(1.0)
+        assert world.supervisor.holds_requests and world.update()
+
+
 @pytest.mark.parametrize("count", [1, 2, 5])
 def test_weights_with_which_every_server_computes_nan_are_named(count):
     world = started(count=count)

@@ -149,6 +149,7 @@ class SupervisedServer:
         version_at: When its weight version is read next.
         start_at: When its next start is due, or when the current one began.
         restarts: Its failures. To serve from one weight update to the next counts as useful work.
+        give_ups: How often it was given up since it last joined. Unlike `restarts`, this follows it to other GPUs.
     """
 
     number: int
@@ -170,6 +171,7 @@ class SupervisedServer:
     restarts: RestartBudget = field(default_factory=RestartBudget)
     given_up: bool = False
     silence: Silence = field(default_factory=Silence)
+    give_ups: int = 0
 
     @property
     def joined(self) -> bool:

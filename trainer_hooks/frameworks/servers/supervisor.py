@@ -114,6 +114,7 @@ class ServerSupervisor:
         #: Counts the changes after which an observation or a copy that began earlier is out of date.
         self._epoch = 0
         self._had_gpus_at = clock()
+        self._had_server_at = clock()
         self._routed_at = clock()
         for server in self.servers:
             server.restarts = RestartBudget(restarts or RestartPolicy())
@@ -220,6 +221,10 @@ class ServerSupervisor:
         placed = [server for server in self.servers if server.place is not None]
         if placed and all(server.restarts.retries > 1 or server.start_at == math.inf for server in placed):
             return f"all rollout servers have died and used up their restarts (--max-cell-restarts){self._last_cause}"
+        # Servers that keep moving get a new budget each time, and never use it up.
+        limit_s = 2.0 * self._start_timeout_s
+        if placed and all(server.give_ups > 1 for server in placed) and self._clock() > self._had_server_at + limit_s:
+            return f"no rollout server came back within {limit_s:g} s (twice --cell-start-timeout){self._last_cause}"
         if self._clock() > self._had_gpus_at + self._start_timeout_s:
             return f"no rollout server has had GPUs for {self._start_timeout_s:g} s (--cell-start-timeout)"
         return ""
@@ -242,6 +247,8 @@ class ServerSupervisor:
             self._advance(server)
         if not self._knows_places or any(server.process or server.place is not None for server in self.servers):
             self._had_gpus_at = self._clock()
+        if any(server.joined for server in self.servers):
+            self._had_server_at = self._clock()
         self._route()
         self.routing.reconcile()
         if not self.serves or self._is_routed():
@@ -391,6 +398,7 @@ class ServerSupervisor:
         assert server.process is not None
         server.process.join()
         server.state = state
+        server.give_ups = 0
         logger.warning("Rollout server %d has restarted.", server.number)
         self._report("cell_restarted", server)
 
@@ -421,6 +429,7 @@ class ServerSupervisor:
         server.given_up, delay_s = server.restarts.note_failure(self.rollout_id, cost_s=cost_s, stalled=stalled)
         server.start_at = now + delay_s
         if server.given_up:
+            server.give_ups += 1
             logger.warning("Rollout server %d is given up: %s.", server.number, cause)
             self._report("cell_given_up", server, cause)
 
