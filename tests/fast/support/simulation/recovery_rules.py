@@ -7,8 +7,11 @@ from dataclasses import dataclass
 from simulation import kernel
 from simulation.plan import FOLLOWING, SHARED
 
-#: After a fault, the run is at full size within this time or two rollouts, or ten times the cost of a single try.
+#: After a fault, the run is at full size within this time or two rollouts. After a try that has failed, the next one is due
+#: within ten times its cost, and that replacement joins with the first step after its start.
 RETURN_S = 1800.0
+#: The causes by which a replacement can fail in its first step, which is then the cost of its try.
+_FAILING_IN_STEPS = "cell_crashes", "cell_hangs", "occupied"
 #: The counts from which `benchmarks/simulate.py` takes the share of false verdicts.
 WITHOUT_FAULTY_PLACE = "schedules whose fault follows a cell"
 FALSE_VERDICTS = "of those, ended with a healthy place named"
@@ -209,7 +212,7 @@ class RecoveryRules:
         if self._trained_at is not None:
             self._period_s = max(self._period_s, kernel.now() - self._trained_at)
         self._trained_at = kernel.now()
-        if self.plan.cause in ("cell_crashes", "cell_hangs"):  # A replacement that fails in its first step costs that.
+        if self.plan.cause in _FAILING_IN_STEPS:
             self._try_s = max(self._try_s, seconds if self._has_failed_twice() else 0.0)
 
     def _has_failed_twice(self):
@@ -219,10 +222,11 @@ class RecoveryRules:
         world = self.world
         if kernel.now() < self._fault_ends or world.group is None:
             return
-        if self.plan.cause in ("cell_crashes", "cell_hangs") and self._has_failed_twice() and world.phase == "train":
+        if self.plan.cause in _FAILING_IN_STEPS and self._has_failed_twice() and world.phase == "train":
             return  # The cost of this try is known once the step has ended.
         running_s = kernel.now() - (self._trained_at or kernel.now())
-        limit_s = max(RETURN_S, 2 * max(self._period_s, running_s), 10 * self._try_s)
+        period_s = max(self._period_s, running_s)
+        limit_s = max(RETURN_S, 2 * period_s, 10 * self._try_s + world.start_s + period_s)
         late_s = kernel.now() - self._fault_ends
         self._violate_if(
             late_s > limit_s, f"the run is not at full size {late_s:.0f} s after {self.plan.cause} has ended"

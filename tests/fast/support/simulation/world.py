@@ -199,7 +199,13 @@ class World:
             error, SystemExit
         ):  # The launcher has said why, and the operator removes a cause that would recur.
             self.bad_row = self.bad_input = None
-            if "has had GPUs" in str(error) or all(state.has_faulty_gpu for state in self.cell_states.values()):
+            self.counts["runs that the launcher has ended"] += 1
+            # Without a checkpoint, the operator tries as often as the launcher would with one.
+            keeps_ending = (
+                self.counts["runs that the launcher has ended"] > self.plan.args(self.storage).max_run_restarts
+            )
+            is_all_faulty = all(state.has_faulty_gpu for state in self.cell_states.values())
+            if "has had GPUs" in str(error) or is_all_faulty or keeps_ending:
                 self._repair()
         if isinstance(error, ConfigError | SystemExit):
             return self.storage.newest is None or self.storage.has("absent") or self._log_was_behind
