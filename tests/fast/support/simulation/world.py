@@ -99,6 +99,7 @@ class World:
         self._batches = {}
         self._calm_rollouts = 0
         self._log_was_behind = False
+        self._ends_without_checkpoint = 0
         self._has_lasting_fault = bool(plan.cause) or any(fault.kind in LASTING for fault in plan.faults)
 
     @property
@@ -195,15 +196,15 @@ class World:
         if isinstance(error, SystemExit) and "--max-run-restarts" in str(error):
             self.counts["runs that used up their restarts"] += 1
             return self.recovery.run_restarts >= self.plan.args(self.storage).max_run_restarts and self._repair()
-        if isinstance(
-            error, SystemExit
-        ):  # The launcher has said why, and the operator removes a cause that would recur.
+        if isinstance(error, SystemExit):
+            # The launcher has said why, and the operator removes a cause that would recur.
             self.bad_row = self.bad_input = None
             self.counts["runs that the launcher has ended"] += 1
             # Without a checkpoint, the operator tries as often as the launcher would with one.
-            keeps_ending = (
-                self.counts["runs that the launcher has ended"] > self.plan.args(self.storage).max_run_restarts
-            )
+            keeps_ending = False
+            if self.storage.newest is None:
+                self._ends_without_checkpoint += 1
+                keeps_ending = self._ends_without_checkpoint > self.plan.args(self.storage).max_run_restarts
             is_all_faulty = all(state.has_faulty_gpu for state in self.cell_states.values())
             if "has had GPUs" in str(error) or is_all_faulty or keeps_ending:
                 self._repair()
