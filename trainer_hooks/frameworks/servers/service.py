@@ -36,7 +36,7 @@ from trainer_hooks.frameworks.servers.states import (
     ServerProcess,
     SupervisedServer,
 )
-from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor
+from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor, return_limit_s
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.timeouts import command_limit
 
@@ -83,8 +83,8 @@ class ServerService:
         self._background = Background(self._due.set)
         self._model = manager._get_updatable_server()
         self._start_timeout_s = self._args.cell_start_timeout if restarts else math.inf
-        #: Bounds every wait for a restart, which may take a server's start and a weight update.
-        self._limit_s = 2.0 * self._start_timeout_s
+        #: Bounds every wait for a restart.
+        self._limit_s = return_limit_s(self._start_timeout_s)
         #: By method and tags, the limits of the calls that move GPU memory.
         self._memory_limits: dict[tuple[str, ...], LearnedLimit] = defaultdict(lambda: command_limit(self._args))
         self._supervisors = {

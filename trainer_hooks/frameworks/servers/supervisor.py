@@ -54,6 +54,11 @@ _UNLISTED_S = 150.0
 _START_MARGIN_S = 120.0
 
 
+def return_limit_s(start_timeout_s: float) -> float:
+    """Return how long a lost server may take to serve again, which needs a start and a weight update."""
+    return 2.0 * start_timeout_s
+
+
 class ServerSupervisor:
     """Decides about the servers behind one router. It is not thread-safe.
 
@@ -222,7 +227,7 @@ class ServerSupervisor:
         if placed and all(server.restarts.retries > 1 or server.start_at == math.inf for server in placed):
             return f"all rollout servers have died and used up their restarts (--max-cell-restarts){self._last_cause}"
         # Servers that keep moving get a new budget each time, and never use it up.
-        limit_s = 2.0 * self._start_timeout_s
+        limit_s = return_limit_s(self._start_timeout_s)
         if placed and all(server.give_ups > 1 for server in placed) and self._clock() > self._had_server_at + limit_s:
             return f"no rollout server came back within {limit_s:g} s (twice --cell-start-timeout){self._last_cause}"
         if self._clock() > self._had_gpus_at + self._start_timeout_s:
