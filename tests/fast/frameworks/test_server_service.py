@@ -6,6 +6,7 @@ import time
 from argparse import Namespace
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest import mock
 
 import httpx
 import pytest
@@ -143,6 +144,55 @@ def test_a_rescue_that_fails_ends_the_wait(start):
             reply.result(60)
     update(manager)
     assert manager._service.failure == "", "the script may have gone on, and a later update has succeeded"
+
+
+def status_error(status):
+    request = httpx.Request("POST", "http://router:3000/generate")
+    return httpx.HTTPStatusError(f"status {status}", request=request, response=httpx.Response(status))
+
+
+def lose_servers(manager):
+    for process in manager.world.processes:
+        process.alive = False
+    wait_for(manager._service.begin_rescue)
+    update(manager)
+    manager._service.end_rescue("")
+
+
+def lose_router(manager):
+    routing = manager._service.policy.routing
+    timed_out = Future()
+    timed_out.set_exception(TimeoutError())
+    with mock.patch.object(manager.world.router, "change", return_value=timed_out):
+        wait_for(lambda: routing.listed is None)
+    wait_for(lambda: routing.settled)
+
+
+@pytest.mark.parametrize(
+    "lose, error, loss",
+    [
+        (lose_servers, status_error(503), "all rollout servers have died"),
+        (lose_servers, httpx.ConnectError("refused"), "all rollout servers have died"),
+        (lose_router, httpx.ConnectError("refused"), "the router does not answer"),
+        (lose_servers, status_error(400), ""),
+        (lose_servers, ValueError("a bug in the reward function"), ""),
+    ],
+)
+def test_a_request_that_failed_in_an_outage_restarts_the_run_although_the_outage_is_over(start, lose, error, loss):
+    manager = start()
+
+    def loss_after(outage):
+        def generate(rollout_id):
+            outage(manager)
+            raise error
+
+        with pytest.raises(Exception) as failed:
+            manager._generating(generate, 0)
+        assert error in (failed.value, failed.value.__cause__)
+        return fatal_loss(failed.value)
+
+    assert loss_after(lose) == loss
+    assert loss_after(lambda _: None) == "", "the outage was that of an earlier generation"
 
 
 def test_two_threads_of_the_driver_lose_no_entry_of_the_log():

@@ -102,6 +102,8 @@ class ServerService:
         self.dead_urls: set[str] = set()
         self._holding: list[ServerSupervisor] = []
         self._generations = 0
+        #: Why requests could not reach a server at some time of the current generation, or "".
+        self._past_outage = ""
         self._rescuing = False
         self._rescue_failure = ""
         self._link: LinkServer | None = None
@@ -166,6 +168,7 @@ class ServerService:
             self.dead_urls = (self.dead_urls | self._alive) - alive
             self._alive = alive
             self._holding = [one for one in self._supervisors.values() if one.holds_requests]
+            self._past_outage = self._worst_outage()
             self._announce_routes()
             self._changed.notify_all()
 
@@ -246,6 +249,8 @@ class ServerService:
     def begin_generation(self) -> None:
         """Record that a rollout or an evaluation needs servers, so that the trainers may be asked for weights."""
         with self._changed:
+            if not self._generations:
+                self._past_outage = ""
             self._generations += 1
 
     def end_generation(self) -> None:
@@ -260,13 +265,23 @@ class ServerService:
         return self._rescue_failure or (self.policy.failure if self.policy else "")
 
     def explain(self, error: Exception) -> None:
-        """Raise NoLiveEngines from an error of a rollout function, if the loss of the servers or the router caused it."""
-        if self.policy is None or isinstance(error, NoLiveEngines):
+        """Raise NoLiveEngines from an error of a rollout function, if the loss of the servers or the router caused it.
+
+        They may be back by now, because a rollout function can go on for long after one of its requests has failed.
+        """
+        if isinstance(error, NoLiveEngines):
             return
-        if self.failure or (self.policy.servers and not self.policy.serves):
-            raise NoLiveEngines(self.failure or "all rollout servers have died") from error
-        if self.policy.routing.listed is None and isinstance(error, httpx.TransportError):
-            raise NoLiveEngines("the router does not answer") from error
+        if cause := self._worst_outage() if _is_unserved(error) else self._lost_servers():
+            raise NoLiveEngines(cause) from error
+
+    def _lost_servers(self) -> str:
+        has_none = self.policy is not None and self.policy.servers and not self.policy.serves
+        return self.failure or ("all rollout servers have died" if has_none else "")
+
+    def _worst_outage(self) -> str:
+        is_silent = self.policy is not None and self.policy.routing.listed is None
+        present = self._lost_servers() or ("the router does not answer" if is_silent else "")
+        return self.failure or self._past_outage or present
 
     @property
     def version(self) -> int:
@@ -396,6 +411,13 @@ class ServerService:
                 self._rescuing = False
                 self._rescue_failure = failure
                 self._changed.notify_all()
+
+
+def _is_unserved(error: Exception) -> bool:
+    """Return whether the error is that of a request which no server has answered."""
+    if isinstance(error, httpx.HTTPStatusError):
+        return error.response.is_server_error
+    return isinstance(error, httpx.TransportError)
 
 
 def _leader(server: SupervisedServer) -> ActorHandle | None:
