@@ -414,7 +414,7 @@ class ServerService:
 
 
 def _is_unserved(error: Exception) -> bool:
-    """Return whether the error is that of a request which no server has answered."""
+    """Return whether the error is a transport error or a 5xx status, as a request gets during an outage."""
     if isinstance(error, httpx.HTTPStatusError):
         return error.response.is_server_error
     return isinstance(error, httpx.TransportError)
