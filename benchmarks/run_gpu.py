@@ -84,7 +84,7 @@ _ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu
 _GENERATION = "benchmarks/bench_generation.py --output {out}/results.json --points"
 _PREPARE = "benchmarks/prepare_gpu.py --logs {out} --models"
 _PREPARED = "--weights-dir {weights}"
-#: The tests of the kernels that have changed since they last ran on a GPU.
+#: The tests of the kernels that have changed since the step `engine` last ran on a GPU.
 _CHANGED_KERNELS = (
     "-q -rA -n 3 -p no:cacheprovider -k 'sampling or suffix or delta or foresee or turned' tests/gpu/test_kernels.py"
     " tests/gpu/test_speculation_gpu.py tests/gpu/test_engine_scenarios.py -m 'not real_gpu'"
