@@ -1,16 +1,17 @@
 """Throughput on RL workloads over HTTP: our server and SGLang, one after the other, with the same weights and requests.
 
     python benchmarks/bench_rollouts.py --model qwen3-4b --sglang "SGLANG_ENV/bin/python -m sglang.launch_server"
-    python benchmarks/bench_rollouts.py --quick      # our server alone with a tiny model, on a CPU
+    python benchmarks/bench_rollouts.py --quick      # a tiny model on a CPU, also with --sglang
 
 Both servers get the same --mem-fraction-static and, except for `sglang_flags` in PLANS, otherwise their defaults. Both
 are warmed up, and the weights are random. For an FP8 model, run compile_deep_gemm.py first.
 
 The models named `...-rank-of-N` are what one rank computes at TP N, on one GPU and WITHOUT COMMUNICATION.
 
-The last line is one JSON object. A run with both servers also updates the model's entries in --output: `ratio`
-is ours / SGLang in generated tokens per second, and `logprob_diff` is the mean absolute difference between a server's
-logprobs and those of a Megatron training forward in the same dtype.
+The last line is one JSON object. A run with both servers also updates the model's entries in --output, after each
+workload of ours, so that an interruption keeps the figures so far. `ratio` is ours / SGLang in generated tokens per
+second, and `logprob_diff` is the mean absolute difference between a server's logprobs and those of a Megatron training
+forward in the same dtype.
 
 --fp8-cache runs our server once more with an FP8 KV cache. The entries are then named MODEL-fp8-cache, and
 `fp8_cache_ratio` is that run / our first one.
@@ -27,26 +28,27 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median_low
 from typing import Any
 
+from result_file import commit, machine
 from rollout_workloads import WARMUPS, WORKLOADS, Answer, measure
+from step_runner import write_record
 
 from trainer_hooks.compare.client import Client
 from trainer_hooks.compare.servers import Process
 
+Figures = dict[str, Any]
+_RESULTS = Path(__file__).parent / "results/rollouts-h200.json"
 _START_S, _WORKLOAD_S = 600.0, 300.0
 #: These are compared with our own `short`, so SGLang does not run them.
 _CLIFFS = ("top_p", "stop")
 #: Answers per workload that are scored by the training forward.
 _SCORED = 4
-#: With these flags, the servers of --warm-up-only fit on one GPU together.
-_SMALL_CACHES = {
-    "ours": "--rollout-kv-cache-gb 4",
-    "sglang": "--mem-fraction-static 0.95 --max-total-tokens 32768 --max-mamba-cache-size 80",
-}
+_SGLANG_ON_CPU = "--device cpu --attention-backend torch_native --disable-overlap-schedule --max-total-tokens 32768"
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,8 @@ PLANS = {
     ),
     # SGLang needs five states per request here too.
     "nemotron-3-nano": Plan(("short", "document"), memory=0.88, sglang_flags="--max-mamba-cache-size 1280"),
-    "tiny-cpu": Plan(("short", *_CLIFFS, "document", "agent"), repeats=2),
+    "nemotron-3-super-rank-of-8": Plan(("short", "document"), memory=0.7, sglang_flags="--max-mamba-cache-size 1280"),
+    "tiny-cpu": Plan(("short", *_CLIFFS, "document", "agent"), sglang_flags=_SGLANG_ON_CPU, repeats=2),
 }
 
 
@@ -92,15 +95,17 @@ async def _wait_until_healthy(client: Client, server: Process) -> None:
 
 
 async def run_server(
-    label: str, command: str, model: Path, plan: Plan, scale: float, last_flags: str = ""
-) -> tuple[dict[str, Any], list[Answer]]:
-    """Start a server, run the plan's workloads, and kill it. Return the figures and some of the answers."""
+    label: str, command: str, model: Path, plan: Plan, scale: float, measured: Callable[[Figures], None] | None = None
+) -> tuple[Figures, list[Answer]]:
+    """Start a server, run the plan's workloads, and kill it. Return the figures and some of the answers.
+
+    `measured` gets the figures so far after each workload.
+    """
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     flags = ["--model-path", str(model), "--host", "127.0.0.1", "--port", str(port)]
     flags += ["--mem-fraction-static", str(plan.memory), *["--enable-return-routed-experts"] * plan.routing]
     flags += plan.sglang_flags.split() if label == "sglang" else []
-    flags += last_flags.split()
     vocab = json.loads((model / "config.json").read_text())["vocab_size"]
     options: dict[str, Any] = dict(vocab=vocab, scale=scale, limit_s=_WORKLOAD_S)
     start, kept = time.monotonic(), []
@@ -108,8 +113,7 @@ async def run_server(
     try:
         async with Client(f"http://127.0.0.1:{port}", routed_experts=plan.routing) as http:
             await _wait_until_healthy(http, server)
-            print(label, f"is ready after {time.monotonic() - start:.0f} s", flush=True)
-            figures: dict[str, Any] = {"warmup_s": []}
+            figures: Figures = {"start_s": round(time.monotonic() - start), "warmup_s": []}
             for work in WARMUPS:
                 figures["warmup_s"].append((await measure(http, work, seed=str(work), **options))[0]["seconds"])
             print(label, figures, flush=True)
@@ -121,6 +125,8 @@ async def run_server(
                     figures[name] = runs[speeds.index(median_low(speeds))][0] | {"repeats": speeds}
                     kept += runs[0][1][:_SCORED] * (name not in _CLIFFS)
                     print(label, name, figures[name], flush=True)
+                    if measured:
+                        measured(figures)
     finally:
         server.kill()
     return figures, kept
@@ -163,14 +169,16 @@ def _checkpoint(shape: str, directory: Path) -> Path:
     return directory / shape
 
 
-def warm_up(name: str, servers: dict[str, str | None], directory: Path) -> None:
-    """Write a model's weights, and let each server that has a command compile its kernels."""
-    plan = replace(PLANS[name], workloads=())
-    models = {"ours": _checkpoint(name, directory), "sglang": _checkpoint(plan.sglang_shape or name, directory)}
-    scale = 0.02 if name == "tiny-cpu" else 1.0
-    for label, command in servers.items():
-        if command:
-            asyncio.run(run_server(label, command, models[label], plan, scale, _SMALL_CACHES[label]))
+def speed_ratios(ours: Figures, theirs: Figures) -> dict[str, float]:
+    """Divide the tokens per second of the workloads that both have run."""
+    shared = [name for name in ours if name in WORKLOADS and name in theirs]
+    return {name: round(ours[name]["tokens_per_s"] / theirs[name]["tokens_per_s"], 3) for name in shared}
+
+
+def store(path: Path, name: str, result: Figures) -> None:
+    """Replace the entries of the model `name` in the result file, and keep those of other models."""
+    kept = json.loads(path.read_text()) if path.exists() else {}
+    write_record(path, kept | {key: kept.get(key, {}) | {name: value} for key, value in result.items()})
 
 
 def main() -> int:
@@ -181,19 +189,31 @@ def main() -> int:
     parser.add_argument("--sglang", help="the command of the server to compare with")
     parser.add_argument("--fp8-cache", action="store_true", help="also run our server with an FP8 KV cache")
     parser.add_argument("--weights-dir", type=Path, help="keep and reuse the weights here, for example in /dev/shm")
-    parser.add_argument("--warm-up-only", action="store_true", help="only fill --weights-dir and the compilers' caches")
     parser.add_argument("--skip-logprobs", action="store_true", help="do not compare with the training forward")
-    parser.add_argument("--output", type=Path, default=Path(__file__).parent / "results" / "rollouts-h200.json")
+    parser.add_argument("--output", type=Path, help=f"default: results/{_RESULTS.name}, or none with --quick")
     parser.add_argument("--quick", action="store_true")
     args = parser.parse_args()
     name, scale = ("tiny-cpu", 0.02) if args.quick else (args.model, 1.0)
     plan = replace(PLANS[name], workloads=tuple(args.workloads or PLANS[name].workloads))
-    runs, answers = {}, {}
+    output = args.output or (None if args.quick else _RESULTS)
+    runs: dict[str, Figures] = {}
+    answers = {}
+    result: Figures = {"ratio": {}, "logprob_diff": {}, "runs": runs, "commit": commit()}
+    if "-rank-of-" in name:
+        result["method"] = "one rank's shapes, without communication"
+
+    def save() -> None:
+        if output and (args.sglang or args.fp8_cache):
+            store(output, name + "-fp8-cache" * args.fp8_cache, result)
+
+    def report(ours: Figures) -> None:
+        runs["ours"] = ours
+        result["ratio"] = speed_ratios(ours, runs.get("sglang", {}))
+        print(json.dumps({"ratio": result["ratio"]}), flush=True)
+        save()
+
     with tempfile.TemporaryDirectory(prefix="bench-rollouts-") as temporary:
         directory = args.weights_dir or Path(temporary)
-        if args.warm_up_only:
-            warm_up(name, {"sglang": args.sglang, "ours": args.ours}, directory)
-            return 0
         model = _checkpoint(name, directory)
         if args.sglang:
             theirs = _checkpoint(plan.sglang_shape or name, directory)
@@ -201,26 +221,16 @@ def main() -> int:
             if theirs == model:
                 answers["sglang"] = some
         if args.ours:
-            runs["ours"], answers["ours"] = asyncio.run(run_server("ours", args.ours, model, plan, scale))
+            _, answers["ours"] = asyncio.run(run_server("ours", args.ours, model, plan, scale, report))
         if args.fp8_cache:
             command = f"{args.ours} --kv-cache-dtype fp8_e4m3"
             runs["fp8_cache"], answers["fp8_cache"] = asyncio.run(run_server("fp8_cache", command, model, plan, scale))
-        differences = {} if args.skip_logprobs else logprob_differences(model, answers)
-    from result_file import machine
-
-    shared = [workload for workload in plan.workloads if workload in runs.get("sglang", ())]
-    ratio = {w: round(runs["ours"][w]["tokens_per_s"] / runs["sglang"][w]["tokens_per_s"], 3) for w in shared}
-    result = {"ratio": ratio, "logprob_diff": differences, "runs": runs, "machine": machine()}
-    if "-rank-of-" in name:
-        result["method"] = "one rank's shapes, without communication"
-    if args.fp8_cache:
-        name += "-fp8-cache"
-        speeds = {w: runs["fp8_cache"][w]["tokens_per_s"] / runs["ours"][w]["tokens_per_s"] for w in plan.workloads}
-        result["fp8_cache_ratio"] = {workload: round(speed, 3) for workload, speed in speeds.items()}
-    if (args.sglang or args.fp8_cache) and not args.quick:
-        kept = json.loads(args.output.read_text()) if args.output.exists() else {}
-        merged = kept | {key: kept.get(key, {}) | {name: value} for key, value in result.items()}
-        args.output.write_text(json.dumps(merged, indent=1) + "\n")
+            result["fp8_cache_ratio"] = speed_ratios(runs["fp8_cache"], runs["ours"])
+        result["machine"] = machine()  # This takes GPU memory, so it waits until the servers have ended.
+        save()
+        if not args.skip_logprobs:
+            result["logprob_diff"] = logprob_differences(model, answers)
+            save()
     print(json.dumps(result))
     return 0
 

@@ -2,27 +2,26 @@
 
     python benchmarks/gpu_verdicts.py runs/gpu/summary.json && python docs/generate.py
 
-Each step keeps its latest verdict. A pass is outdated once the code of the packages has changed, and a pass after a failure
-of the same code is "passed on retry". A `note` may be added to a verdict by hand.
+Each step keeps its latest verdict with its commit. A pass after a failure of the same commit is "passed on retry".
+A `note` may be added to a verdict by hand.
 """
 
 from __future__ import annotations
 
 import argparse
-import functools
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from check_inputs import product_digest
 from run_gpu import STEPS
 from step_runner import write_record
 
 VERDICTS = Path(__file__).parent / "results/gpu-verdicts.json"
 _PASSES = ("passed", "partly skipped")
 COVERS = {
-    "prepare": "The start of both servers with each model of the comparisons, and kernels that have changed",
+    "sglang-4b": "Qwen3-4B beside SGLang",
+    "sglang-4b-math": "Its long answers and long prompts",
     "engine": "Kernels, generation, CUDA graphs, sleep, FP8 weights, drafts, LoRA, images and structured output",
     "engine-alone": "The engine's tests that measure the whole device",
     "devices": "Each rank's use of its own GPU, and prompt logprobs",
@@ -59,22 +58,20 @@ def add(summary: Mapping[str, Mapping[str, Any]]) -> None:
         if device.startswith("CPU"):
             raise ValueError(f"{name} ran on {device}; give the summary.json of a run on a GPU")
         status, before = found["status"], verdicts.get(name, {})
-        if status == "passed" and before.get("code") == found["code"] and before["status"] not in _PASSES:
+        if status == "passed" and before.get("commit") == found["commit"] and before["status"] not in _PASSES:
             status = "passed on retry"
-        verdicts[name] = {"status": status, "commit": found["commit"], "code": found["code"], "device": device}
+        verdicts[name] = {"status": status, "commit": found["commit"], "device": device}
     write_record(VERDICTS, verdicts)
 
 
 def section() -> Iterator[str]:
     """Yield the lines of the manual's table, and the steps that have never run."""
-    verdicts, present_code = read(), functools.cache(product_digest)
+    verdicts = read()
     yield "\n| Step | Covers | Verdict | Commit | GPUs | Note |\n| --- | --- | --- | --- | --- | --- |"
     for name, found in verdicts.items():
         verdict = found["status"].capitalize()
         if found["status"] not in _PASSES:
             verdict = f"**{verdict}**"
-        elif "code" not in found or found["code"] != present_code():
-            verdict += ", outdated"
         covers = found.get("covers") or COVERS.get(name, "A benchmark")
         yield f"| `{name}` | {covers} | {verdict} | `{found['commit']}` | {found['device']} | {found.get('note', '')} |"
     never_run = ", ".join(f"`{step.name}`" for step in STEPS if step.name not in verdicts)

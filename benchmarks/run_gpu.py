@@ -3,18 +3,18 @@
     python benchmarks/run_gpu.py [--sglang-python COMMAND] [--sglang-setup COMMAND] [--newest-python COMMAND]
                                  [--output runs/gpu] [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
-STEPS is the list of everything that needs a GPU. It begins with the comparisons with SGLang, which give the
-README's figures and run only with --sglang-python. The step `prepare` writes their weights and compiles their kernels
-side by side. Those weights take 45 GB in the temporary directory until those comparisons or this run end. The tests of
-torch's new NCCL backend run only with --newest-python. The engine's tests need the extras `gpu` and `fla`.
+STEPS is the list of everything that needs a GPU. It begins with Qwen3-4B beside SGLang, which gives the README's figures.
+The comparisons run only with --sglang-python. Each writes its own model's weights into the temporary directory when its turn
+comes, and prints and stores each ratio as soon as it has it. The tests of torch's new NCCL backend run only with
+--newest-python. The engine's tests need the extras `gpu` and `fla`.
 
 Each step has its own time limit, log and output folder, and a failure does not stop the others. Before a step is stopped
 at its limit, the stacks of all its processes are written to stacks.txt in that folder. A second run skips
-successful steps and resumes the generation grid. A step starts over if the commit, code, machine or command has changed.
+successful steps and resumes the generation grid. A step starts over if the commit, machine or command has changed.
 --budget limits the total time. --quick uses tiny settings, with which everything but the GPU tests also runs on the
 CPU.
 
-The last output line is JSON: {step: {"status", "seconds", "result", "command", "commit", "code", "machine"}}, and so is
+The last output line is JSON: {step: {"status", "seconds", "result", "command", "commit", "machine"}}, and so is
 summary.json in --output. `gpu_verdicts.py` adds that file to the manual. The status is
 "passed", "partly skipped", "skipped" (all tests), "failed", "out of time" or "not run". The result is the step's last
 JSON line or pytest's summary. The exit status is 0 if every step passed or was partly skipped; --quick also allows
@@ -38,12 +38,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from check_inputs import product_digest
 from result_file import commit
 from step_runner import ENDING_S, run_step, write_record
 
 HERE = Path(__file__).parent
-WEIGHTS = Path(tempfile.gettempdir()) / "run-gpu-weights"
 _SETUP_S = 300.0
 
 
@@ -53,8 +51,7 @@ class Step:
 
     Attributes:
         command: The arguments of `python`, or a command that starts with `env`. {out} expands to the step's output
-            folder, {weights} to WEIGHTS, {sglang} to --sglang-python, {setup} to --sglang-setup, {newest} to
-            --newest-python, and {tests} to the tests of changed kernels.
+            folder, {sglang} to --sglang-python, and {newest} to --newest-python.
         limit_s: The time limit of this step.
         quick: The command to use with --quick, or "" to skip the step then.
     """
@@ -82,23 +79,16 @@ def _beside_sglang(model: str, *options: str, deep_gemm: bool = False) -> str:
 
 _ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs"
 _GENERATION = "benchmarks/bench_generation.py --output {out}/results.json --points"
-_PREPARE = "benchmarks/prepare_gpu.py --logs {out} --models"
-_PREPARED = "--weights-dir {weights}"
-#: The tests of the kernels that have changed since the step `engine` last ran on a GPU.
-_CHANGED_KERNELS = (
-    "-q -rA -n 3 -p no:cacheprovider -k 'sampling or suffix or delta or foresee or turned' tests/gpu/test_kernels.py"
-    " tests/gpu/test_speculation_gpu.py tests/gpu/test_engine_scenarios.py -m 'not real_gpu'"
-)
+# The comparisons need a GPU that nothing else uses. Their limits include writing the weights and compiling kernels.
 STEPS = (
-    Step(
-        "prepare",
-        f"{_PREPARE} qwen3-4b qwen3.5-4b qwen3-4b-fp8 qwen3-4b-rank-of-2 30b-a3b-rank-of-8 {_PREPARED} {_sglang()}"
-        " --sglang-setup {setup} --tests={tests}",
-        240,
-        f"{_PREPARE} tiny-cpu --weights-dir {{out}}",
+    # The target for the ratios of Qwen3-4B is 1.1.
+    *(
+        Step(name, _beside_sglang("qwen3-4b", options), 600, _beside_sglang("tiny-cpu", "--quick", options))
+        for name, options in (
+            ("sglang-4b", "--workloads short agent"),
+            ("sglang-4b-math", "--workloads math document --skip-logprobs"),
+        )
     ),
-    # The comparisons need a GPU that nothing else uses. The target for these ratios is 1.1.
-    Step("sglang-4b", _beside_sglang("qwen3-4b", _PREPARED, "--workloads short document agent math"), 480, ""),
     # The targets are a `math` of 1.3, and a `worst` of 0.98, with which servers may draft by default.
     Step(
         "drafts",
@@ -106,24 +96,29 @@ STEPS = (
         360,
         "benchmarks/bench_speculation.py speed --figures math worst --quick",
     ),
-    # This says where the time of those steps goes. It is a step of its own, because a profiler stays in its process.
+    # The target for the ratios is 1.05.
+    Step("sglang-qwen3.5", _beside_sglang("qwen3.5-4b", "--skip-logprobs"), 600, ""),
+    Step("deep-gemm", "env {sglang} benchmarks/compile_deep_gemm.py", 180, ""),
+    # The target for the ratio is 1.0.
+    Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", "--skip-logprobs", deep_gemm=True), 480, ""),
+    # These drafts come from an MTP head. The target is a `speedup` of 1.5.
+    Step(
+        "speculation",
+        "benchmarks/bench_speculation.py speed --figures speedup --output {out}/speculation.json",
+        240,
+        "benchmarks/bench_speculation.py speed --figures speedup --quick",
+    ),
+    # These are the shapes of one rank. The target for their ratios is 1.1.
+    Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 480, ""),
+    Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", "--skip-logprobs"), 600, ""),
+    Step("sglang-nemotron-super-tp8", _beside_sglang("nemotron-3-super-rank-of-8", "--skip-logprobs"), 600, ""),
+    # This says where the time of steps with drafts goes. It is a step of its own, because a profiler stays in its process.
     Step(
         "drafts-profile",
         "benchmarks/profile_drafts.py --output {out}/profile.json",
         150,
         "benchmarks/profile_drafts.py --quick",
     ),
-    # The targets for the ratios are 1.05 for Qwen3.5, 1.0 for FP8, and 1.1 for the shapes of one rank.
-    Step(
-        "sglang-qwen3.5",
-        _beside_sglang("qwen3.5-4b", _PREPARED, "--skip-logprobs"),
-        420,
-        "benchmarks/bench_rollouts.py --quick",
-    ),
-    Step("deep-gemm", "env {sglang} benchmarks/compile_deep_gemm.py", 180, ""),
-    Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", _PREPARED, "--skip-logprobs", deep_gemm=True), 300, ""),
-    Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", _PREPARED, "--skip-logprobs"), 300, ""),
-    Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", _PREPARED, "--skip-logprobs"), 420, ""),
     # The targets are a verdict, no warning about logprobs, and a ratio like that of `agent` above.
     Step(
         "compare",
@@ -144,13 +139,6 @@ STEPS = (
         "benchmarks/run_doctor.py mixture --enable-return-routed-experts --disable-cuda-graph --disable-overlap-schedule",
         240,
         "",
-    ),
-    # The target is a `speedup` of 1.5.
-    Step(
-        "speculation",
-        "benchmarks/bench_speculation.py speed --figures speedup --output {out}/speculation.json",
-        240,
-        "benchmarks/bench_speculation.py speed --figures speedup --quick",
     ),
     Step("job-long", "benchmarks/bench_job.py --model qwen3-4b --long --num-rollout 3 --output {out}", 300, ""),
     Step("sampling", "benchmarks/bench_sampling.py", 90, "benchmarks/bench_sampling.py --quick"),
@@ -254,7 +242,7 @@ STEPS = (
 
 def run(command: str, limit_s: float, output: Path, log: Path) -> dict[str, Any]:
     """Run one step with this checkout first on the import path, and return as `run_step` does."""
-    words = shlex.split(command.replace("{out}", str(output)).replace("{weights}", str(WEIGHTS)))
+    words = shlex.split(command.replace("{out}", str(output)))
     if words[0] != "env":
         words.insert(0, sys.executable)
     return run_step(words, limit_s, log, {"PYTHONPATH": _import_path()}, stacks=output / "stacks.txt")
@@ -276,8 +264,6 @@ def _machine() -> dict[str, Any]:
 
 def _once(command: str) -> str:
     """Return a shell command that runs `command` unless that has succeeded on this machine."""
-    if not command:
-        return ""
     done = shlex.quote(f"{tempfile.gettempdir()}/run-gpu-setup-{hashlib.sha256(command.encode()).hexdigest()[:16]}")
     return f"[ -e {done} ] || {{ sh -c {shlex.quote(command)} && touch {done}; }}"
 
@@ -293,7 +279,7 @@ def main() -> int:
         "--sglang-setup",
         default="",
         metavar="COMMAND",
-        help="a shell command, such as unpacking SGLang, that runs beside `prepare` or before the first step that needs it. "
+        help="a shell command, such as unpacking SGLang, that runs before the first step that needs it. "
         "It is repeated until it has succeeded on this machine, so it must begin by removing a partial copy.",
     )
     parser.add_argument("--newest-python", metavar="COMMAND", help="a Python with a plain install of the plugin")
@@ -304,10 +290,7 @@ def main() -> int:
     parser.add_argument("--without-tests", action="store_true", help="run only the benchmarks")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM also stops the running step.
-    try:
-        return _run_steps(args)
-    finally:
-        shutil.rmtree(WEIGHTS, ignore_errors=True)
+    return _run_steps(args)
 
 
 def _run_steps(args: argparse.Namespace) -> int:
@@ -315,14 +298,12 @@ def _run_steps(args: argparse.Namespace) -> int:
     output.mkdir(parents=True, exist_ok=True)
     summary = output / "summary.json"
     kept = json.loads(summary.read_text()) if summary.exists() else {}
-    here = {"commit": commit(), "code": product_digest(), "machine": _machine()}
+    here = {"commit": commit(), "machine": _machine()}
     end = time.monotonic() + args.budget
     asked: dict[str, dict[str, Any]] = {}
     pythons = {"sglang": args.sglang_python, "newest": args.newest_python}
     setup = shlex.quote(_once(args.sglang_setup))
-    for number, step in enumerate(STEPS):
-        if not any("{weights}" in later.command for later in STEPS[number:]):  # The other steps need the disk.
-            shutil.rmtree(WEIGHTS, ignore_errors=True)
+    for step in STEPS:
         command = step.quick if args.quick and step.quick is not None else step.command
         if step.name not in args.only or not command or (args.without_tests and "-m pytest" in command):
             continue
@@ -330,11 +311,9 @@ def _run_steps(args: argparse.Namespace) -> int:
             print(f"{step.name}: it needs --{missing[0]}-python", flush=True)
             asked[step.name] = {"status": "not run"}
             continue
-        needs_setup = args.sglang_setup and "{sglang}" in command and "{setup}" not in command
+        needs_setup = args.sglang_setup and "{sglang}" in command
         for name, python in pythons.items():
             command = command.replace(f"{{{name}}}", python or "")
-        command = command.replace("{setup}", setup)
-        command = command.replace("{tests}", shlex.quote("" if args.without_tests else _CHANGED_KERNELS))
         what = {"command": command, **here}
         files = output / step.name
         before = kept.get(step.name, {})

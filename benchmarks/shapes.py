@@ -21,7 +21,7 @@ _COMMON: dict[str, Any] = dict(
 SHAPES: dict[str, dict[str, Any]] = {
     "tiny-cpu": dict(
         model_type="qwen2", num_hidden_layers=4, hidden_size=256, intermediate_size=704, num_attention_heads=4,
-        num_key_value_heads=2, vocab_size=2048, tie_word_embeddings=True,
+        num_key_value_heads=2, vocab_size=2048, tie_word_embeddings=True, architectures=["Qwen2ForCausalLM"],
     ),
     "small-cpu": dict(
         model_type="qwen2", num_hidden_layers=8, hidden_size=512, intermediate_size=1408, num_attention_heads=8,
@@ -149,6 +149,13 @@ SHAPES |= {
     "30b-a3b-rank-of-8": _RANK_OF_8 | dict(num_experts=16, num_experts_per_tok=1),
     "30b-a3b-sliced-rank-of-8": _RANK_OF_8 | dict(moe_intermediate_size=96),
 }
+# Both servers have an eighth of the experts here, as with SGLang's --ep-size 8. A token uses three, for 22 / 8.
+SHAPES["nemotron-3-super-rank-of-8"] = SHAPES["nemotron-3-nano"] | dict(
+    hybrid_override_pattern="MEMEMEM*EMEMEMEM*EMEMEMEM*EMEMEMEMEM*EMEMEMEMEM*EMEMEMEMEM*EMEMEMEMEM*EMEMEMEM*EMEMEMEME",
+    num_hidden_layers=88, hidden_size=4096, intermediate_size=336, num_attention_heads=4, num_key_value_heads=1,
+    mamba_num_heads=16, n_groups=1, n_routed_experts=64, num_experts_per_tok=3, moe_intermediate_size=2688,
+    moe_latent_size=1024, moe_shared_expert_intermediate_size=672, routed_scaling_factor=5.0,
+)  # fmt: skip
 
 
 def hold_all(name: str, engine: Any) -> Any:

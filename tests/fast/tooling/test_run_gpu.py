@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import shlex
@@ -13,12 +12,15 @@ from typing import Any
 
 import pytest
 
+from megatron_rollout.model.hf_config import read_architecture
+
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
+import bench_rollouts  # noqa: E402
 import gpu_verdicts  # noqa: E402
-import prepare_gpu  # noqa: E402
 import run_gpu  # noqa: E402
+import shapes  # noqa: E402
 
 # This step starts a process in its own session, which gets no signal from its parent and is orphaned.
 STEP = """
@@ -65,19 +67,42 @@ def test_a_step_that_times_out_kills_its_processes(tmp_path: Path) -> None:
     assert 'File "<string>", line 1' in stacks.split(f"Python stacks of process {orphan}:")[1].split("\n==")[0]
 
 
-def test_preparations_overlap_and_a_failure_stops_only_what_needs_it(tmp_path: Path) -> None:
-    async def run() -> dict[str, Any]:
-        jobs = prepare_gpu.Jobs(tmp_path)
-        jobs.add("reader", ["timeout", "60", "cat", tmp_path / "pipe"])
-        jobs.add("writer", ["timeout", "60", "sh", "-c", f"echo both ran > {tmp_path}/pipe"])
-        jobs.add("broken", ["false"])
-        jobs.add("later", ["cat", tmp_path / "reader.log"], ("reader",))
-        jobs.add("never", ["true"], ("reader", "broken"))
-        return {name: (await task)["status"] for name, task in jobs.tasks.items()}
+def test_qwen3_4b_comes_first_and_a_step_that_runs_out_of_time_stops_no_other(tmp_path, monkeypatch):
+    ran = []
 
-    os.mkfifo(tmp_path / "pipe")
-    assert asyncio.run(run()) == {"reader": 0, "writer": 0, "broken": 1, "later": 0, "never": "it needs broken"}
-    assert (tmp_path / "later.log").read_text() == "both ran\n"
+    def run(command, *_):
+        ran.append(command)
+        return {"status": "out of time", "seconds": 1.0, "result": ""}
+
+    monkeypatch.setattr(run_gpu, "run", run)
+    monkeypatch.setattr(run_gpu, "_machine", dict)
+    options = ["--output", str(tmp_path), "--sglang-python", "S", "--newest-python", "N"]
+    monkeypatch.setattr(sys, "argv", ["run_gpu.py", *options])
+    assert run_gpu.main() == 1 and len(ran) == len(run_gpu.STEPS)
+    assert "--model qwen3-4b " in ran[0] and ran[0].endswith("--workloads short agent")
+
+
+def test_a_comparison_that_is_interrupted_keeps_its_ratios_so_far(tmp_path, monkeypatch):
+    async def run_server(label, command, model, plan, scale, measured=None):
+        if label == "sglang":
+            return {"start_s": 1, "short": {"tokens_per_s": 100}, "agent": {"tokens_per_s": 50}}, []
+        measured({"start_s": 2, "short": {"tokens_per_s": 120}})
+        raise TimeoutError
+
+    output = tmp_path / "rollouts.json"
+    output.write_text(json.dumps({"ratio": {"moonlight": {"short": 1.3}}}))
+    monkeypatch.setattr(bench_rollouts, "run_server", run_server)
+    monkeypatch.setattr(bench_rollouts, "_checkpoint", lambda shape, directory: directory)
+    monkeypatch.setattr(sys, "argv", ["bench_rollouts.py", "--sglang", "S", "--output", str(output)])
+    with pytest.raises(TimeoutError):
+        bench_rollouts.main()
+    assert json.loads(output.read_text())["ratio"] == {"moonlight": {"short": 1.3}, "qwen3-4b": {"short": 1.2}}
+
+
+@pytest.mark.parametrize("model", bench_rollouts.PLANS)
+def test_the_engine_accepts_the_config_of_each_compared_model(model, tmp_path):
+    layers = read_architecture(shapes.write_config(model, tmp_path)).num_layers
+    assert layers == shapes.SHAPES[model]["num_hidden_layers"]
 
 
 def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,9 +120,7 @@ def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatc
 
     monkeypatch.setattr(run_gpu, "STEPS", (run_gpu.Step("a", "full", 9, "quick"),))
     monkeypatch.setattr(run_gpu, "run", run)
-    monkeypatch.setattr(run_gpu, "WEIGHTS", tmp_path / "weights")
     monkeypatch.setattr(run_gpu, "_machine", lambda: machine)
-    monkeypatch.setattr(run_gpu, "product_digest", lambda: "the same")
     assert main("--quick") == (0, ["quick"])
     assert main("--budget", "1") == (1, []), "no time was left"
     assert main() == (0, ["full"])
@@ -114,27 +137,25 @@ def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatc
     assert main("--sglang-python", "other") == (0, ["compare other"])
 
 
-def test_the_setup_runs_until_it_succeeds_and_the_weights_go_when_no_step_needs_them(tmp_path, monkeypatch):
+def test_the_setup_runs_until_it_succeeds(tmp_path, monkeypatch):
     ran = []
 
     def run(command, *_):
         if command.startswith("env sh"):
             return {"status": "failed" if subprocess.call(shlex.split(command)) else "passed"}
-        ran.append((command, run_gpu.WEIGHTS.exists()))
-        run_gpu.WEIGHTS.mkdir(exist_ok=True)
+        ran.append(command)
         return {"status": "failed", "seconds": 1.0, "result": ""}
 
-    commands = dict(a="a {sglang}", b="b {sglang} {weights} {tests}", c="c {sglang} {weights}", d="d {weights}", e="e")
+    commands = dict(a="a {sglang}", b="b {sglang}", c="c {sglang}", d="d", e="e")
     monkeypatch.setattr(run_gpu, "STEPS", [run_gpu.Step(name, command, 9) for name, command in commands.items()])
-    for name, value in dict(run=run, _machine=dict, product_digest=str, WEIGHTS=tmp_path / "weights").items():
-        monkeypatch.setattr(run_gpu, name, value)
+    monkeypatch.setattr(run_gpu, "run", run)
+    monkeypatch.setattr(run_gpu, "_machine", dict)
     monkeypatch.setattr(run_gpu.tempfile, "tempdir", str(tmp_path))
     fails_once = f"echo >> {tmp_path}/tries; [ $(wc -l < {tmp_path}/tries) -gt 1 ]"
-    options = ["--sglang-python", "S", "--sglang-setup", fails_once, "--without-tests", "--only", *"abce"]
+    options = ["--sglang-python", "S", "--sglang-setup", fails_once, "--only", *"abce"]
     monkeypatch.setattr(sys, "argv", ["run_gpu.py", "--output", str(tmp_path), *options])
     run_gpu.main()
-    assert ran == [("b S {weights} ''", False), ("c S {weights}", True), ("e", False)]
-    assert (tmp_path / "tries").read_text() == "\n\n" and not run_gpu.WEIGHTS.exists()
+    assert ran == ["b S", "c S", "e"] and (tmp_path / "tries").read_text() == "\n\n"
 
 
 def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
@@ -143,20 +164,21 @@ def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
     assert named == {str(path.relative_to(root)) for path in root.glob("tests/gpu/test_*.py")}
 
 
-def test_the_manual_shows_failures_outdated_passes_and_steps_that_never_ran(tmp_path, monkeypatch):
+def test_the_manual_shows_failures_commits_and_steps_that_never_ran(tmp_path, monkeypatch):
     monkeypatch.setattr(gpu_verdicts, "VERDICTS", tmp_path / "verdicts.json")
-    monkeypatch.setattr(gpu_verdicts, "product_digest", lambda: "today")
 
-    def ran(status, code="today", device="1 x H200"):
-        return dict(status=status, code=code, commit="abc1234", machine={"device": device}, result="/some/path")
+    def ran(status, commit="today", device="1 x H200"):
+        return dict(status=status, commit=commit, machine={"device": device}, result="/some/path")
 
-    gpu_verdicts.add({"engine": ran("passed", "earlier"), "node": ran("failed"), "runs": ran("passed")})
+    gpu_verdicts.add({"engine": ran("failed", "earlier"), "node": ran("failed"), "runs": ran("passed")})
     gpu_verdicts.add({"node": ran("passed"), "runs": ran("out of time"), "doctor": {"status": "not run"}})
+    gpu_verdicts.add({"engine": ran("passed")})
     with pytest.raises(ValueError, match="ran on CPU"):
         gpu_verdicts.add({"runs": ran("passed", device="CPU, 2 cores")})
     *table, never_run = gpu_verdicts.section()
     verdicts = {row.split("`")[1]: row.split(" | ")[2] for row in table if row.startswith("| `")}
-    assert verdicts == {"engine": "Passed, outdated", "node": "**Passed on retry**", "runs": "**Out of time**"}
+    assert verdicts == {"engine": "Passed", "node": "**Passed on retry**", "runs": "**Out of time**"}
+    assert all("| `today` |" in row for row in table if row.startswith("| `"))
     assert "`doctor`" in never_run and "`node`" not in never_run
     assert "/some/path" not in gpu_verdicts.VERDICTS.read_text()
 
