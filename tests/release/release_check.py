@@ -1,27 +1,27 @@
-"""Run every check that needs no GPU, and record which have passed for the present source.
+"""Run the checks that CI leaves out and that need no GPU, and record each verdict with its commit and time.
 
-    .ci/release --slime CHECKOUT --miles CHECKOUT --miles-dev CHECKOUT --nemo-rl CHECKOUT [--only PATTERN ...]
+    .ci/release CHECKOUTS                          the release tier, which takes up to three hours and precedes a tag
+    .ci/release CHECKOUTS --rotate --minutes 60    the other steps, the oldest verdict first
+    .ci/release CHECKOUTS --only PATTERN ...       steps of either tier, such as those that cover a fix
     .ci/release --status
 
-Each step records its verdict, counts and time with a hash of its command, of the code that it depends on, and of the commits
-of its frameworks. Comments, docstrings and the release's name are left out. A framework whose checkout is not given counts
-as its tested commit. A step runs again only if that hash changes, or with --again.
+A step that has a verdict for the present commit is left out unless you give --again, so an interrupted check continues.
 
-Only "passed" is a pass. A step with a skipped test is "partly skipped", and one that passes with a hash with which it has
-failed is "passed on retry". Random trials take their seed from the hash, after repeating the last seed if that has failed.
+Only "passed" is a pass. A step with a skipped test is "partly skipped", and one that passes at the commit at which it has
+failed is "passed on retry". Random trials draw a new seed, after repeating the last one if that has failed. A verdict for
+another commit of a framework than the given or tested one is "other framework".
 
-Several processes may run at once, each with its own --only and --work. The steps ci-fast, ci-e2e, slow-* and simulated-gpu-*
-use two cores each. The exit status is 0 if every chosen step has passed.
+The exit status is 1 if a step of any tier has failed, or if one of the release tier has not passed. With --only or --rotate,
+it is about the chosen steps, and --only needs a pass of each.
+
+Several processes may run at once, each with its own --only and --work. The steps slow-* and simulated-gpu-* use two cores.
 """
 
 from __future__ import annotations
 
 import argparse
-import fcntl
 import fnmatch
 import functools
-import hashlib
-import json
 import re
 import shutil
 import signal
@@ -33,20 +33,12 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
-from check_inputs import commit_of, source_files  # noqa: E402
-from release_steps import CHECKOUTS, ENVIRONMENTS, STEPS, Step  # noqa: E402
-from step_runner import ROOT, run_step, write_record  # noqa: E402
+import verdicts  # noqa: E402
+from release_steps import CHECKOUTS, ENVIRONMENTS, STEPS, Step, Tier  # noqa: E402
+from step_runner import ROOT, run_step  # noqa: E402
+from verdicts import FAILURES, Verdict, commit_of  # noqa: E402
 
-RECORD = ROOT / "benchmarks/results/release.json"
-_FAILURES = ("failed", "out of time", "passed on retry")
 _ENVIRONMENT_LIMIT_S = 1800.0
-
-
-def step_hash(step: Step, files: Mapping[str, str], commits: Mapping[str, str]) -> str:
-    """Hash the step's commands, the files that it depends on, and the commits of the frameworks that it uses."""
-    used = [f"{path} {digest}" for path, digest in files.items() if path.startswith(step.depends_on)]
-    lines = [commands_of(step), *used, *commits_of(step, commits).values()]
-    return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
 
 
 def commands_of(step: Step) -> str:
@@ -59,29 +51,25 @@ def commits_of(step: Step, commits: Mapping[str, str]) -> dict[str, str]:
     return {variable: commit for variable, commit in commits.items() if f'"${variable}"' in commands_of(step)}
 
 
-def seeds_of(step: Step, entry: Mapping[str, Any] | None, current_hash: str) -> list[int]:
-    """Return the seeds to run, in order. A seed that has failed comes first, so that no edit makes us forget it."""
-    seed = int(current_hash, 16) % 1_000_000
-    if "$SEED" in step.command and entry and entry["status"] in _FAILURES and entry.get("seed", seed) != seed:
-        return [entry["seed"], seed]
-    return [seed]
-
-
 def needs(step: Step) -> list[str]:
     """Return the environments that the step's command names, after the project's own."""
     return [name for name in ENVIRONMENTS if name == "project" or f"$ENVS/{name}/" in step.command]
 
 
-def standing(entry: Mapping[str, Any] | None, current_hash: str) -> str:
-    """Return what the record says about a step for the present source."""
-    if entry is None:
+def standing(step: Step, verdict: Verdict | None, commits: Mapping[str, str]) -> str:
+    """Return what the record says about a step, with the frameworks at `commits`."""
+    if verdict is None:
         return "not run"
-    return entry["status"] if entry["hash"] == current_hash else "outdated"
+    if verdict["status"] not in FAILURES and verdict.get("frameworks", {}) != commits_of(step, commits):
+        return "other framework"
+    return verdict["status"]
 
 
-def _line(name: str, status: str, entry: Mapping[str, Any] | None) -> str:
-    details = f"{entry['seconds']:6.0f} s  {entry['counts']}" if entry and status == entry["status"] else ""
-    return f"{name:28} {status:16} {details}".rstrip()
+def _line(step: Step, status: str, verdict: Verdict | None) -> str:
+    line = f"{step.name:22} {step.tier.value:9} {status:16}"
+    if verdict:
+        line += f" {verdict['seconds']:5.0f} s  {verdict['commit']}, {verdicts.age(verdict)}  {verdict['counts']}"
+    return line.rstrip()
 
 
 class Release:
@@ -132,26 +120,14 @@ class Release:
         return run_step(words, limit_s, self.work / f"{name}.log", self.variables | variables)
 
 
-def read_record() -> dict[str, Any]:
-    return json.loads(RECORD.read_text()) if RECORD.exists() else {}
-
-
-def add_to_record(name: str, entry: Mapping[str, Any]) -> None:
-    """Replace one step's entry. Another process may be running other steps."""
-    with open(__file__) as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        record = read_record() | {name: entry}
-        write_record(RECORD, {one.name: record[one.name] for one in STEPS if one.name in record})
-
-
 def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) -> None:
-    """Run the steps that have no verdict for the present source, and write the record after each."""
+    """Run the steps that have no verdict for the present commit, and write the record after each."""
     for number, step in enumerate(steps, 1):
-        current = step_hash(step, source_files(), release.commits)
-        recorded = read_record().get(step.name)
-        before = standing(recorded, current)
+        commit, frameworks = commit_of(ROOT), commits_of(step, release.commits)
+        before = verdicts.read().get(step.name)
+        is_repeat = before is not None and (before["commit"], before.get("frameworks", {})) == (commit, frameworks)
         progress = f"[{number}/{len(steps)}]"
-        if before not in ("not run", "outdated") and not again:
+        if is_repeat and not again and not any(one.endswith("+edited") for one in (commit, *frameworks.values())):
             continue
         if missing := release.missing_checkouts(step):
             print(f"{progress} {step.name} needs {' and '.join(missing)}", flush=True)
@@ -159,19 +135,36 @@ def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) 
         if time.monotonic() > end:
             return
         print(f"{progress} {step.name}: at most {step.minutes} min, log in {release.work}/{step.name}.log", flush=True)
-        if (found := release.run(step, seeds_of(step, recorded, current))) is None:
+        if (found := release.run(step, verdicts.seeds_after(before))) is None:
             continue
-        status = "passed on retry" if found["status"] == "passed" and before in _FAILURES else found["status"]
+        status = found["status"]
+        if status not in FAILURES and is_repeat and before and before["status"] in FAILURES:
+            status = "passed on retry"
         # Other lines than a count of tests may hold paths of this machine, so only the log has them.
         is_count = re.match(r"\d+ (passed|failed|skipped|errors?)\b", str(found["result"]))
         counts = found["result"].partition(" in ")[0] if is_count else ""
-        entry = {"status": status, "counts": counts, "seconds": found["seconds"], "hash": current}
+        verdict = dict(status=status, counts=counts, seconds=found["seconds"], commit=commit, time=verdicts.now())
         if "$SEED" in step.command:
-            entry["seed"] = found["seed"]
-        if commits := commits_of(step, release.commits):
-            entry["commits"] = commits
-        add_to_record(step.name, entry)
-        print(progress, _line(step.name, status, entry), flush=True)
+            verdict["seed"] = found["seed"]
+        if frameworks:
+            verdict["frameworks"] = frameworks
+        verdicts.add(step.name, verdict)
+        print(progress, _line(step, status, verdict), flush=True)
+
+
+def report(steps: Sequence[Step], commits: Mapping[str, str], all_must_pass: bool) -> int:
+    """Print the steps' verdicts, and return the exit status."""
+    record, blocking = verdicts.read(), []
+    for step in steps:
+        status = standing(step, record.get(step.name), commits)
+        print(_line(step, status, record.get(step.name)))
+        if verdicts.blocks_a_release(step, status) or (all_must_pass and status != "passed"):
+            blocking.append(step.name)
+    for tier in Tier:
+        if times := [record[step.name]["seconds"] for step in steps if step.tier is tier and step.name in record]:
+            print(f"These {len(times)} verdicts of the {tier.value} tier took {sum(times) / 3600:.2f} hours.")
+    print(f"These steps still have to pass: {', '.join(blocking)}." if blocking else "None of them blocks a release.")
+    return int(bool(blocking))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -180,8 +173,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         meaning = f"a git checkout of {framework.package}, normally at {framework.tested}"
         parser.add_argument(framework.option, dest=variable, type=Path, metavar="CHECKOUT", help=meaning)
     parser.add_argument("--status", action="store_true", help="only read the record")
-    parser.add_argument("--only", nargs="+", default=["*"], metavar="PATTERN", help="steps by name, such as 'slime-*'")
-    parser.add_argument("--again", action="store_true", help="run the chosen steps although they have a verdict")
+    chosen = parser.add_mutually_exclusive_group()
+    chosen.add_argument("--only", nargs="+", default=[], metavar="PATTERN", help="steps by name, such as 'slime-*'")
+    chosen.add_argument("--rotate", action="store_true", help="the steps outside the release tier, the oldest first")
+    parser.add_argument("--again", action="store_true", help="run the chosen steps although they have a verdict here")
     parser.add_argument("--minutes", type=float, default=float("inf"), help="begin no step after this time")
     parser.add_argument("--work", type=Path, default=ROOT / "runs/release", help="for environments, logs and output")
     args = parser.parse_args(argv)
@@ -192,22 +187,23 @@ def main(argv: Sequence[str] | None = None) -> int:
     commits = {variable: framework.tested for variable, framework in CHECKOUTS.items()}
     for variable, (option, package, tested) in CHECKOUTS.items():
         if path := checkouts[variable]:
-            commits[variable] = commit_of(path, package)
-            if not commits[variable]:
+            commits[variable] = commit_of(path)
+            if not commits[variable] or not (path / package).is_dir():
                 parser.error(f"{option} {path} is no git checkout of {package}; clone it, and check out {tested}")
 
-    steps = [step for step in STEPS if any(fnmatch.fnmatch(step.name, pattern) for pattern in args.only)]
+    if args.only:
+        shown = steps = [step for step in STEPS if any(fnmatch.fnmatch(step.name, one) for one in args.only)]
+    elif args.rotate:
+        shown = steps = verdicts.oldest_first([step for step in STEPS if step.tier is Tier.ROTATION], verdicts.read())
+    else:
+        shown, steps = list(STEPS), [step for step in STEPS if step.tier is Tier.RELEASE]
     if not args.status:
+        if not commit_of(ROOT):
+            parser.error(f"{ROOT} is no git checkout, so a verdict would have no commit; run this in a clone")
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM also stops the running step.
         end = time.monotonic() + args.minutes * 60
         run_steps(Release(args.work.resolve(), checkouts, commits), steps, args.again, end)
-    files, record = source_files(), read_record()
-    verdicts = {step.name: standing(record.get(step.name), step_hash(step, files, commits)) for step in steps}
-    for name, status in verdicts.items():
-        print(_line(name, status, record.get(name)))
-    passed = sum(status == "passed" for status in verdicts.values())
-    print(f"{passed} of {len(steps)} steps have passed for the present source.")
-    return int(passed < len(steps))
+    return report(shown, commits, all_must_pass=bool(args.only))
 
 
 if __name__ == "__main__":

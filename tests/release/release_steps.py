@@ -1,13 +1,21 @@
-"""The steps of `.ci/release`, the quickest signals first.
+"""The steps of `.ci/release`, in two tiers. CI is the third, and `.ci/run` has its steps.
 
-A command is bash, and runs in the repository's root. `$OUT` is its empty output folder, `$SEED` follows from its hash, and
+A command is bash, and runs in the repository's root. `$OUT` is its empty output folder, `$SEED` is drawn for it, and
 `$ENVS/NAME/` is an entry of `ENVIRONMENTS`, which is built before the first step that names it.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from enum import Enum
 from typing import NamedTuple
+
+
+class Tier(Enum):
+    #: It runs before a tag, and takes at most three hours on two quiet cores.
+    RELEASE = "release"
+    #: It runs when there is time, the oldest verdict first.
+    ROTATION = "rotation"
 
 
 class Framework(NamedTuple):
@@ -42,26 +50,23 @@ ENVIRONMENTS = {
     **{name: f'{_RUN} tests/clients/make_env.sh {name} "$ENVS/{name}"' for name in _CLIENTS},
 }
 
-_SOURCE = ("plugins/", "trainer_hooks/", "pyproject.toml")
-_SUPPORT: tuple[str, ...] = (*_SOURCE, "tests/fast/support/", "tests/fast/conftest.py", "tests/simulated_gpu/")
-_SUPPORT += ("benchmarks/", "docs/recipes/")
-_FAST = (*_SUPPORT, "tests/fast/")
-_GPU = (*_SUPPORT, "tests/gpu/")
 #: The folders of tests/fast whose slow tests are a step of their own, so that an interruption or a fix repeats less.
 _SLOW = ("cells", "engine", "simulated_gpu", "trainer")
-_HOSTS: tuple[str, ...] = (*_SOURCE, "tests/hosts/", "tests/fast/compat/", "tests/fast/support/", "benchmarks/ahead/")
-_HOSTS += ("docs/recipes/", "docs/reference/")
-_BENCHMARKS = (*_SOURCE, "benchmarks/", "tests/fast/support/", "tests/hosts/support/")
+#: CI skips these tests on a machine without Chromium, namespaces or IPv6.
+_NEED_THE_MACHINE = """tests/fast/observability/test_dashboard.py tests/fast/distributed/test_addresses.py \
+    tests/fast/distributed/test_ports.py tests/fast/trainer/test_full_disk.py \
+    tests/fast/http_api/test_http_server.py::test_the_server_listens_on_ipv6_too"""
+_INSTALL = "tests/fast/tooling/test_install.py"
 
 
 @dataclass(frozen=True)
 class Step:
-    """One check, with its time limit. `depends_on` has the beginnings of the paths that can change its verdict."""
+    """One check, with its time limit."""
 
     name: str
     minutes: int
-    depends_on: tuple[str, ...]
     command: str
+    tier: Tier = Tier.ROTATION
 
 
 def _hosts(environment: str, tests: str) -> str:
@@ -81,85 +86,59 @@ def _benchmarks(*commands: str) -> str:
     return "\n".join(f"{_RUN} python benchmarks/{command}" for command in commands)
 
 
-def _installed(requirement: str) -> str:
-    """Install outside the checkout, where its pins do not apply, and train and audit three rollouts there."""
-    return f"""
-        repository=$PWD place=$(mktemp -d) && trap 'rm -r "$place"' EXIT && cd "$place"
-        {_UV} venv -q --python 3.12 env && {_UV} pip install -q --python env/bin/python {requirement}
-        env/bin/python -m trainer_hooks.trainer --num-rollout 3 --warmup-steps 2 --output-dir "$OUT/run"
-        env/bin/python -m trainer_hooks.audit "$OUT/run/events.jsonl"
-    """
-
-
 _SLIME = '--host-root "$SLIME_ROOT" --host-python "$ENVS/slime/bin/python"'
+_SGLANG = '--sglang-python "$ENVS/slime/bin/python"'
 _CHAOS = f'{_RUN} python -m trainer_hooks.chaos --seed "$SEED" --keep "$OUT"'
 _TO_FILE = '--output "$OUT/result.json"'
 _SMALL_LOG = "--rollouts 20 --samples 256 --cells 4"
 _SHORT_RECIPE = '--num-rollout 1 --output-dir "$OUT/run"'
+#: The quickest signals come first.
+_BEFORE_A_TAG = (
+    Step("machine", 15, f"{_RUN} pytest {_NEED_THE_MACHINE}"),
+    Step("install", 30, f"{_RUN} pytest {_INSTALL} -m slow -k 'installed_package and wheel'"),
+    Step("stalls", 15, _benchmarks(f"bench_stalls.py --hangs 1 --slow 200 {_TO_FILE}")),
+    Step("schedules", 15, _benchmarks('simulate.py --schedules 2000 --first-seed "$SEED"')),
+    Step("slime-te", 30, _hosts("slime", "tests/hosts --transformer-engine")),
+    Step("miles-lora", 40, _hosts("miles-lora", "tests/hosts/lora --transformer-engine -m slow")),
+    Step("chaos-slime", 30, f"{_CHAOS} --host slime {_SLIME} --random 4"),
+    Step("miles", 60, _hosts("miles", "tests/hosts")),
+    Step("slime-only", 90, _hosts("slime", "tests/hosts/slime_only")),
+    Step("slime-shared", 80, _hosts("slime", "tests/hosts --ignore tests/hosts/slime_only")),
+)
 STEPS = (
-    Step("ci-lint", 10, ("",), ".ci/run lint"),
-    Step("ci-fast", 20, ("",), ".ci/run fast"),
-    Step("ci-e2e", 60, (*_FAST, ".ci/run", "install.py"), ".ci/run e2e"),
-    Step("ci-simulator", 10, (*_GPU, ".ci/run"), ".ci/run simulator"),
-    Step("ci-simulated-gpu", 20, (*_GPU, ".ci/run"), ".ci/run simulated-gpu"),
-    Step("ci-megatron", 10, (*_FAST, ".ci/run", "tests/with_megatron.sh"), ".ci/run megatron"),
-    Step("ci-miles-rl", 30, (*_HOSTS, ".ci/run"), ".ci/run miles-rl"),
-    Step("ci-miles-rl-te", 15, (*_HOSTS, ".ci/run"), ".ci/run miles-rl-te"),
-    Step(
-        "install-wheel",
-        20,
-        _SOURCE,
-        f'{_UV} build -q --wheel --out-dir "$OUT"' + _installed('"$OUT"/*.whl'),
-    ),
-    Step("install-git", 20, _SOURCE, _installed('"git+file://$repository"')),
-    Step("slime-shared", 80, _HOSTS, _hosts("slime", "tests/hosts --ignore tests/hosts/slime_only")),
-    Step("slime-only", 90, (*_HOSTS, "tests/simulated_gpu/"), _hosts("slime", "tests/hosts/slime_only")),
-    Step("slime-slow", 40, (*_HOSTS, "docs/trial.md"), _hosts("slime", "tests/hosts -m slow")),
-    Step("slime-te", 30, _HOSTS, _hosts("slime", "tests/hosts --transformer-engine")),
-    Step("slime-0.20", 30, _HOSTS, _hosts("slime-0.20", "tests/hosts/test_cells.py")),
-    Step("slime-0.20-te", 20, _HOSTS, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
-    Step("miles", 60, _HOSTS, _hosts("miles", "tests/hosts")),
-    Step("miles-lora", 40, _HOSTS, _hosts("miles-lora", "tests/hosts/lora --transformer-engine -m slow")),
-    Step("miles-dev", 60, _HOSTS, _hosts("miles-dev", "tests/hosts")),
-    *(Step(f"{name}-slow", 40, _HOSTS, _hosts(name, "tests/hosts -m slow")) for name in _MILES),
+    *(replace(step, tier=Tier.RELEASE) for step in _BEFORE_A_TAG),
+    Step("slime-slow", 40, _hosts("slime", "tests/hosts -m slow")),
+    Step("slime-0.20", 30, _hosts("slime-0.20", "tests/hosts/test_cells.py")),
+    Step("slime-0.20-te", 20, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
+    Step("miles-dev", 60, _hosts("miles-dev", "tests/hosts")),
+    *(Step(f"{name}-slow", 40, _hosts(name, "tests/hosts -m slow")) for name in _MILES),
     Step(
         "clients",
         30,
-        (*_SOURCE, "tests/clients/", "tests/fast/support/"),
         " ".join(f'{name.upper().replace("-", "_")}_PYTHON="$ENVS/{name}/bin/python"' for name in _CLIENTS)
         + f' NEMO_RL="$NEMO_RL" {_RUN} pytest tests/clients',
     ),
-    *(Step(f"slow-{name}", 60, (*_SUPPORT, f"tests/fast/{name}/"), _slow(f"tests/fast/{name}")) for name in _SLOW),
-    Step("slow-others", 60, _FAST, _slow("tests/fast" + "".join(f" --ignore tests/fast/{name}" for name in _SLOW))),
-    *(
-        Step(f"simulated-gpu-{initials}", 60, _GPU, _simulated_gpu(initials))
-        for initials in ("a-d", "e-f", "g-r", "s-z")
-    ),
-    Step("schedules", 15, _BENCHMARKS, _benchmarks('simulate.py --schedules 2000 --first-seed "$SEED"')),
-    Step("stalls", 15, _BENCHMARKS, _benchmarks(f"bench_stalls.py --hangs 1 --slow 200 {_TO_FILE}")),
+    *(Step(f"slow-{name}", 60, _slow(f"tests/fast/{name}")) for name in _SLOW),
+    Step("slow-others", 60, _slow("tests/fast" + "".join(f" --ignore tests/fast/{name}" for name in _SLOW))),
+    *(Step(f"simulated-gpu-{initials}", 60, _simulated_gpu(initials)) for initials in ("a-d", "e-f", "g-r", "s-z")),
     Step(
         "differential",
         30,
-        (*_BENCHMARKS, "tests/hosts/differential/"),
         _benchmarks(
             'bench_differential.py --slime "$ENVS/slime/bin/python" --miles "$ENVS/miles-rl/bin/python" '
             f'--first-seed "$SEED" --seconds 300 {_TO_FILE}'
         ),
     ),
-    Step("chaos", 30, _SOURCE, f"{_CHAOS} --quick"),
-    Step("chaos-slime", 30, _SOURCE, f"{_CHAOS} --host slime {_SLIME} --random 4"),
     # These are the quick forms of the benchmarks that also run on a GPU.
-    Step("benchmarks-gpu", 30, _BENCHMARKS, _benchmarks('run_gpu.py --quick --without-tests --output "$OUT"')),
+    Step("benchmarks-gpu", 30, _benchmarks(f'run_gpu.py --quick --without-tests {_SGLANG} --output "$OUT"')),
     Step(
         "benchmarks-drafts",
         10,
-        (*_BENCHMARKS, "tests/simulated_gpu/"),
         f"SIMULATED_CUDA_DRY=1 {_RUN} tests/simulated_gpu/run python benchmarks/bench_draft_cost.py {_TO_FILE}",
     ),
     Step(
         "benchmarks-server",
         20,
-        _BENCHMARKS,
         _benchmarks(
             f"bench_agents.py --parts drawn --workloads 2 --crowded 0 {_TO_FILE}",
             'bench_compare_client.py --quick --output "$OUT/client.json"',
@@ -174,7 +153,6 @@ STEPS = (
     Step(
         "benchmarks-trainer",
         15,
-        _BENCHMARKS,
         _benchmarks(
             f"bench_audit.py {_SMALL_LOG}",
             f"bench_dashboard.py {_SMALL_LOG}",
@@ -185,7 +163,6 @@ STEPS = (
     Step(
         "benchmarks-slime",
         40,
-        _BENCHMARKS,
         _benchmarks(
             f'bench_ahead.py {_SLIME} --runs model --output "$OUT/ahead.json"',
             f"bench_goodput.py {_SLIME} --runs separate separate_fault_free --minutes 2 {_TO_FILE}",
@@ -196,14 +173,12 @@ STEPS = (
     Step(
         "benchmarks-compare",
         40,
-        (*_BENCHMARKS, "docs/recipes/"),
         'SLIME_ROOT="$SLIME_ROOT" SLIME_PYTHON="$ENVS/slime/bin/python" ' + _benchmarks(f"bench_compare.py {_TO_FILE}"),
     ),
     Step(
         "recipe-sums",
         20,
-        (*_SOURCE, "docs/recipes/"),
         f"{_RUN} --with reasoning-gym python docs/recipes/sums.py {_SHORT_RECIPE}",
     ),
-    Step("recipe-sums-ppo", 20, (*_SOURCE, "docs/recipes/"), f"{_RUN} python docs/recipes/sums_ppo.py {_SHORT_RECIPE}"),
+    Step("recipe-sums-ppo", 20, f"{_RUN} python docs/recipes/sums_ppo.py {_SHORT_RECIPE}"),
 )
