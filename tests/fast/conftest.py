@@ -20,7 +20,7 @@ pytest.register_assert_rewrite(*(path.stem for path in (Path(__file__).parent / 
 import httpx
 from dist_utils import RankPool
 from hypothesis import HealthCheck, settings
-from tiny_models import FAMILIES, MIXTURES, OTHERS, make_model
+from tiny_models import Checkpoints
 
 # By default, Hypothesis fails an example after 200 ms and httpx a request after 5 s. A busy machine exceeds both.
 settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -60,8 +60,7 @@ def _leave_out_long_tests(config: pytest.Config, items: list[pytest.Item]) -> No
 @pytest.fixture(scope="session")
 def checkpoints(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """A tiny Hugging Face checkpoint of each family; qwen3-tied has one matrix for embedding and output."""
-    root = tmp_path_factory.mktemp("checkpoints")
-    return {family: make_model(family, root / family) for family in {*FAMILIES, *MIXTURES, *OTHERS}}
+    return Checkpoints(tmp_path_factory.mktemp("checkpoints"))
 
 
 @pytest.fixture(scope="session")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -173,6 +176,23 @@ def make_model(
         vary_nemotron(model)
     model.save_pretrained(directory)
     return directory
+
+
+class Checkpoints(dict):
+    """The directory of each family's model. One is written at its first use, unnoticed by the test that asks for it."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+
+    def __missing__(self, family: str) -> Path:
+        import torch
+
+        if family not in (*FAMILIES, *MIXTURES, *OTHERS):
+            raise KeyError(family)
+        quiet = contextlib.redirect_stderr(io.StringIO())
+        with quiet, warnings.catch_warnings(action="ignore"), torch.random.fork_rng(devices=[]):
+            self[family] = make_model(family, self._root / family)
+        return self[family]
 
 
 def vary_nemotron(model: Any) -> None:
