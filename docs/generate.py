@@ -1,4 +1,4 @@
-"""Regenerate the tables of options, rejected options, patches and runs on a GPU: `python docs/generate.py`."""
+"""Regenerate the tables of options, rejected options, patches, metrics and runs on a GPU: `python docs/generate.py`."""
 
 from __future__ import annotations
 
@@ -57,6 +57,15 @@ def rejected_options() -> Iterator[str]:
             for rule in RULES.get((feature, framework), ()):
                 allowed = ", ".join(f"`{value}`" for value in rule.allowed)
                 yield _row(f"`{rule.flag}`", framework.replace("miles", "Miles") or "Both", allowed, rule.remedy)
+
+
+def metrics() -> Iterator[str]:
+    """Yield the lines of the table of a server's Prometheus series."""
+    from megatron_rollout.http.metrics import all_series
+
+    yield "\n| Series | Type | Description |\n| --- | --- | --- |"
+    for kind, name, description, labels in sorted(all_series(), key=lambda series: series[1]):
+        yield _row(f"`{name}{{{', '.join(labels)}}}`" if labels else f"`{name}`", kind.capitalize(), f"{description}.")
 
 
 def inventory() -> dict[Path, list[tuple[str, str, str]]]:
@@ -177,7 +186,8 @@ def _row(*cells: str) -> str:
 
 def pages() -> dict[Path, str]:
     """Return the up-to-date text of each generated page."""
-    generated = {DOCS / f"reference/{lines.__name__}.md": lines() for lines in (options, rejected_options, patches)}
+    tables = options, rejected_options, patches, metrics
+    generated = {DOCS / f"reference/{lines.__name__}.md": lines() for lines in tables}
     generated[DOCS / "compatibility.md"] = gpu_runs()
     return {
         path: path.read_text().partition(MARKER)[0] + MARKER + "\n".join(lines) + "\n"

@@ -30,6 +30,7 @@ from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.context import PagedContext
 from megatron_rollout.engine.cache.prefix_cache import extend_hashes
 from megatron_rollout.engine.conversations import HoldRule, Turns
+from megatron_rollout.engine.counters import Counters
 from megatron_rollout.engine.images import cache_tokens
 from megatron_rollout.engine.megatron_checks import check_admission, check_allocator, check_names
 from megatron_rollout.engine.sample import Sample
@@ -71,13 +72,12 @@ class Scheduler(DynamicInferenceEngine):
         on_preempt: Called with a sample that has just lost its blocks, before they can be overwritten.
         max_hold_steps, max_hold_seconds: For how long a turn may be held. With 0 steps, none is.
         costs: What the parts of a step cost, by which it is decided whether holding pays.
+        counters: The engine's record, in which it counts prefills, preemptions and held turns.
 
     Attributes:
         now: The time in seconds. The caller advances it, alike on all ranks.
         samples: The waiting and running samples, by their ids in megatron-core.
-        preemptions: How many samples were preempted for lack of memory.
         free_blocks: The KV blocks that no request holds, as a plain number that other threads may read.
-        prefill_counts: The prefilled tokens so far, and the requests that the latest step held back.
     """
 
     context: PagedContext
@@ -91,17 +91,17 @@ class Scheduler(DynamicInferenceEngine):
         max_hold_steps: int = 0,
         max_hold_seconds: float = math.inf,
         costs: StepCosts | None = None,
+        counters: Counters | None = None,
     ) -> None:
         super().__init__(TextGenerationController(GPTInferenceWrapper(model, context), tokenizer=None), context)
         self._loop = _NoEventLoop()
         self.samples: dict[int, Sample] = {}
         self.now = 0.0
-        self.preemptions = 0
+        self._counters = counters or Counters()
         self._count_free_blocks()
         self._on_preempt = on_preempt
         self._ids = itertools.count()
         self._had_images = False
-        self.prefill_counts = PrefillCounts()
         self._turns = Turns(context.block_size_tokens)
         capacity = context.kv_block_allocator.pool_size * context.block_size_tokens
         self._rule = HoldRule(self._turns, costs or StepCosts(), cache_tokens=capacity, max_ends=context.max_ends)
@@ -109,12 +109,21 @@ class Scheduler(DynamicInferenceEngine):
         self._max_hold_seconds = max_hold_seconds
         #: A heap of the first arrival and the id of each sample that has been held.
         self._held: list[tuple[tuple[int, float], int]] = []
-        self._returned_turns = self._overdue_turns = 0
         #: What stopped admission in this step: a sample that has lost its context while it waited, or the leases.
         self._evicted: Sample | None = None
         self._holding = False
         check_allocator(context)
         check_admission(self)
+
+    @property
+    def preemptions(self) -> int:
+        """How many samples were preempted for lack of memory."""
+        return self._counters.preemptions
+
+    @property
+    def prefill_counts(self) -> PrefillCounts:
+        """The prefilled tokens so far, and the requests that the latest step held back."""
+        return self._counters.prefill
 
     def add(self, sample: Sample) -> None:
         """Queue a new sample. A short one passes long ones that came just before it, so health checks do not starve."""
@@ -126,7 +135,7 @@ class Scheduler(DynamicInferenceEngine):
             hashes = sample.hashes[: sample.reusable_tokens // self.context.block_size_tokens]
             sample.continuation = self._turns.recognize(prompt, hashes, (arrival, self.now))
         if sample.continuation:
-            self._returned_turns += 1
+            self._counters.returned_turns += 1
             self._rule.note_return(sample.continuation, len(self.samples))
             arrival = sample.continuation.next_arrival[0] if self._holds_back else arrival  # A retry keeps its place.
             sample.known_blocks = sample.continuation.blocks
@@ -197,7 +206,7 @@ class Scheduler(DynamicInferenceEngine):
             if request_id in self.samples and request_id not in self.context.slots:
                 self._move(self.samples[request_id], _READY)
                 if self._holds_back:
-                    self._overdue_turns += 1
+                    self._counters.overdue_turns += 1
 
     def _hash_blocks(self, sample: Sample) -> None:
         extend_hashes(sample.hashes, cache_tokens(sample.tokens, sample.request.images), self.context.block_size_tokens)
@@ -209,7 +218,7 @@ class Scheduler(DynamicInferenceEngine):
         self.remove([self.samples[int(context.request_ids[row])] for row in ending])
         while not context.can_decode(self.free_blocks):
             self.preempt([min(self.resident, key=self._redo_cost)])
-            self.preemptions += 1
+            self._counters.preemptions += 1
         context.prepare_requests()
         self._release_held()
         self._holding = False
@@ -221,15 +230,11 @@ class Scheduler(DynamicInferenceEngine):
         batch = context.take_batch()
         self._turns.work += self._work(batch)
         samples = [self.samples[request_id] for request_id in context.running]
-        repeated = sum(map(self._note_prefill, samples[batch.decoding :]))
-        self.prefill_counts = PrefillCounts(
-            tokens=self.prefill_counts.tokens + int(batch.counts[batch.decoding :].sum()),
-            repeated_tokens=self.prefill_counts.repeated_tokens + repeated,
-            held_requests=len(self.waiting_request_ids) if self._holding else 0,
-            returned_turns=self._returned_turns,
-            overdue_turns=self._overdue_turns,
-            episodes_that_fit=self._rule.episodes_that_fit,
-        )
+        counters = self._counters
+        counters.prefill_tokens += int(batch.counts[batch.decoding :].sum())
+        counters.repeated_prefill_tokens += sum(map(self._note_prefill, samples[batch.decoding :]))
+        counters.held_requests = len(self.waiting_request_ids) if self._holding else 0
+        counters.episodes_that_fit = self._rule.episodes_that_fit
         if self._had_images:
             chunked = [self.samples[context.chunked_prefill_request_id]] if batch.sampling < len(batch.slots) else []
             batch.position_offsets = [sample.position_offset for sample in samples[: batch.decoding]]

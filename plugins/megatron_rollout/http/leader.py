@@ -7,10 +7,11 @@ import math
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from megatron_rollout.engine.counters import Counters
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.http.top_logprobs import with_unpacked_tops
 from megatron_rollout.types import (
@@ -41,7 +42,7 @@ class EngineStatus:
         generated_tokens, prompt_tokens: Totals since the start.
         adapter: The name of the loaded LoRA adapter.
         stepped_at: The `time.monotonic()` of the last engine step.
-        sampled_tokens: Like `generated_tokens`, but with those of unfinished requests.
+        counters: All that the engine counts. `generated_tokens`, `drafts` and `prefill` are parts of it.
     """
 
     state: str
@@ -58,7 +59,7 @@ class EngineStatus:
     drafts: DraftCounts = DraftCounts()
     stepped_at: float = -math.inf
     prefill: PrefillCounts = PrefillCounts()
-    sampled_tokens: int = 0
+    counters: Counters = field(default_factory=Counters)
 
     @property
     def kv_usage(self) -> float:
@@ -154,6 +155,7 @@ class LeaderClient:
         state, reason = self._state()
         running, used, capacity = engine.occupancy
         running = min(outstanding, running)
+        counters = replace(engine.counters)  # The step loop goes on counting in the original.
         return EngineStatus(
             state=state,
             reason=reason,
@@ -161,15 +163,15 @@ class LeaderClient:
             running_requests=running,
             waiting_requests=outstanding - running,
             outstanding_tokens=self._outstanding_tokens,
-            generated_tokens=engine.tokens_generated,
+            generated_tokens=counters.generated_tokens,
             prompt_tokens=self._prompt_tokens,
             used_tokens=0 if engine.suspended else used,
             kv_capacity_tokens=capacity,
             adapter=self._rollout.adapter.name,
-            drafts=engine.draft_counts,
+            drafts=counters.drafts,
             stepped_at=self._loop.stepped_at,
-            prefill=engine.prefill_counts,
-            sampled_tokens=engine.tokens_sampled,
+            prefill=counters.prefill,
+            counters=counters,
         )
 
     def _state(self) -> tuple[str, str]:

@@ -1,9 +1,11 @@
-"""`/metrics`: our own Prometheus series, and those of SGLang that dashboards read."""
+"""`/metrics`: our own Prometheus series, and those of SGLang that dashboards read. The manual lists these tables."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from operator import attrgetter
+from typing import NamedTuple
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -11,6 +13,7 @@ from prometheus_client.registry import Collector
 from starlette.requests import Request
 from starlette.responses import Response
 
+from megatron_rollout.engine.counters import Counters
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.leader import EngineStatus
 from megatron_rollout.types import GenerationOutput
@@ -21,6 +24,97 @@ _TOKEN_BUCKETS_S = (0.002, 0.005, 0.01, 0.015, 0.02, 0.03, 0.05, 0.1, 0.2, 0.5, 
 _THROUGHPUT_S = 1.0
 
 
+class _Scrape(NamedTuple):
+    """The state of the server from which one reply is read."""
+
+    status: EngineStatus
+    frontend: Frontend
+    throughput: float
+    hit_rate: float
+
+    @property
+    def version(self) -> int:
+        return -1 if self.status.weight_version is None else self.status.weight_version
+
+    @property
+    def queued(self) -> int:
+        return self.status.waiting_requests + self.frontend.in_flight.arriving
+
+    @property
+    def held(self) -> int:
+        return min(self.status.counters.held_requests, self.status.waiting_requests)  # An abort may have ended them.
+
+    @property
+    def draft_tokens(self) -> int:
+        return self.frontend.client.spec.engine.draft_tokens
+
+
+#: A series' name, its description and how to read it. It is a counter if its name ends in "_total", and else a gauge.
+_Series = tuple[str, str, Callable[[_Scrape], float]]
+
+_OURS: list[_Series] = [
+    ("serving", "1 if the cell takes requests", lambda s: not s.status.reason),
+    ("weight_version", "Version of the weights, -1 before any", lambda s: s.version),
+    ("running_requests", "Samples in the engine's batch", lambda s: s.status.running_requests),
+    ("waiting_requests", "Samples queued", lambda s: s.queued),
+    ("held_requests", "Queued samples that wait so that conversations stay cached", lambda s: s.held),
+    ("outstanding_tokens", "Tokens that samples in flight may still need", lambda s: s.status.outstanding_tokens),
+    ("kv_usage_ratio", "Share of the KV cache in use", lambda s: s.status.kv_usage),
+    ("http_samples_in_flight", "Samples of HTTP calls in flight", lambda s: s.frontend.samples_in_flight),
+    ("generated_tokens_total", "Tokens sampled", lambda s: s.status.generated_tokens),
+    ("prompt_tokens_total", "Tokens of prompts processed", lambda s: s.status.prompt_tokens),
+    *((f"{name}_total", text, attrgetter(f"status.counters.{name}")) for name, text in Counters.descriptions().items()),
+    ("sample_tokens_total", "Tokens of finished samples", lambda s: s.frontend.finished_tokens),
+    ("http_disconnects_total", "Calls aborted because their client disconnected", lambda s: s.frontend.disconnects),
+]
+_SGLANGS: list[_Series] = [
+    ("num_running_reqs", "Samples in the engine's batch", lambda s: s.status.running_requests),
+    ("num_queue_reqs", "Samples queued", lambda s: s.queued),
+    ("gen_throughput", "Tokens sampled per second since the last scrape", lambda s: s.throughput),
+    ("token_usage", "Share of the KV cache in use", lambda s: s.status.kv_usage),
+    ("cache_hit_rate", "Share of all prompt tokens that were cached", lambda s: s.hit_rate),
+    ("prompt_tokens_total", "Tokens of prompts processed", lambda s: s.status.prompt_tokens),
+    ("generation_tokens_total", "Tokens of finished samples", lambda s: s.frontend.finished_tokens),
+    ("num_requests_total", "Samples finished", lambda s: s.frontend.finished.total()),
+    ("num_aborted_requests_total", "Samples aborted", lambda s: s.frontend.finished["abort"]),
+]
+_DRAFTS: list[_Series] = [
+    ("accept_length", "Tokens per decode step, over all finished samples", lambda s: s.status.drafts.tokens_per_step),
+    ("accept_rate", "Share of draft tokens accepted, over all finished samples", lambda s: s.status.drafts.accept_rate),
+    ("num_steps", "Most draft tokens per step", lambda s: s.draft_tokens),
+    ("num_draft_tokens", "Most verified tokens per step", lambda s: s.draft_tokens + 1),
+    ("verify_calls_total", "Decode steps of finished samples", lambda s: s.status.drafts.steps),
+]
+#: The tables by the prefix of their names.
+_TABLES = {"megatron_rollout_": _OURS, "sglang:": _SGLANGS, "sglang:spec_": _DRAFTS}
+#: The series with labels: name, description and labels.
+_SAMPLES = "megatron_rollout_samples_total", "Samples finished", ("finish_reason",)
+_REQUESTS = "megatron_rollout_http_requests_total", "HTTP requests handled", ("route", "status")
+_SECONDS = (
+    "megatron_rollout_http_request_seconds",
+    "Seconds until the response starts, or until a stream's first event",
+    ("route",),
+)
+#: The histograms `sglang:NAME_seconds`.
+_LATENCIES = (
+    ("e2e_request_latency", "Seconds from a call's arrival to a sample's end", _BUCKETS_S),
+    ("time_to_first_token", "Seconds from a call's arrival to a sample's first token", _BUCKETS_S),
+    ("time_per_output_token", "Mean seconds between two tokens of a sample", _TOKEN_BUCKETS_S),
+    ("inter_token_latency", "The same as time_per_output_token", _TOKEN_BUCKETS_S),
+)
+
+
+def all_series() -> list[tuple[str, str, str, tuple[str, ...]]]:
+    """Return the type, name, description and labels of every series."""
+    found: list[tuple[str, str, str, tuple[str, ...]]] = [
+        ("counter" if name.endswith("_total") else "gauge", prefix + name, text, ())
+        for prefix, table in _TABLES.items()
+        for name, text, _ in table
+    ]
+    found += [("counter", *_SAMPLES), ("counter", *_REQUESTS), ("histogram", *_SECONDS)]
+    return found + [("histogram", f"sglang:{name}_seconds", text, ()) for name, text, _ in _LATENCIES]
+
+
 class Metrics(Collector):
     """Serves `/metrics` from a separate registry, because several apps may run in one process."""
 
@@ -28,24 +122,11 @@ class Metrics(Collector):
         self._frontend = frontend
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
-        self.requests = Counter(
-            "megatron_rollout_http_requests", "HTTP requests handled", ["route", "status"], registry=self._registry
-        )
-        self.seconds = Histogram(
-            "megatron_rollout_http_request_seconds",
-            "Seconds until the response starts, or until a stream's first event",
-            ["route"],
-            buckets=_BUCKETS_S,
-            registry=self._registry,
-        )
+        self.requests = Counter(*_REQUESTS, registry=self._registry)
+        self.seconds = Histogram(*_SECONDS, buckets=_BUCKETS_S, registry=self._registry)
         self._latencies = {
             name: Histogram(f"sglang:{name}_seconds", text, buckets=buckets, registry=self._registry)
-            for name, text, buckets in (
-                ("e2e_request_latency", "Seconds from a call's arrival to a sample's end", _BUCKETS_S),
-                ("time_to_first_token", "Seconds from a call's arrival to a sample's first token", _BUCKETS_S),
-                ("time_per_output_token", "Mean seconds between two tokens of a sample", _TOKEN_BUCKETS_S),
-                ("inter_token_latency", "The same as time_per_output_token", _TOKEN_BUCKETS_S),
-            )
+            for name, text, buckets in _LATENCIES
         }
         self._prompt_tokens = self._cached_tokens = 0
         self._scraped, self._throughput = (time.monotonic(), 0), 0.0
@@ -66,66 +147,24 @@ class Metrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the engine's current gauges and counters."""
-        frontend, status = self._frontend, self._frontend.client.status()
-        version = -1 if status.weight_version is None else status.weight_version
-        held = min(status.prefill.held_requests, status.waiting_requests)  # An abort may have ended them since.
-        for name, text, value in (
-            ("serving", "1 if the cell takes requests", not status.reason),
-            ("weight_version", "Version of the weights, -1 before any", version),
-            ("running_requests", "Samples in the engine's batch", status.running_requests),
-            ("waiting_requests", "Samples queued", status.waiting_requests + frontend.in_flight.arriving),
-            ("held_requests", "Queued samples that wait so that conversations stay cached", held),
-            ("outstanding_tokens", "Tokens that samples in flight may still need", status.outstanding_tokens),
-            ("kv_usage_ratio", "Share of the KV cache in use", status.kv_usage),
-            ("http_samples_in_flight", "Samples of HTTP calls in flight", frontend.samples_in_flight),
-        ):
-            yield GaugeMetricFamily(f"megatron_rollout_{name}", text, value=float(value))
-        for name, text, value in (
-            ("generated_tokens", "Tokens sampled", status.generated_tokens),
-            ("prompt_tokens", "Tokens of prompts processed", status.prompt_tokens),
-            ("prefill_tokens", "Tokens prefilled, without those from the prefix cache", status.prefill.tokens),
-            ("repeated_prefill_tokens", "Prefilled tokens that were computed before", status.prefill.repeated_tokens),
-            ("sample_tokens", "Tokens of finished samples", frontend.finished_tokens),
-            ("http_disconnects", "Calls aborted because their client disconnected", frontend.disconnects),
-        ):
-            yield CounterMetricFamily(f"megatron_rollout_{name}", text, value=float(value))
-        samples = CounterMetricFamily("megatron_rollout_samples", "Samples finished", labels=["finish_reason"])
-        for reason, count in frontend.finished.items():
+        status = self._frontend.client.status()
+        self._measure_throughput(status.counters.sampled_tokens)
+        scrape = _Scrape(status, self._frontend, self._throughput, self._cached_tokens / max(1, self._prompt_tokens))
+        for prefix, table in _TABLES.items():
+            if table is _DRAFTS and not scrape.draft_tokens:
+                continue
+            for name, text, read in table:
+                family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+                yield family(prefix + name, text, value=float(read(scrape)))
+        name, text, labels = _SAMPLES
+        samples = CounterMetricFamily(name, text, labels=labels)
+        for reason, count in self._frontend.finished.items():
             samples.add_metric([reason], count)
         yield samples
-        yield from self._sglang_series(status)
 
-    def _sglang_series(self, status: EngineStatus) -> Iterator[Metric]:
-        frontend, now = self._frontend, time.monotonic()
+    def _measure_throughput(self, sampled_tokens: int) -> None:
+        now = time.monotonic()
         then, tokens = self._scraped
         if now - then >= _THROUGHPUT_S:
-            self._throughput = (status.sampled_tokens - tokens) / (now - then)
-            self._scraped = now, status.sampled_tokens
-        hit_rate = self._cached_tokens / max(1, self._prompt_tokens)
-        for name, text, value in (
-            ("num_running_reqs", "Samples in the engine's batch", status.running_requests),
-            ("num_queue_reqs", "Samples queued", status.waiting_requests + frontend.in_flight.arriving),
-            ("gen_throughput", "Tokens sampled per second since the last scrape", self._throughput),
-            ("token_usage", "Share of the KV cache in use", status.kv_usage),
-            ("cache_hit_rate", "Share of all prompt tokens that were cached", hit_rate),
-        ):
-            yield GaugeMetricFamily(f"sglang:{name}", text, value=float(value))
-        for name, text, value in (
-            ("prompt_tokens", "Tokens of prompts processed", status.prompt_tokens),
-            ("generation_tokens", "Tokens of finished samples", frontend.finished_tokens),
-            ("num_requests", "Samples finished", frontend.finished.total()),
-            ("num_aborted_requests", "Samples aborted", frontend.finished["abort"]),
-        ):
-            yield CounterMetricFamily(f"sglang:{name}", text, value=float(value))
-        if steps := frontend.client.spec.engine.draft_tokens:
-            drafts = status.drafts
-            for name, text, value in (
-                ("accept_length", "Tokens per decode step, over all finished samples", drafts.tokens_per_step),
-                ("accept_rate", "Share of draft tokens accepted, over all finished samples", drafts.accept_rate),
-                ("num_steps", "Most draft tokens per step", steps),
-                ("num_draft_tokens", "Most verified tokens per step", steps + 1),
-            ):
-                yield GaugeMetricFamily(f"sglang:spec_{name}", text, value=float(value))
-            yield CounterMetricFamily(
-                "sglang:spec_verify_calls", "Decode steps of finished samples", value=drafts.steps
-            )
+            self._throughput = (sampled_tokens - tokens) / (now - then)
+            self._scraped = now, sampled_tokens

@@ -22,13 +22,14 @@ from megatron_rollout.device import device
 from megatron_rollout.engine.attention_dp.placement import Placement
 from megatron_rollout.engine.attention_dp.reports import Report, exchange
 from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.counters import Counters
 from megatron_rollout.engine.engine import Engine, StepResult
 from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.runner import StepShape
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.layers.moe import SparseMLP
-from megatron_rollout.types import GenerationOutput, GenerationRequest, PrefillCounts, TokenDelta
+from megatron_rollout.types import GenerationOutput, GenerationRequest, TokenDelta
 
 
 class GroupedEngine(Engine):
@@ -79,13 +80,10 @@ class GroupedEngine(Engine):
     def _share(self, own: StepResult) -> StepResult:
         """Return the result of all groups, and note their states."""
         ended = tuple(output.request_id for output in own.finished)
-        report = Report(ended, self._pending is not None, super().occupancy[:2], super().lockstep_state)
-        report = replace(report, prefill=super().prefill_counts, sampled=super().tokens_sampled)
+        in_flight = self._pending is not None
+        report = Report(ended, in_flight, super().occupancy[:2], super().lockstep_state, counters=self._counters)
         self._reports, results = exchange(report, own, self._peers, with_leader=self.groups.tp.rank() == 0)
         others = {output.request_id: output for result in results for output in result.finished}
-        for output in others.values():
-            self.tokens_generated += len(output.output_ids)
-            self.draft_counts += output.drafts
         outputs = others | dict(zip(ended, own.finished, strict=True))
         names = [name for report in self._reports for name in report.finished]
         for name in names:
@@ -123,12 +121,8 @@ class GroupedEngine(Engine):
         return running, used, capacity * self._peers.size()
 
     @property
-    def prefill_counts(self) -> PrefillCounts:
-        return sum((report.prefill for report in self._reports), PrefillCounts())
-
-    @property
-    def tokens_sampled(self) -> int:
-        return sum(report.sampled for report in self._reports)
+    def counters(self) -> Counters:
+        return sum((report.counters for report in self._reports), Counters())
 
     @property
     def lockstep_state(self) -> dict[str, int]:

@@ -6,12 +6,13 @@ import copyreg
 import io
 import pickle
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from megatron_rollout.engine.counters import Counters
 from megatron_rollout.engine.engine import StepResult
 from megatron_rollout.engine.routed_experts import Int32Bytes
 from megatron_rollout.types import PrefillCounts
@@ -27,8 +28,8 @@ class Report:
         occupancy: The running requests, and the tokens in their KV blocks.
         lockstep: The group's `Engine.lockstep_state`.
         result_bytes: The size of the result that it sends to the leader.
-        prefill: The group's `Engine.prefill_counts`.
-        sampled: The group's `Engine.tokens_sampled`.
+        prefill: Unused. Earlier releases reported these counts apart.
+        counters: The group's own counts.
     """
 
     finished: tuple[str, ...]
@@ -37,7 +38,7 @@ class Report:
     lockstep: dict[str, int]
     result_bytes: int = 0
     prefill: PrefillCounts = PrefillCounts()
-    sampled: int = 0
+    counters: Counters = field(default_factory=Counters)
 
 
 def exchange(
