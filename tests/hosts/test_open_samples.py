@@ -242,9 +242,9 @@ def test_the_samples_that_5eb94af_saved_are_drawn_again_after_a_change(start, tm
     assert [group[0].group_index for group in drawn] == sorted(saved) and not any(group[0].tokens for group in drawn)
 
 
-def unpack_24cfd57(mode, directory):
-    """Put the files that 24cfd57 saved into `directory`. Return their rollout and the saved `vars` of `OpenRollouts`."""
-    with tarfile.open(Path(__file__).with_name("stored") / f"24cfd57-{no_gpu.FRAMEWORK}.tar.xz") as tar:
+def unpack_format_2(release, mode, directory):
+    """Put the files that a release saved into `directory`. Return their rollout and the saved `vars` of `OpenRollouts`."""
+    with tarfile.open(Path(__file__).with_name("stored") / f"{release}-{no_gpu.FRAMEWORK}.tar.xz") as tar:
         tar.extractall(directory, filter="data")
     (path,) = (directory / mode).glob("rollout/open_samples_*.pickle")
     stream, arrays = pickle.loads(path.read_bytes())["samples"]
@@ -254,8 +254,9 @@ def unpack_24cfd57(mode, directory):
 
 @pytest.mark.only("slime", "miles-rl")
 @pytest.mark.parametrize("mode", MODES)
-def test_the_samples_that_24cfd57_saved_are_continued(start, tmp_path, warnings, mode):
-    number, rollouts = unpack_24cfd57(mode, tmp_path)
+@pytest.mark.parametrize("release", ["24cfd57", "373a6b7"])
+def test_the_samples_that_a_release_saved_in_format_2_are_continued(start, tmp_path, warnings, release, mode):
+    number, rollouts = unpack_format_2(release, mode, tmp_path)
     saved = {sample.index: sample for sample in chain(*chain(*rollouts["groups"]))}
     run = start(MODES[mode], mode).resume(number)
     samples = list(chain(*run.source.buffer)) or run.rollout(2)
@@ -268,7 +269,7 @@ def test_the_samples_that_24cfd57_saved_are_continued(start, tmp_path, warnings,
 @pytest.mark.only("slime", "miles-rl")
 def test_no_group_that_24cfd57_had_set_aside_is_lost(start, tmp_path, monkeypatch, warnings):
     monkeypatch.setattr(fake_rollouts, "response_of", fake_rollouts.long_tailed)
-    number, rollouts = unpack_24cfd57("set_aside", tmp_path)
+    number, rollouts = unpack_format_2("24cfd57", "set_aside", tmp_path)
     (groups,) = rollouts["groups"]
     late = [group for group in groups if group[0].index in rollouts["late"]]
     assert {any(sample.response_length for sample in group) for group in late} == {False, True}  # Both kinds.

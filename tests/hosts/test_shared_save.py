@@ -2,27 +2,15 @@
 
 import shutil
 import tarfile
-from pathlib import Path
 
 import pytest
-from framework_runs import LIMIT_S, running
+from framework_runs import LIMIT_S
+from stored_framework_runs import INTERRUPTED, STORED, launch
 
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
 from trainer_hooks.log import read_events
 
 pytestmark = pytest.mark.timeout(5 * LIMIT_S)
-#: The run ends in its third rollout, with checkpoints of the first two.
-INTERRUPTED = "--enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:0@2 --max-run-restarts 0"
-SCRIPT = f"--script {Path(__file__).parent / 'support/miles_rl_train.py'}" if PACKAGED else ""
-
-
-def launch(job, directory, name, more=""):
-    """Run the experiment `name`, and return its exit status and its output."""
-    options = f"""--num-rollout 3 --num-trainer-cells 1 --output-dir {directory}/{name} --save {directory}/save
-        --save-interval 1 --disable-rollout-global-dataset {SCRIPT} {more}"""
-    with running(job, log := directory / "log", *options.split()) as run:
-        return run.wait(LIMIT_S), log.read_text()
 
 
 def check_resumed(directory, status, output):
@@ -58,9 +46,14 @@ def test_two_experiments_with_one_save_directory(dense, tmp_path):
 
 
 @pytest.mark.only("slime")
-def test_a_run_of_24cfd57_resumes(dense, tmp_path):
-    """That release has run `launch` with `INTERRUPTED`. Its first checkpoint is left out."""
-    with tarfile.open(Path(__file__).with_name("stored") / "24cfd57-slime-run.tar.xz") as tar:
+@pytest.mark.parametrize("release", ["24cfd57", "373a6b7"])
+def test_a_run_of_an_earlier_release_resumes(dense, tmp_path, release):
+    """The release has run `launch` with `INTERRUPTED`. Its first checkpoint is left out."""
+    with tarfile.open(STORED / f"{release}-slime-run.tar.xz") as tar:
         tar.extractall(tmp_path, filter="data")
+    *_, saved = (event for event in read_events(tmp_path / "a/events.jsonl") if event.kind == "checkpoint")
+    identity = saved.get("identity", "")
+    assert bool(identity) == (release != "24cfd57")
     events = check_resumed(tmp_path / "a", *launch(dense, tmp_path, "a"))
-    assert [(event["rollout_id"], event["identity"]) for event in events if event.kind == "loaded"] == [(1, "")]
+    *_, loaded = (event for event in events if event.kind == "loaded")
+    assert (loaded["rollout_id"], loaded["identity"]) == (1, identity)

@@ -10,6 +10,7 @@ COMMANDS = {
     "megatron_rollout.serve": "main",
     "trainer_hooks.audit": "main",
     "trainer_hooks.chaos": "main",
+    "trainer_hooks.compare.cli": "main",
     "trainer_hooks.doctor.cli": "main",
     "trainer_hooks.trainer.options": "parse_args",
     "trainer_hooks.trainer.tiny_checkpoint": "main",

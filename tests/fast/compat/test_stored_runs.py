@@ -21,7 +21,7 @@ from trainer_hooks.trainer.spill import Spill
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ARCHIVES = Path(__file__).with_name("stored_runs")
-RELEASES = ["b584427", "e1b3eb7", "a5018e4", "31bfec3", "5eb94af", "24cfd57"]
+RELEASES = ["b584427", "e1b3eb7", "a5018e4", "31bfec3", "5eb94af", "24cfd57", "373a6b7"]
 
 
 @pytest.fixture(params=RELEASES)
@@ -66,7 +66,7 @@ def tensors(tree, path=()):
         *(pytest.param(release, "ppo", marks=pytest.mark.slow) for release in RELEASES),
         *(pytest.param(release, "grpo", marks=pytest.mark.slow) for release in RELEASES[1:]),
         pytest.param("5eb94af", "ahead", marks=pytest.mark.e2e),
-        pytest.param("24cfd57", "ahead", marks=pytest.mark.slow),
+        *(pytest.param(release, "ahead", marks=pytest.mark.slow) for release in RELEASES[5:]),
     ],
     indirect=["release"],
 )
