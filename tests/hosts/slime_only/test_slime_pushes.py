@@ -13,15 +13,16 @@ from trainer_hooks.log import read_events
 pytestmark = pytest.mark.only("slime")
 
 
-def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, **layout):
+def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, error=None, **layout):
     """Run an update in which `fails(cell, engine)` decides. Return (cell, engine, success) of each push, and the deaths."""
     from trainer_hooks.frameworks.driver import pool
+    from trainer_hooks.frameworks.rank.engine_guard import EngineLost
     from trainer_hooks.frameworks.slime import cells as slime_cells
 
     class FailingRank(slime_cells.SlimeRank):
         def push(self, version, engines, *rest):
             if any(fails(self.cell, int(engine.path.name)) for engine in engines if engine is not None):
-                raise RuntimeError("the network is down")
+                raise error or EngineLost("the network is down")
             return {}
 
     monkeypatch.setattr(slime_cells.SlimeCells, "_rank_class", FailingRank)
@@ -45,6 +46,14 @@ def test_only_the_failing_cell_pushes_again_and_is_then_replaced(dense, tmp_path
 def test_a_live_engine_that_rejects_the_weights_is_stopped(dense, tmp_path, monkeypatch, count, options):
     pushes, deaths = update_with_a_fault(dense, tmp_path, monkeypatch, lambda _, one: one == 1, *options, cells=count)
     assert pushes[-2:] == [(0, 1, False), (0, 0, True)] and deaths == [("rollout", 1)]
+
+
+def test_an_error_of_the_trainer_counts_against_its_cell_and_not_the_engine(dense, tmp_path, monkeypatch):
+    arguments = dense, tmp_path, monkeypatch, lambda _, engine: engine == 1, "--colocate"
+    with pytest.raises(RuntimeError, match="the trainer's own"):
+        update_with_a_fault(*arguments, error=NotImplementedError("the trainer's own"))
+    deaths = {(e["side"], e["cell"]) for e in read_events(tmp_path / "events.jsonl") if e.kind == "cell_dead"}
+    assert deaths == {("trainer", 1)}
 
 
 def test_weights_that_no_engine_accepts_end_the_run(dense, tmp_path, monkeypatch):

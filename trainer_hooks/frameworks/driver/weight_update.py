@@ -14,12 +14,14 @@ import ray
 
 from megatron_rollout.refit.checksums import combined
 from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.errors import rank_of
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.rank.engine_guard import EngineLost
 from trainer_hooks.frameworks.servers.control import RolloutServer
 from trainer_hooks.frameworks.settings import option
 
@@ -99,6 +101,12 @@ def repeat_update(
             unexplained = 0
             if not isolate(error):
                 raise RuntimeError(f"the servers did not accept {what}: {first_line(error)}") from error
+
+
+def _is_the_trainers(error: Exception) -> bool:
+    """Return whether a trainer rank has raised an error that is about neither a server nor the connection to one."""
+    about_a_server = isinstance(error, EngineLost | ConnectionError | ray.exceptions.RayActorError)
+    return rank_of(error) is not None and not about_a_server
 
 
 class WeightUpdate:
@@ -274,18 +282,20 @@ class WeightUpdate:
                     break
             if failure is not None:
                 errors[server.number] = failure
-        if len(errors) == len(self._pool.engines()):
-            if self._cells.version:  # They have accepted weights before, so new processes may do so again.
-                raise NoLiveEngines(f"no server accepts the weights any more ({first_line(error)})") from error
+        rejections = {number: failure for number, failure in errors.items() if not _is_the_trainers(failure)}
+        if len(errors) == len(self._pool.engines()) or (errors and not rejections and not working):
+            if self._cells.version:  # Updates have worked before, so they may do so again with new processes.
+                what = "no server accepts" if rejections else "the trainer cannot send"
+                raise NoLiveEngines(f"{what} the weights any more ({first_line(error)})") from error
             return False
-        for number, failure in errors.items():
+        for number, failure in rejections.items():
             self._pool.drop(number, failure)
-        for cell in self._failing if working and not errors else ():
+        for cell in self._failing if working and not rejections else ():
             own = self._errors[cell.index]
             self._cells.mark_dead(
                 cell, DeathCause(DeathKind.EXCEPTION, f"sending weights: {first_line(own)}", diagnose(own))
             )
-        return bool(errors or (self._failing and working))
+        return bool(rejections or (self._failing and working))
 
     def _send_alone(self, sender: Cell, server: RolloutServer) -> Exception | None:
         """Send the weights to one server, and return the error. The next try connects everything anew."""
