@@ -349,7 +349,6 @@ ENGINE_FLAGS = (
         "--disable-prefill-cuda-graph",
         None,
         "Capture CUDA graphs only for steps without a prefill.",
-        server_names="--disable-prefill-cuda-graph --disable-piecewise-cuda-graph",
         only=("server", "trainer"),
         implies={"use_cuda_graphs_for_non_decode_steps": False},
     ),

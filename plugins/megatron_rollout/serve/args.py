@@ -91,7 +91,6 @@ def parser() -> argparse.ArgumentParser:
         flag.add_to(made, "Engine", "server")
     add = option_group(made, "Engine")
     add("--cuda-graph-backend-decode", str, "The value disabled means --disable-cuda-graph. Others have no effect.")
-    add("--cuda-graph-backend-prefill", str, "The value disabled means --disable-prefill-cuda-graph.")
     add = option_group(made, "HTTP")
     add("--host", str, "Address to listen on. Protect any other than loopback with --api-key.", "127.0.0.1")
     add("--port", int, "Port to listen on (default: any free port).", 0)
@@ -137,7 +136,6 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
             problems += count.problems(f"--{name.replace('_', '-')}", value)
     _settle_timeouts(args)
     args.disable_cuda_graph |= args.cuda_graph_backend_decode == "disabled"
-    args.disable_prefill_cuda_graph |= args.cuda_graph_backend_prefill == "disabled"
     args.variables = read_variables(os.environ, true_on_policy=args.true_on_policy)
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")

@@ -75,11 +75,13 @@ def test_ranks_take_every_second_gpu_with_a_step_of_two(checkpoints, monkeypatch
     [
         ("--cuda-graph-backend-decode=disabled", "cuda_graph_impl", "none"),
         ("--cuda-graph-backend-decode=breakable", "cuda_graph_impl", "local"),
-        ("--cuda-graph-backend-prefill=disabled", "use_cuda_graphs_for_non_decode_steps", False),
-        ("--cuda-graph-backend-prefill=full", "use_cuda_graphs_for_non_decode_steps", True),
+        ("--disable-prefill-cuda-graph", "use_cuda_graphs_for_non_decode_steps", False),
+        # The frameworks derive these two from --colocate.
+        ("--cuda-graph-backend-prefill=disabled", "use_cuda_graphs_for_non_decode_steps", True),
+        ("--disable-piecewise-cuda-graph", "use_cuda_graphs_for_non_decode_steps", True),
     ],
 )
-def test_a_disabled_graph_backend_turns_graphs_off(checkpoints, flag, field, value):
+def test_graphs_are_dropped_only_by_flags_that_no_framework_sets_unasked(checkpoints, flag, field, value):
     assert getattr(make_spec(parse(["--model-path", str(checkpoints["qwen3"]), flag])).engine, field) == value
 
 
