@@ -71,7 +71,10 @@ def parser() -> argparse.ArgumentParser:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Return 0 after any verdict, 1 if a server has failed, 2 for bad input and 130 after Ctrl-C."""
+    """Return 0 after any verdict, 1 if a server has failed, 2 for bad input and 130 after Ctrl-C.
+
+    However the comparison ends, its finished rounds are reported.
+    """
     comparison = None
     status = 0
     try:
@@ -81,9 +84,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         asyncio.run(comparison.run())
     except ServerError as error:
         reject(error)
-        return 1
+        status = 1
     except (ValueError, OSError) as error:
-        return reject(error)
+        status = reject(error)
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         status = _INTERRUPTED

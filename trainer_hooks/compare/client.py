@@ -29,10 +29,16 @@ _WRITERS = 256
 _READ_BUFFER = 1 << 14
 #: Seconds for which an idle connection is reused. SGLang closes it after 5.
 _KEEPALIVE_S = 2.0
+#: SGLang takes no prompt that reaches into the last tokens of its context, although a recorded answer may fill them.
+CONTEXT_MARGIN = 7
 
 
 class ServerError(RuntimeError):
     """A server has died, rejected a request or given an incomplete answer."""
+
+
+class _BadRequest(ServerError):
+    """A server has answered with status 400."""
 
 
 @dataclass
@@ -93,7 +99,8 @@ class Client:
             raise ServerError(f"it does not answer {route} ({str(error) or type(error).__name__})") from error
         if response.status != 200:
             text = " ".join(reply.decode(errors="replace").split())
-            raise ServerError(f"it has answered {route} with HTTP {response.status}: {text[:300]}")
+            kind = _BadRequest if response.status == 400 else ServerError
+            raise kind(f"it has answered {route} with HTTP {response.status}: {text[:300]}")
         return reply
 
     async def _send(self, url: str, body: Mapping[str, Any] | None) -> aiohttp.ClientResponse:
@@ -173,7 +180,12 @@ class Client:
         for number, (first, end) in enumerate(episode.turns):
             start = first
             while start < end:
-                generated, cached = await self._answer(own, Turn(start, end), sampling)
+                try:
+                    generated, cached = await self._answer(own, Turn(start, end), sampling)
+                except _BadRequest:
+                    if len(own.tokens) - start >= CONTEXT_MARGIN:
+                        raise
+                    return own  # The context has no room for a further request, which would add only a few tokens.
                 replay.tokens += generated
                 if start == first:
                     replay.prompt_tokens[number] += start

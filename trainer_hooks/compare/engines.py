@@ -62,11 +62,12 @@ class Engine:
         return "--deterministic" in self.flags or "--enable-deterministic-inference" in self.flags
 
     def server_command(self, number: int, port: int, nccl_port: int, seed: int) -> list[str]:
-        """Return the command line of the server `number`."""
+        """Return the command line of the server `number`. SGLang also takes the ports that follow `nccl_port`."""
         place = ["--port", str(port), "--base-gpu-id", str(number * self.gpus_per_server)]
         place += ["--random-seed", str(seed + number)]
         if self.kind == SGLANG:
-            return [*self.python, "-m", "sglang.launch_server", *self.flags, *place, "--nccl-port", str(nccl_port)]
+            place += ["--nccl-port", str(nccl_port), "--dist-init-addr", f"127.0.0.1:{nccl_port + 1}"]
+            return [*self.python, "-m", "sglang.launch_server", *self.flags, *place]
         return [*self.python, "-m", "megatron_rollout.serve", *self.flags, *place]
 
     def router_command(self, urls: Sequence[str], port: int, metrics_port: int) -> list[str]:

@@ -131,6 +131,8 @@ def _warnings(comparison: Comparison, doubted: Mapping[str, float]) -> Iterator[
         )
     if names := [name for name, findings in comparison.findings.items() if findings.other_text]:
         yield f"{' and '.join(names)} read the recorded tokens as another text, so the tokenizer may be another"
+    if len(comparison.rounds) < comparison.settings.rounds:
+        yield f"only {len(comparison.rounds)} of {comparison.settings.rounds} rounds have finished"
     fewest = min(turns.groups for turns in comparison.rounds)
     if fewest < comparison.whole:
         yield (

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from trainer_hooks.compare.client import Client, ServerError
+from trainer_hooks.compare.client import CONTEXT_MARGIN, Client, ServerError
 from trainer_hooks.compare.episode import Episode
 
 #: The positions that one request scores. SGLang holds their logits at once, outside its memory fraction.
@@ -26,15 +26,17 @@ async def logprob_difference(client: Client, episodes: Sequence[Episode], sampli
     """Return the mean absolute difference between the episodes' logprobs and the server's, or None if they have none.
 
     The windows move from the start of the first episode to the end of the last, so that long contexts count too.
+    The longest episode may fill the context, so its last tokens are left out.
     """
     known = [(episode.tokens, episode.logprobs) for episode in episodes if episode.logprobs is not None]
     temperature = sampling["temperature"] or 1.0  # Greedy requests report the plain distribution.
     top_p = sampling["top_p"] if "custom_params" in sampling else 1.0
     is_plain = temperature == 1 and top_p == 1
     window = _WINDOW if is_plain else _WINDOW_WITH_LIKELIEST
+    longest_prompt = max((len(episode.tokens) for episode in episodes), default=0) - CONTEXT_MARGIN
     differences: list[float] = []
     for number, (tokens, logprobs) in enumerate(known):
-        places = np.flatnonzero(np.isfinite(logprobs))
+        places = np.flatnonzero(np.isfinite(logprobs[: max(0, longest_prompt)]))
         if len(places) == 0:
             continue
         start = int(places[max(0, len(places) - window) * number // max(1, len(known) - 1)])

@@ -19,6 +19,7 @@ from megatron_rollout.distributed.ports import TOKEN_VARIABLE, bind_socket
 from megatron_rollout.serve.sglang_plugin import VARIABLE as REPLACES_SGLANG
 from trainer_hooks.compare.client import Client, ServerError
 from trainer_hooks.compare.engines import Engine
+from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 
 _POLL_S = 0.1
 #: Seconds for which a failed request waits for the exit that explains it, and for killed processes to free their GPUs.
@@ -26,6 +27,9 @@ _EXPLAIN_S = 2.0
 _EXIT_S = 120.0
 #: A shell in the process group kills it when the standard input closes, as it does even if this process is killed.
 _GUARD = 'exec 3<&0; (read _ <&3; kill -KILL 0) >/dev/null 2>&1 & exec "$@" </dev/null 3<&-'
+#: Each server gets a block of ports, from slime's first port on. Higher ones may go to any connection before the server
+#: binds them, and SGLang 0.5.15 rejects those above 55,535.
+_BLOCKS = range(15000, 32000, 32)
 #: The defaults of slime's servers.
 _VARIABLES = {
     "SGLANG_JIT_DEEPGEMM_PRECOMPILE": "false",
@@ -102,11 +106,10 @@ class Servers(contextlib.ExitStack):
         engine = self._engine
         if engine.url:
             return engine.url
-        ports = _free_ports(2 * engine.servers + 2)
+        router_port, *ports = free_ports(1 + engine.servers)
         self.urls = []
-        for number in range(engine.servers):
-            port = ports.pop()
-            self._spawn(f"server {number}", engine.server_command(number, port, ports.pop(), seed))
+        for number, port in enumerate(ports):
+            self._spawn(f"server {number}", engine.server_command(number, port, port + 1, seed))
             self.urls.append(f"http://127.0.0.1:{port}")
         for url in self.urls:
             async with Client(url) as client:
@@ -114,8 +117,8 @@ class Servers(contextlib.ExitStack):
                     await asyncio.sleep(_POLL_S)
         if engine.servers == 1:
             return self.urls[0]
-        self._spawn("the router", engine.router_command(self.urls, *ports))
-        url = f"http://127.0.0.1:{ports[0]}"
+        self._spawn("the router", engine.router_command(self.urls, router_port, router_port + 1))
+        url = f"http://127.0.0.1:{router_port}"
         async with Client(url) as client:
             while await _healthy_workers(client) < engine.servers:
                 await asyncio.sleep(_POLL_S)
@@ -163,9 +166,24 @@ async def _healthy_workers(router: Client) -> int:
     return sum(worker.get("is_healthy", True) for worker in workers)
 
 
-def _free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as sockets:
-        return [sockets.enter_context(bind_socket("127.0.0.1")).getsockname()[1] for _ in range(count)]
+def free_ports(count: int) -> list[int]:
+    """Return the first ports of `count` free blocks, which this process claims. Raises ServerError if there are fewer."""
+    ports: list[int] = []
+    for _ in range(count):
+        ports.append(claim_free_port(_first_free_block, ports[-1] + 1 if ports else 0))
+    return ports
+
+
+def _first_free_block(start: int) -> int:
+    for first in _BLOCKS:
+        if first >= start:
+            with contextlib.suppress(OSError):
+                for port in range(first, first + _BLOCKS.step):
+                    bind_socket("127.0.0.1", port).close()
+                return first
+    raise ServerError(
+        f"too few ports from {_BLOCKS.start} to {_BLOCKS.stop} are free; stop the programs that have them"
+    )
 
 
 def _session(leader: int) -> Iterator[int]:

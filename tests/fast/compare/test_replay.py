@@ -11,8 +11,9 @@ from aiohttp.test_utils import RawTestServer
 from stand_in_server import END, LETTERS, StandIn
 
 from trainer_hooks.compare.cli import main
-from trainer_hooks.compare.client import Client
+from trainer_hooks.compare.client import Client, ServerError
 from trainer_hooks.compare.recording import read_recording
+from trainer_hooks.compare.rounds import Comparison
 from trainer_hooks.compare.scoring import as_sampled
 
 
@@ -141,6 +142,34 @@ def test_another_model_gets_one_line_before_any_rollout(compare, server, change,
     assert (status, output.out, report) == (2, "", None)
     assert [message in line for line in errors(output)] == [True]
     assert not any(call["body"]["sampling_params"]["max_new_tokens"] for call in b.calls if call["body"])
+
+
+@pytest.mark.parametrize("spare", [2, 0], ids=["recorded by SGLang", "recorded by our server"])
+def test_a_sample_that_fills_the_context_is_scored_and_replayed(compare, spare):
+    samples = sorted(StandIn().record(groups=6), key=lambda sample: len(sample["tokens"]))
+    context = len(samples[-1]["tokens"]) + spare
+    status, _, report = compare(StandIn(context=context), StandIn(context=context), samples=samples)
+    assert status == 0 and all(entry["logprob_diff"] < 1e-6 for entry in report["engines"].values())
+
+
+def test_a_context_that_is_too_short_for_the_recording_is_an_error(compare):
+    status, output, _ = compare(StandIn(), StandIn(context=20))
+    assert status == 1 and ["HTTP 400" in line for line in errors(output)] == [True]
+
+
+@pytest.mark.parametrize(("error", "expected"), [(ServerError, 1), (OSError, 2), (KeyboardInterrupt, 130)])
+def test_the_finished_rounds_are_reported_at_any_ending(compare, monkeypatch, error, expected):
+    play = Comparison._round
+
+    async def fail_in_round_2(comparison):
+        if comparison.rounds:
+            raise error("gone")
+        await play(comparison)
+
+    monkeypatch.setattr(Comparison, "_round", fail_in_round_2)
+    status, output, report = compare(StandIn(), StandIn())
+    assert (status, report["groups_by_round"]) == (expected, [3])
+    assert "warning: only 1 of 2 rounds have finished" in output.out
 
 
 def test_a_server_that_is_not_there_gets_one_line(tmp_path, capsys):

@@ -2,6 +2,7 @@
 
 import json
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +16,7 @@ from megatron_rollout.serve.args import parser as server_parser
 from trainer_hooks.compare.cli import main, parser
 from trainer_hooks.compare.engines import by_name, engines_of
 from trainer_hooks.compare.report import shared_text
+from trainer_hooks.compare.servers import free_ports
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 
@@ -41,6 +43,21 @@ def test_each_engine_gets_the_scripts_options_and_a_variant_changes_only_its_own
         "--sglang-mem-fraction-static 0.8 --sglang-cuda-graph-bs 1 2 --router-policy round_robin "
         "--rollout-max-requests 64 --rollout-drafts"
     )
+
+
+def test_eight_servers_and_their_router_get_ports_that_sglang_accepts_and_nobody_else_has():
+    """SGLang 0.5.15 checks its port plus 10,000. With attention DP, it binds seven ports from --dist-init-addr on."""
+    with socket.create_server(("127.0.0.1", free_ports(1)[0] + 3)) as taken:
+        router, *ports = free_ports(1 + 8)
+        used = [taken.getsockname()[1], router, router + 1]
+    for number, port in enumerate(ports):
+        given = by_name(engines()[0].server_command(number, port, port + 1, seed=1))
+        meeting = int(given["--dist-init-addr"][0].rpartition(":")[2])
+        used += [int(given["--port"][0]), int(given["--nccl-port"][0]), *range(meeting, meeting + 7)]
+    assert len(set(used)) == 3 + 8 * 9 and min(used) >= 15000 and max(used) < 32768
+    program = "from trainer_hooks.compare.servers import free_ports; print(*free_ports(9))"
+    others = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout.split()
+    assert len(others) == 9 and not {*map(int, others)} & {*used}
 
 
 def test_keys_and_paths_of_the_script_stay_out_of_the_report():

@@ -22,11 +22,11 @@ END = len(LETTERS)
 class StandIn:
     """`drift` moves the logits from those of other stand-ins. The server exits at its request number `dies_at`."""
 
-    def __init__(self, *, token_s=0.0, drift=0.0, letters=LETTERS, dies_at=None):
+    def __init__(self, *, token_s=0.0, drift=0.0, letters=LETTERS, dies_at=None, context=999):
         rng = np.random.default_rng(0)
         self.logits = 2 * rng.normal(size=(VOCABULARY, VOCABULARY)) + drift * rng.normal(size=(VOCABULARY, VOCABULARY))
         self.logits[:, END] = 3.0
-        self.calls = []
+        self.calls, self.context = [], context
         self._token_s, self._letters, self._dies_at = token_s, [*letters, ""], dies_at
         self._rng = np.random.default_rng(1)
         self._cache = set()
@@ -76,6 +76,9 @@ class StandIn:
             self._cache.clear()
         if request.path != "/generate":
             return web.json_response({"version": "0.1", "vocab_size": VOCABULARY, "api_key": "SECRET"})
+        prompt, new = len(body["input_ids"]), body["sampling_params"]["max_new_tokens"]
+        if prompt >= self.context - 6 or prompt + new > self.context:
+            return web.json_response({"error": {"message": "It exceeds the context."}}, status=400)
         call["meta"] = meta = self._generate(body)
         await asyncio.sleep(self._token_s * len(meta["output_token_logprobs"]))
         return web.json_response({"meta_info": meta})
@@ -83,10 +86,12 @@ class StandIn:
     def _generate(self, body):
         prompt = body["input_ids"]
         cached = max(length for length in range(len(prompt)) if not length or tuple(prompt[:length]) in self._cache)
-        entries = self.answer(prompt, body["sampling_params"])
+        room = min(body["sampling_params"]["max_new_tokens"], self.context - 2 - len(prompt))
+        entries = self.answer(prompt, body["sampling_params"] | {"max_new_tokens": room})
         tokens = prompt + [entry[1] for entry in entries]
         self._cache.update(tuple(tokens[:length]) for length in range(len(tokens)))
-        meta = {"output_token_logprobs": entries, "cached_tokens": cached, "finish_reason": {"type": "length"}}
+        reason = "length" if len(entries) == room else "stop"
+        meta = {"output_token_logprobs": entries, "cached_tokens": cached, "finish_reason": {"type": reason}}
         if (start := body.get("logprob_start_len")) is not None:
             rows = [self.logprobs(token) for token in prompt[start:-1]]
             scores = [None, *(row[token] for row, token in zip(rows, prompt[start + 1 :], strict=True))]
