@@ -76,21 +76,45 @@ def ages(batches):
 
 
 @pytest.mark.parametrize("more", ["", "--group-rm"])
-@pytest.mark.parametrize("context", [999, 3 + 8])
-def test_samples_end_as_in_the_synchronous_run(start, caplog, monkeypatch, more, context):
+@pytest.mark.parametrize(("backend", "context"), [("sglang", 999), ("megatron", 999), ("megatron", 3 + 8)])
+def test_samples_end_as_in_the_synchronous_run(start, caplog, monkeypatch, more, backend, context):
     """The end of text, a stop string, a character, the limit and the context fall on and across cuts."""
     monkeypatch.setattr("trainer_hooks.ahead.logger.handlers", [caplog.handler])  # The frameworks reset the root's.
     run = start(more)
-    run.servers.context = context
+    run.servers.backend, run.servers.context = backend, context
     expected = run.rollouts(6)
     run = start(f"{AHEAD} {more}")
-    run.servers.context = context
+    run.servers.backend, run.servers.context = backend, context
     batches = run.rollouts(6)
     assert without_versions(batches) == without_versions(expected)
     assert max(len(row[1]) for row in chain(*batches)) <= context
     assert ages(batches) == {0, 1, 2} and sorted(REWARDED) == list(range(6 * 16))
     assert run.output.metrics["rollout/staleness_max"] == 2 and "the KV caches hold 80" in caplog.text
     assert run.args.eval_function_path == f"{FRAMEWORK}.rollout.sglang_rollout.generate_rollout"
+
+
+@pytest.mark.parametrize("backend", ["sglang", "megatron"])
+@pytest.mark.parametrize("end", [fake_rollouts.END, "</é>".encode()], ids=["eos", "string"])
+def test_an_end_at_any_place_gets_the_status_of_the_synchronous_run(start, monkeypatch, backend, end):
+    """SGLang says `length` for an end on the last token of a quota, or of the whole response."""
+    monkeypatch.setattr(
+        fake_rollouts, "response_of", lambda prompt, seed: b"a" * (int(prompt[1:]) + seed % 4 * 2) + end
+    )
+    found = []
+    for more in ("", AHEAD):
+        run = start(more)
+        run.servers.backend = backend
+        found.append(without_versions(run.rollouts(6)))
+    assert found[0] == found[1]
+    ended = {(len(row[1]) - 3, row[3]) for row in chain(*found[1]) if bytes(row[1]).endswith(end)}
+    assert {(8, "completed"), (16, "completed"), (24, "truncated" if backend == "sglang" else "completed")} <= ended
+
+
+def test_a_response_that_is_cut_where_sglang_takes_no_prompt_is_truncated(start, monkeypatch):
+    monkeypatch.setattr(fake_rollouts, "response_of", lambda *_: b"a" * 99)
+    run = start(f"{AHEAD} --rollout-max-response-len 12")
+    run.servers.context = 3 + 12
+    assert {(len(row[1]) - 3, row[3]) for row in chain(*run.rollouts(3))} == {(8, "truncated"), (10, "truncated")}
 
 
 @pytest.mark.parametrize("more", [AHEAD, FILTERED], ids=["plain", "filtered"])

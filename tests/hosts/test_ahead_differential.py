@@ -123,6 +123,9 @@ class Trial:
         (directory := self.directory / str(ahead)).mkdir(exist_ok=True)
         run = Run(self.job, directory, self.monkeypatch, f"--max-rollouts-ahead {ahead} {self.options} {more}", **named)
         run.args.trial, run.servers.context, run.servers.aborts = self.seed, self.context, self.aborts * bool(ahead)
+        run.servers.backend = (
+            "sglang" if self.context == 999 else "megatron"
+        )  # SGLang rejects what exceeds its context.
         return run
 
     def run(self, ahead, more=""):

@@ -143,7 +143,7 @@ def test_a_failed_reward_a_short_context_and_another_group_size_behind_the_real_
         assert max(len(sample["tokens"]) for sample in samples) == CONTEXT
         assert max(distance_from_transformers(allowed, sample) for sample in samples) < 1e-4
 
-    fake = Servers()
+    fake = Servers("megatron")
     fake.context = CONTEXT
     client = httpx.AsyncClient(transport=httpx.MockTransport(fake.answer))
     assert asyncio.run(traits(client, "http://127.0.0.1:3", CONTEXT)) == json.loads(

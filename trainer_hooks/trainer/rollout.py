@@ -21,6 +21,7 @@ from megatron_rollout.threads import Threads
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
 from trainer_hooks.ahead import OpenRollouts
 from trainer_hooks.audit.staleness import find_stale
+from trainer_hooks.response_end import ResponseEnd
 from trainer_hooks.trainer.data import Sample, prompt_ids, response_text
 from trainer_hooks.trainer.setup import Job
 from trainer_hooks.trainer.step.advantages import freeze_columns, grpo_rewards
@@ -120,10 +121,13 @@ def _extend(job: Job, generation: Generation, turns: Sequence[tuple[int, Sample,
         waiting.append((sample, length))
     outputs = generation.run(requests)
     generation.check_failures(outputs)
+    ending = ResponseEnd(args, job.tokenizer)
     for (sample, length), output in zip(waiting, outputs, strict=True):
         _fill(sample, output, job.tokenizer)
         is_cut = output.finish_reason == "length" and sample.response_length == length < args.rollout_max_response_len
-        if is_cut and len(sample.tokens) < args.rollout_max_context_len:
+        if is_cut and ending.is_reached(output.output_ids):
+            sample.status = Sample.Status.COMPLETED
+        elif is_cut and len(sample.tokens) < args.rollout_max_context_len:
             sample.status = Sample.Status.PENDING
             sample.rollout_routed_experts = None  # Its next prefill replaces them.
 

@@ -29,7 +29,7 @@ LAYERS = {
     ],
     "trainer_hooks": [
         "formats log_schema log failures ledger run_health log_summary stored_samples sample_digest arguments ahead",
-        "cells faults",
+        "cells faults response_end",
         "audit view control run_base",
         "trainer frameworks",
         "slime miles",

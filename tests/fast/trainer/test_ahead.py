@@ -29,6 +29,8 @@ BATCH, LIMIT, ROLLOUTS = 6, 100, 8
 
 
 class Tokenizer:
+    eos_token_id = 1000
+
     def __call__(self, text, **_):
         return {"input_ids": list(text.encode())}
 
@@ -68,6 +70,7 @@ class Job:
         self.check_reward, self.interrupt = reward, interrupt
         #: What has been trained. It stands for the weights.
         self.trained = []
+        self.is_sglang = False
         self.version, self.cache_tokens, self.serial_steps = 0, 10**6, []
 
     def point(self, *_):
@@ -83,9 +86,12 @@ class Job:
             end = min(natural, request.sampling.max_new_tokens)
             assert end > start
             new = [(request.sampling.seed + place + weights) % 1000 for place in range(start, end)]
+            if self.is_sglang and end == natural:
+                new[-1] = Tokenizer.eos_token_id
             grown = replace(request, output_ids=(*request.output_ids, *new), logprobs=(-1.0,) * end)
             grown = replace(grown, weight_versions=(*request.weight_versions, (start, self.version)))
-            outputs.append(grown.ended("stop" if end == natural else "length", cell=0))
+            length_comes_first = self.is_sglang and end == request.sampling.max_new_tokens
+            outputs.append(grown.ended("stop" if end == natural and not length_comes_first else "length", cell=0))
         grown = [
             len(output.output_ids) - len(request.output_ids) for request, output in zip(requests, outputs, strict=True)
         ]
@@ -176,6 +182,13 @@ def test_batches_are_those_of_the_synchronous_run(tmp_path, synchronous, ahead):
     assert rewarded == list(range(ROLLOUTS * BATCH))
     assert max(row["rollout/staleness_max"] for row in job.rows) == min(ahead, ROLLOUTS - 1)
     assert problems(read_events(job.log.path)) == []
+
+
+def test_an_eos_on_the_last_token_of_a_quota_ends_the_response_although_sglang_says_length(tmp_path):
+    jobs = [Job(tmp_path / str(ahead), f"--max-rollouts-ahead {ahead}") for ahead in (0, 2)]
+    for job in jobs:
+        job.is_sglang = True
+    assert prompts_and_lengths(jobs[0].train()) == prompts_and_lengths(jobs[1].train())
 
 
 def test_the_quota_spreads_the_longest_response_over_the_steps(synchronous, undisturbed):

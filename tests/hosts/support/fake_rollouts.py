@@ -38,6 +38,8 @@ _source = functools.cache(inspect.getsource)
 
 
 class Bytes:
+    eos_token_id = END[0]
+
     def encode(self, text, **_):
         return list(text.encode())
 
@@ -84,11 +86,15 @@ def _encoded(numbers):
 
 
 class Servers:
-    """A router with two servers, whose answers come in random order. A token's logprob is minus the weight version."""
+    """A router with two servers, whose answers come in random order. A token's logprob is minus the weight version.
+
+    They have the limits and the finish reasons of SGLang, or with the `backend` "megatron" those of our server.
+    """
 
     URLS = ("http://127.0.0.1:1", "http://127.0.0.1:2")
 
-    def __init__(self):
+    def __init__(self, backend="sglang"):
+        self.backend = backend
         self.context, self.cache, self.version = 999, 40, 0
         #: The share of requests that are aborted unasked.
         self.aborts = 0.0
@@ -99,9 +105,12 @@ class Servers:
     async def answer(self, request):
         path, is_server = request.url.path, str(request.url).startswith(tuple(f"{url}/" for url in self.URLS))
         if path == "/generate":
-            return httpx.Response(200, json=await self._generate(json.loads(request.content)))
+            if self._is_too_long(body := json.loads(request.content)):
+                return httpx.Response(400, json={"error": {"message": "It exceeds the context."}})
+            return httpx.Response(200, json=await self._generate(body))
         self._abort_calls += path == "/abort_request"
         limits = {"context_length": self.context, "max_total_num_tokens": self.cache}
+        limits |= {"max_req_input_len": self.context - 6} if self.backend == "sglang" else {"backend": self.backend}
         of_server = {"/get_server_info": limits, "/abort_request": {}, "/v1/loads": {}}
         of_router = {
             "/get_server_info": {"router_manager": True},
@@ -110,17 +119,24 @@ class Servers:
         body = (of_server if is_server else of_router).get(path)
         return httpx.Response(404) if body is None else httpx.Response(200, json=body)
 
+    def _is_too_long(self, body):
+        prompt, new = len(body["input_ids"]), body["sampling_params"]["max_new_tokens"]
+        if self.backend == "sglang":
+            return prompt >= self.context - 6 or prompt + new > self.context
+        return prompt > self.context
+
     async def _generate(self, body):
         ids, params, calls = bytes(body["input_ids"]), body["sampling_params"], self._abort_calls
         await asyncio.sleep(random.SystemRandom().random() / 200)
         while ids[:3].decode() in self.held and calls == self._abort_calls:
             await asyncio.sleep(0.005)
-        room = min(params["max_new_tokens"], max(1, self.context - len(ids)))
+        room = min(params["max_new_tokens"], max(1, self.context - len(ids) - 2 * (self.backend == "sglang")))
         new = (response_of(ids[:3], params["sampling_seed"])[len(ids) - 3 :] or b"after the end" + END)[:room]
         stops = [stop.encode() for stop in params["stop"] or ()]
         for stop in stops:
             new = b"".join(new.partition(stop)[:2])
-        reason = "stop" if new.endswith((END, *stops)) else "length"
+        length_comes_first = self.backend == "sglang" and len(new) == room
+        reason = "stop" if new.endswith((END, *stops)) and not length_comes_first else "length"
         if calls != self._abort_calls or random.SystemRandom().random() < self.aborts:
             new, reason = new[: len(new) // 2], "abort"
         meta = {"finish_reason": {"type": reason}, "weight_version": str(self.version), "prompt_tokens": len(ids)}
@@ -160,6 +176,9 @@ class Run:
             monkeypatch.setattr(module, "load_tokenizer", _tokenizer)
             monkeypatch.setattr(module, "load_processor", lambda *_, **__: None)
         self.module.GenerateState(args).tokenizer = Bytes()
+        monkeypatch.setattr(
+            "trainer_hooks.response_end.checkpoint_eos", lambda _: ()
+        )  # It has other tokens than these.
         self.servers = Servers()
         client = httpx.AsyncClient(transport=httpx.MockTransport(self.servers.answer))
         monkeypatch.setattr(framework_module("utils.http_utils"), "_http_client", client)

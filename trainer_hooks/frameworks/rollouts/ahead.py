@@ -20,6 +20,7 @@ import torch
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.rollouts.staleness import ahead_records
 from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.response_end import ResponseEnd
 
 if TYPE_CHECKING:
     from slime.utils.types import Sample
@@ -65,6 +66,10 @@ def _can_continue(sample: Sample) -> bool:
     return not getattr(sample, "generate_function_path", None) and not any((sample.multimodal_inputs or {}).values())
 
 
+def _response(sample: Sample) -> list[int]:
+    return list(sample.tokens[len(sample.tokens) - sample.response_length :])
+
+
 class _Step:
     """The generation under one policy."""
 
@@ -74,6 +79,7 @@ class _Step:
         self.rollouts = source.rollouts
         self.module = importlib.import_module(f"{Settings(args).framework}.rollout.sglang_rollout")
         self.state = self.module.GenerateState(args)
+        self.response_end = ResponseEnd(args, self.state.tokenizer)
         #: The statuses that the framework does not see until it calls `finish_sample`, by the sample's `id`.
         self.statuses: dict[int, Any] = {}
 
@@ -192,36 +198,33 @@ class _Step:
 
     async def extend(self, sample: Sample, params: dict[str, Any], end: int) -> None:
         """Generate until the response ends or has `end` tokens. It is ABORTED if it can go on."""
-        context = (
-            self.source.server_limits.get("context_length") or option(self.args, "sglang_context_length") or math.inf
-        )
-        stops = self.args.rollout_stop or ()
+        server, ending = self.source.server_limits, self.response_end
+        # A prompt must be shorter than this, which in SGLang is a few tokens less than the context.
+        context = server.get("max_req_input_len") or server.get("context_length")
+        context = context or option(self.args, "sglang_context_length") or math.inf
         # A server cannot see a stop string that began in its prompt, so such a response goes on token by token.
-        beginnings = tuple(part for stop in stops for part in ("\ufffd", *accumulate(stop)))
-        window = 1 + max((len(stop.encode()) for stop in stops), default=0)
+        beginnings = tuple(part for stop in ending.strings for part in ("\ufffd", *accumulate(stop)))
         limit = self.args.rollout_max_response_len
         aborts = 0
         while sample.status in (sample.Status.PENDING, sample.Status.ABORTED) and sample.response_length < end:
             if (before := sample.response_length) and len(sample.tokens) >= context:
                 sample.status = sample.Status.TRUNCATED
                 break
-            length = before + 1 if self._tail(sample, window).endswith(beginnings) else end
+            length = before + 1 if ending.tail(_response(sample)).endswith(beginnings) else end
             if before:  # Miles would take an empty text for no response.
                 sample.response = " "
             await self.module.generate(self.args, sample, params | {"max_new_tokens": length})
             if before:  # A character may span two parts.
-                sample.response = self._tail(sample, sample.response_length, params["skip_special_tokens"])
+                options = dict(skip_special_tokens=params["skip_special_tokens"], clean_up_tokenization_spaces=False)
+                sample.response = self.state.tokenizer.decode(_response(sample), **options)
             aborts += sample.status == sample.Status.ABORTED
             if aborts > _ABORTS:
                 raise RuntimeError(f"the servers have aborted sample {sample.index} {aborts} times; see their logs")
-            is_cut = sample.status == sample.Status.TRUNCATED and sample.response_length == length
-            if is_cut and any(stop in self._tail(sample, window) for stop in stops):
+            if sample.status != sample.Status.TRUNCATED or sample.response_length != length:
+                continue
+            if length == limit and server.get("backend") != "megatron":
+                break  # As in a synchronous run, SGLang calls it truncated whatever its last token is.
+            if ending.is_reached(_response(sample)):
                 sample.status = sample.Status.COMPLETED
-            elif is_cut and length < limit and len(sample.tokens) < context:
+            elif length < limit and len(sample.tokens) < context:
                 sample.status = sample.Status.ABORTED
-
-    def _tail(self, sample: Sample, count: int, skip_special_tokens: bool = False) -> str:
-        """Decode the last `count` tokens of the response."""
-        tokens = sample.tokens[len(sample.tokens) - min(count, sample.response_length) :]
-        options = dict(skip_special_tokens=skip_special_tokens, clean_up_tokenization_spaces=False)
-        return str(self.state.tokenizer.decode(tokens, **options))
