@@ -91,6 +91,12 @@ def parser() -> argparse.ArgumentParser:
         flag.add_to(made, "Engine", "server")
     add = option_group(made, "Engine")
     add("--cuda-graph-backend-decode", str, "The value disabled means --disable-cuda-graph. Others have no effect.")
+    add(
+        "--cuda-graph-backend-prefill",
+        str,
+        "Ignored, since slime and Miles set it in colocated runs for SGLang's sake.",
+    )
+    add("--disable-piecewise-cuda-graph", None, "Ignored, as an earlier name of --cuda-graph-backend-prefill disabled.")
     add = option_group(made, "HTTP")
     add("--host", str, "Address to listen on. Protect any other than loopback with --api-key.", "127.0.0.1")
     add("--port", int, "Port to listen on (default: any free port).", 0)
@@ -136,6 +142,12 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
             problems += count.problems(f"--{name.replace('_', '-')}", value)
     _settle_timeouts(args)
     args.disable_cuda_graph |= args.cuda_graph_backend_decode == "disabled"
+    if args.cuda_graph_backend_prefill == "disabled" or args.disable_piecewise_cuda_graph:
+        # SGLang's own graphs do not work with its memory saver. Ours do.
+        flag = "disable-piecewise-cuda-graph" if args.disable_piecewise_cuda_graph else "cuda-graph-backend-prefill"
+        logger.warning(
+            "%s has no effect on Megatron rollouts: only --disable-prefill-cuda-graph drops those graphs", flag
+        )
     args.variables = read_variables(os.environ, true_on_policy=args.true_on_policy)
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")

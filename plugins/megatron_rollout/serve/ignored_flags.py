@@ -13,8 +13,7 @@ HARMLESS = (
     "warmups", "weight-loader-",
     # CUDA graphs and compilation
     "context-bucket", "cuda-graph-", "debug-cuda-graph", "disable-cuda-graph", "disable-draft-cuda-graph",
-    "disable-piecewise-cuda-graph", "enable-cudagraph-gc", "enable-profile-cuda-graph", "enable-torch-compile",
-    "torch-compile-",
+    "enable-cudagraph-gc", "enable-profile-cuda-graph", "enable-torch-compile", "torch-compile-",
     # Kernel selection
     "attention-backend", "bf16-gemm-", "decode-attention-backend", "disable-flashinfer-", "dsa-", "dsv4-", "enable-fused-",
     "enable-lean-attention", "flashinfer-", "fp4-gemm-", "fp8-gemm-", "grammar-backend", "kt-", "linear-attn-", "mamba-",
@@ -76,10 +75,6 @@ SURVIVAL = {
     "enable-p2p-check|disable-custom-all-reduce": "all-reduces use NCCL, unless --enable-torch-symm-mem is given",
     "cuda-graph-config|cuda-graph-bs|cuda-graph-max-bs|debug-cuda-graph|disable-draft-cuda-graph": (
         "graphs cover every batch up to --max-running-requests; lower that, or use --disable-cuda-graph"
-    ),
-    # With --colocate, slime and Miles set these unasked, because of SGLang's memory saver and its memory for NVLS.
-    "cuda-graph-backend-prefill|disable-piecewise-cuda-graph": (
-        "steps with a prefill keep their graphs, also with --colocate; only --disable-prefill-cuda-graph drops them"
     ),
     "attention-backend|decode-attention-backend|prefill-attention-backend": (
         "--rollout-attention-backend selects the kernels"
