@@ -2,8 +2,10 @@
 # make_env.sh miles DIR [CHECKOUT] | make_env.sh slime DIR CHECKOUT [MEGATRON_CHECKOUT | MEGATRON_VERSION]
 # Makes DIR, a Python environment in which the host's own trainer runs without GPUs. CHECKOUT: of slime, commit 624b824a, or
 # of Miles, v0.1.0 or commit 688cf82b; without one, Miles is the package miles-rl.
-# All want numpy 1 (so no newer pyarrow), and the megatron-core, megatron.training and sglang that the package miles-rl
-# brings. transformers is the release that they pin, and all else is as the project pins it.
+# All want numpy 1 (so no newer pyarrow), and the megatron-core and megatron.training that the package miles-rl brings.
+# transformers is the release that they pin, and all else is as the project pins it.
+# SGLang is the release in the checkout's Dockerfile, with slime's patches for slime. Miles' image adds a branch that is no
+# package. miles-rl keeps its own copy. support/sglang_on_cpu.py has what makes them generate without GPUs.
 # MEGATRON_CHECKOUT: a clone of NVIDIA/Megatron-LM. The commit that slime's image pins then takes the place of Miles' Megatron,
 # with slime's patches.
 # MEGATRON_VERSION: a release of megatron-core, such as 0.20.1, whose own wheel then takes that place.
@@ -43,6 +45,15 @@ packages=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 if [[ $checkout ]]; then
   if [[ $1 == miles ]]; then rm -rf "$packages/miles"; fi
   echo "$checkout" >"$packages/$1.pth"
+  rm -rf "$packages/sglang"
+  sglang=$(sed -nE 's/^ARG SGLANG_IMAGE_TAG=v([^-]+).*/\1/p' "$checkout/docker/Dockerfile")
+  install --no-deps --reinstall --link-mode copy "sglang==$sglang"
+fi
+if [[ $1 == slime ]]; then
+  for patch in $(sed -nE 's/^ *for patch in (sglang.*); do.*/\1/p' "$checkout/docker/Dockerfile"); do
+    GIT_CEILING_DIRECTORIES=$packages/.. git -C "$packages" apply --whitespace=nowarn -p2 --include='sglang/*' \
+      "$checkout/docker/patch/latest/$patch"
+  done
 fi
 if [[ $megatron ]]; then
   commit=$(sed -n 's/^ARG MEGATRON_COMMIT=//p' "$checkout/docker/Dockerfile")

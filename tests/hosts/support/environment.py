@@ -23,6 +23,7 @@ def use_testbed() -> None:
         "HF_HUB_OFFLINE": "1",
         "SLIME_HOST_IP": "127.0.0.1",
         "MILES_HOST_IP": "127.0.0.1",
+        "SGLANG_HOST_IP": "127.0.0.1",  # Otherwise SGLang looks for its address through a public one.
         "GLOO_SOCKET_IFNAME": "lo",
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
         "RAY_ENABLE_AUTO_CONNECT": "0",  # A test that needs Ray must start it explicitly.

@@ -20,7 +20,7 @@ import wrapt
 
 from megatron_rollout.patches import patch, patched
 from trainer_hooks.chaos.testbed import timing  # noqa: F401  The import installs its hooks.
-from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
 
 _slime = importlib.util.find_spec("slime")
 #: The framework of this environment. slime's environment also contains the package miles.
@@ -288,19 +288,18 @@ def push_weights_over_gloo(distributed_utils: Any) -> None:
 
 @wrapt.when_imported("sglang.srt.server_args")
 def add_launch_gate(server_args: Any) -> None:
-    """Add the options of Miles' unreleased SGLang fork to the released `ServerArgs`."""
+    """Add the options that Miles' development commit needs from its SGLang fork to the released `ServerArgs`."""
     import dataclasses
 
     released: Any = server_args.ServerArgs
-    sizes = dict(tensor="tp", pipeline="pp", data="dp", expert="ep", attention_context="attn_cp", moe_data="moe_dp")
-    later = {f"{name}_parallel_size": f"{short}_size" for name, short in sizes.items()}
-    if FRAMEWORK != "miles" or hasattr(released, "gated_launch_port"):
+    if FRAMEWORK != "miles" or has_rollout_manager() or hasattr(released, "gated_launch_port"):
         return
 
     @dataclasses.dataclass
     class ServerArgs(released):
         gated_launch_port: int | None = None
-        cuda_graph_backend_prefill: str | None = None
+        enable_prefill_only_deterministic_inference: bool = False
+        true_on_policy_contract: str | None = None
 
         def __post_init__(self) -> None:
             self.device: str = self.device or "cpu"
@@ -309,16 +308,8 @@ def add_launch_gate(server_args: Any) -> None:
         def add_cli_args(parser: Any) -> None:
             released.add_cli_args(parser)
             parser.add_argument("--gated-launch-port", type=int)
-            parser.add_argument("--cuda-graph-backend-prefill")
-            for action in parser._actions:  # Later releases name their options after the fields.
-                action.dest = later.get(action.dest, action.dest)
-            known = {action.dest for action in parser._actions}  # Miles has options with the same names.
-            fields = [f for f in dataclasses.fields(released) if f.name not in known]
-            parser.set_defaults(**{f.name: f.default for f in fields if f.default is not dataclasses.MISSING})
-
-        @classmethod
-        def from_cli_args(cls, args: Any) -> Any:
-            return cls(**{field.name: getattr(args, field.name) for field in dataclasses.fields(cls)})
+            parser.add_argument("--enable-prefill-only-deterministic-inference", action="store_true")
+            parser.add_argument("--true-on-policy-contract")
 
     _stand_in(server_args, "ServerArgs", ServerArgs)
 

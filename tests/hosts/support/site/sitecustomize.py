@@ -1,4 +1,4 @@
-"""Installs the testbed's stand-ins and call logs, and `miles_exit.py`, in every Python process of a test."""
+"""Installs the testbed's stand-ins and call logs, and those of the tests, in every Python process of a test."""
 
 import importlib.util
 import runpy
@@ -8,5 +8,7 @@ runpy.run_path(str(Path(__file__).parents[4] / "trainer_hooks/chaos/testbed/site
 
 if importlib.util.find_spec("miles"):  # Both frameworks' environments have it. The rollout servers' does not.
     import miles_exit  # noqa: F401
+    import sglang_faults  # noqa: F401
+    import sglang_on_cpu  # noqa: F401
 
     from trainer_hooks.chaos.testbed import call_logs  # noqa: F401

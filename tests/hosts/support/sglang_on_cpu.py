@@ -1,0 +1,160 @@
+"""What a real SGLang server needs in the tests. `site/` imports this module.
+
+SGLang schedules, samples, detokenizes and loads weights with its own code. These hooks make its starts cheaper, stand in
+for the GPU's memory saver, and add the two routes for which Miles needs its own branch of SGLang.
+"""
+
+import contextlib
+import importlib.util
+import multiprocessing
+import os
+import signal
+import sys
+import types
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+
+import wrapt
+
+#: Names the fork server with SGLang's modules. That of the framework has stand-ins for CUDA, which SGLang would use.
+FORKS = "SGLANG_FORKS"
+_SERVER = "sglang.srt.entrypoints.http_server"
+
+
+def variables():
+    """Return the environment variables with which SGLang runs on a CPU, and imports only the models of the tests."""
+    models = Path(importlib.util.find_spec("sglang").origin).with_name("srt") / "models"
+    unused = {path.stem for path in models.iterdir()} - {"llama", "qwen2", "qwen3"}
+    return {
+        "SGLANG_USE_CPU_ENGINE": "1",
+        "SGLANG_HOST_IP": "127.0.0.1",
+        "SGLANG_DISABLED_MODEL_ARCHS": ",".join(sorted(unused)),
+        "TORCHDYNAMO_DISABLE": "1",
+    }
+
+
+@wrapt.when_imported("miles.backends.sglang_utils.sglang_engine")
+@wrapt.when_imported("slime.backends.sglang_utils.sglang_engine")
+def start_from_the_other_fork_server(module):
+    """The engine's actor imports the whole server only to pickle one function by its name, so it gets just that name."""
+
+    def launch_server(): ...
+
+    def launch(original, _, given, named):
+        os.environ.update(variables(), TESTBED_FORKS=os.environ[FORKS])
+        launch_server.__module__, launch_server.__qualname__ = _SERVER, "launch_server"
+        sys.modules.setdefault(_SERVER, types.SimpleNamespace(launch_server=launch_server))
+        return original(*given, **named)
+
+    if FORKS in os.environ:
+        wrapt.wrap_function_wrapper(module, "launch_server_process", launch)
+
+
+def in_servers(name):
+    """Run the decorated hook when a server's process has imported the module `name`."""
+    return wrapt.when_imported(name) if "SGLANG_USE_CPU_ENGINE" in os.environ else lambda hook: hook
+
+
+@in_servers("sglang.srt.utils.common")
+def do_without_kernels(_):
+    """Some releases import compiled kernels that a dense model does not call. This lets only the import succeed."""
+
+    class Kernels(types.ModuleType):
+        def __getattr__(self, name):
+            if name.startswith("__"):
+                raise AttributeError(name)
+            return None
+
+    for name in ("sgl_kernel", "sgl_kernel.kvcacheio"):
+        sys.modules[name] = Kernels(name)
+        sys.modules[name].__spec__ = ModuleSpec(name, None)
+
+
+@in_servers(_SERVER)
+def do_without_megatron(_):
+    """A debugging tool of SGLang imports Megatron if it can, which would install the testbed's stand-ins for CUDA."""
+    sys.modules.setdefault("megatron", None)
+
+
+@in_servers("sglang.srt.entrypoints.engine")
+def fork_scheduler_and_detokenizer(engine):
+    """They stay the server's own children, but do not repeat its imports."""
+
+    @wrapt.patch_function_wrapper(engine, "_set_envs_and_config")
+    def configure(original, _, given, named):
+        original(*given, **named)
+        multiprocessing.set_start_method("fork", force=True)
+
+
+class MemorySaver:
+    """Frees nothing. Like the real one, it ends the process that pauses or resumes twice, or uses what is paused."""
+
+    enabled = True
+
+    def __init__(self):
+        self.paused = set()
+
+    def pause(self, tag):
+        self.require(tag not in self.paused, f"{tag} is paused twice")
+        self.paused.add(tag)
+
+    def resume(self, tag):
+        self.require(tag in self.paused, f"{tag} is resumed twice")
+        self.paused.remove(tag)
+
+    def region(self, **options):
+        return contextlib.nullcontext()
+
+    disable = region
+
+    def require(self, condition, failure):
+        if not condition:
+            print(f"torch_memory_saver: {failure}", file=sys.stderr, flush=True)
+            os._exit(1)
+
+
+MEMORY = MemorySaver()
+
+
+@in_servers("sglang.srt.utils.torch_memory_saver_adapter")
+def stand_in_for_the_memory_saver(adapter):
+    adapter._memory_saver = MEMORY
+    adapter._TorchMemorySaverAdapterReal.configure_subprocess = MEMORY.region
+
+
+@in_servers("sglang.srt.managers.tp_worker")
+def watch_the_worker(module):
+    @wrapt.patch_function_wrapper(module, "TpModelWorker.forward_batch_generation")
+    def forward(original, _, given, named):
+        MEMORY.require(not MEMORY.paused, f"a step ran without {MEMORY.paused}")
+        return original(*given, **named)
+
+    def update(original, _, given, named):
+        MEMORY.require("weights" not in MEMORY.paused, "weights arrived while their memory was paused")
+        return original(*given, **named)
+
+    def join_over_gloo(original, _, given, named):
+        given[0].backend = "gloo"  # Miles always asks for NCCL.
+        return original(*given, **named)
+
+    wrapt.wrap_function_wrapper(module.TpModelWorker, "init_weights_update_group", join_over_gloo)
+    for source in ("disk", "distributed", "tensor"):
+        wrapt.wrap_function_wrapper(module.TpModelWorker, f"update_weights_from_{source}", update)
+
+
+@in_servers(_SERVER)
+def add_update_sessions(server):
+    """Miles' branch unpacks and packs quantized weights in these routes, and crashes unless they alternate."""
+    if hasattr(server, "begin_weight_update"):
+        return
+    is_open = False
+
+    def switch(to):
+        nonlocal is_open
+        if is_open == to:
+            os.kill(os.getpid(), signal.SIGKILL)
+        is_open = to
+        return {"success": True, "message": "Success"}
+
+    server.app.post("/begin_weight_update")(lambda: switch(True))
+    server.app.post("/end_weight_update")(lambda: switch(False))

@@ -1,0 +1,104 @@
+"""Start this environment's real SGLang on the CPU, find its processes, and ask it for tokens."""
+
+import atexit
+import contextlib
+import functools
+import itertools
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import psutil
+import sglang_on_cpu
+from sglang_faults import PARTS
+
+from megatron_rollout.threads import wait_until
+from trainer_hooks.chaos.testbed.fork_servers import ForkServers, fork_servers
+
+START_S = 300.0
+#: SGLang's flags for a tiny model on a CPU, and the same for slime, Miles and `compare`.
+_FLAGS = """--device cpu --attention-backend torch_native --disable-overlap-schedule --dtype float32
+    --max-total-tokens 4096 --mem-fraction-static 0.5 --sleep-on-idle"""
+OPTIONS = _FLAGS.replace("--", "--sglang-").split()
+#: SGLang 0.5.15.post1 rejects the kernel's higher ports.
+_PORTS = itertools.count(20000 + os.getpid() % 100 * 100)
+_AT_EXIT = contextlib.ExitStack()
+atexit.register(_AT_EXIT.close)
+
+
+@functools.cache
+def forks() -> ForkServers:
+    """Return the fork server with SGLang's modules, which starts on first use."""
+    modules = ["sglang.srt.entrypoints.http_server", "sglang.srt.managers.tp_worker", "sglang.srt.models.registry"]
+    variables = sglang_on_cpu.variables() | {"TESTBED_GC_THRESHOLD": "100000"}
+    return _AT_EXIT.enter_context(fork_servers({sys.executable: modules}, variables))
+
+
+def job_variables() -> dict[str, str]:
+    """Return the environment variables of a framework's job that starts SGLang."""
+    return {sglang_on_cpu.FORKS: str(forks().directory)}
+
+
+def server_variables() -> dict[str, str]:
+    """Return the environment variables of `python -m sglang.launch_server`."""
+    return sglang_on_cpu.variables() | forks().variables
+
+
+def is_free(port: int) -> bool:
+    with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        return True
+    return False
+
+
+def free_port() -> int:
+    return next(filter(is_free, _PORTS))
+
+
+def start(checkpoint: Path, log: Path, port: int, *flags: str) -> subprocess.Popen:
+    """Start a server without waiting for it. Killing the result ends all of its processes."""
+    command = [sys.executable, "-m", "sglang.launch_server", "--model-path", checkpoint, *_FLAGS.split(), *flags]
+    command += ["--host", "127.0.0.1", "--port", str(port), "--skip-server-warmup"]
+    with log.open("a") as output:
+        return subprocess.Popen(command, stdout=output, stderr=output, env=os.environ | server_variables())
+
+
+def generates(url: str) -> bool:
+    with contextlib.suppress(httpx.TransportError):
+        return httpx.get(f"{url}/health_generate", trust_env=False, timeout=60).is_success
+    return False
+
+
+@contextlib.contextmanager
+def serving(checkpoint: Path, log: Path, *flags: str):
+    """Yield the URL of a server that generates."""
+    port = free_port()
+    url = f"http://127.0.0.1:{port}"
+    process = start(checkpoint, log, port, *flags)
+    try:
+        assert wait_until(lambda: process.poll() is not None or generates(url), START_S, 0.2), log.read_text()[-4000:]
+        assert process.poll() is None, log.read_text()[-4000:]
+        yield url
+    finally:
+        process.kill()
+        process.wait()
+
+
+def processes(url: str) -> dict[str, psutil.Process]:
+    """Return the processes of a server that these tests have started, by the names in `PARTS`."""
+    port, own = httpx.URL(url).port, set(forks().forks())
+    sockets = psutil.net_connections("tcp")
+    (pid,) = {one.pid for one in sockets if one.status == "LISTEN" and one.laddr.port == port and one.pid in own}
+    children = sorted(psutil.Process(pid).children(), key=lambda child: (child.create_time(), child.pid))
+    return dict(zip(PARTS, [psutil.Process(pid), *children[:2]], strict=True))
+
+
+def greedy(url: str, prompt: list[int], length: int) -> tuple[str, list[int], list[float]]:
+    """Return the weight version of a server, and its greedy tokens with their logprobs."""
+    sampling = {"temperature": 0, "max_new_tokens": length, "ignore_eos": True}
+    body = {"input_ids": prompt, "sampling_params": sampling, "return_logprob": True}
+    meta = httpx.post(f"{url}/generate", json=body, trust_env=False, timeout=120).raise_for_status().json()["meta_info"]
+    logprobs, tokens, _ = map(list, zip(*meta["output_token_logprobs"], strict=True))
+    return meta["weight_version"], tokens, logprobs
