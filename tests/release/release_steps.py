@@ -148,6 +148,7 @@ STEPS = (
             "bench_http.py --requests 8 --tokens 50",
             "bench_lora.py --batch 2 --prompt 8 --steps 4",
             "bench_prompt_logprobs.py --tokens 512",
+            'bench_state_pool.py --baseline . --workloads 1 --output "$OUT/pool.json"',
         ),
     ),
     Step(
@@ -157,6 +158,7 @@ STEPS = (
             f"bench_audit.py {_SMALL_LOG}",
             f"bench_dashboard.py {_SMALL_LOG}",
             f"bench_learning.py --runs grpo/101 {_TO_FILE}",
+            'bench_save_intervals.py --output "$OUT/intervals.json"',
             "bench_sharding.py --quick",
         ),
     ),
