@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 
+from megatron_rollout.device import device
 from megatron_rollout.model.layers.fp8 import plain_dtype
 from megatron_rollout.model.layers.lora import LowRank, attached
 from megatron_rollout.refit.tensors import BadWeights, HFLoader, Named, listed
@@ -18,7 +19,7 @@ from megatron_rollout.refit.tensors import BadWeights, HFLoader, Named, listed
 _MATRIX = re.compile(
     r"(?:base_model\.(?:model\.(?=(?:language_)?model\.|backbone\.|lm_head))?)?(.+)\.lora_([AB])(?:\.default)?\.weight"
 )
-#: The expert index in a name. A matrix shared by all experts of a layer has none.
+#: The expert index in a name. A matrix for all experts of a layer has none.
 _EXPERT = re.compile(r"(?<=\.experts\.)\d+\.")
 #: PEFT config keys that we implement, or that only concern training. Any other key that is set is rejected.
 _ACCEPTED = {
@@ -49,11 +50,64 @@ def adapter_scale(config: Mapping[str, Any]) -> float:
         if value and key not in _ACCEPTED and value not in _ACCEPTED_VALUES.get(key, ())
     ]
     rank, alpha = config.get("r", 0), config.get("lora_alpha", 0)
-    if not all(isinstance(value, int | float) and value > 0 for value in (rank, alpha)):
+    if not all(isinstance(value, int | float) and 0 < value < math.inf for value in (rank, alpha)):
         problems.append(f"r={rank!r} and lora_alpha={alpha!r} (both must be positive numbers)")
     if problems:
         raise BadWeights(f"only plain LoRA is supported, but the adapter's config has {'; '.join(problems)}")
     return alpha / (math.sqrt(rank) if config.get("use_rslora") else rank)
+
+
+def require_finite(tensors: Iterable[Named]) -> None:
+    """Raise BadWeights with every matrix that holds NaN or infinity. It waits for the device only once."""
+    flags = {name: tensor.isfinite().all().to(device()) for name, tensor in tensors}
+    finite = torch.stack(list(flags.values())).tolist()
+    if bad := [name for name, is_finite in zip(flags, finite, strict=True) if not is_finite]:
+        raise BadWeights(f"an adapter must be finite, but these hold NaN or infinity: {listed(bad)}; it was not loaded")
+
+
+def _parts(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, tuple[str, range]]:
+    """Map the name of each projection within a fused weight to that weight, and to its rows there."""
+    parts = {}
+    for name, shape in shapes.items():
+        if name.endswith(".in_proj_qkv.weight"):  # Gated DeltaNet's gate is as wide as its values.
+            values = shapes[name.replace("_qkv.", "_z.")][0]
+            keys = (shape[0] - values) // 2
+            sizes = {"in_proj_q": keys, "in_proj_k": keys, "in_proj_v": values}
+        elif name.endswith(".gate_up_proj.weight"):
+            sizes = dict.fromkeys(("gate_proj", "up_proj"), shape[0] // 2)
+        else:
+            continue
+        start = 0
+        for part, size in sizes.items():
+            parts[f"{name.rsplit('.', 2)[0]}.{part}.weight"] = name, range(start, start + size)
+            start += size
+    return parts
+
+
+def _per_expert(matrix: torch.Tensor, which: str, projections: list[list[str]]) -> list[Named]:
+    """Divide a matrix among the experts' weights of one projection, or of the gate and the up projection.
+
+    It is [experts, rows, columns], or [1, rows, columns] if all share it. Two projections share A, and each has half of B.
+    """
+    pieces = matrix.tensor_split(len(projections), -2) if which == "B" else [matrix] * len(projections)
+    found: list[Named] = []
+    for weights, piece in zip(projections, pieces, strict=True):
+        found += zip(weights, piece.expand(len(weights), -1, -1), strict=True)
+    return found
+
+
+def _joined(pairs: Pairs, parts: Mapping[str, tuple[str, range]], shapes: Mapping[str, tuple[int, ...]]) -> Pairs:
+    """Replace the adapters of a weight's parts by one of the whole weight, whose rank is the sum of theirs."""
+    joined = {name: pair for name, pair in pairs.items() if name not in parts}
+    for name, (whole, rows) in parts.items():
+        if name not in pairs:
+            continue
+        a, b = pairs[name]
+        b = torch.nn.functional.pad(b, (0, 0, rows.start, shapes[whole][0] - rows.stop))
+        if whole in joined:
+            a, b = torch.cat((joined[whole][0], a)), torch.cat((joined[whole][1], b), 1)
+        joined[whole] = a, b
+    return joined
 
 
 def adapter_pairs(
@@ -61,25 +115,36 @@ def adapter_pairs(
 ) -> Pairs:
     """Group an adapter's matrices by the weight that they adapt, given the model's `expected` shapes.
 
-    `own_name` translates a weight's name to the model's.
+    A matrix may belong to a weight, to a part of one, or to the weights of all experts of a layer. `own_name` translates
+    a weight's name to the model's.
 
     Raises BadWeights with every matrix that belongs to no linear layer or embedding, or has the wrong shape.
     """
     found: dict[str, dict[str, torch.Tensor]] = {}
     unknown, wrong = [], []
-    shared: dict[str, list[str]] = {}
-    for weight in expected:
-        shared.setdefault(_EXPERT.sub("", weight), []).append(weight)
+    parts = _parts(expected)
+    expected = {**expected, **{name: (len(rows), expected[whole][1]) for name, (whole, rows) in parts.items()}}
+    by_layer = {weight: [weight] for weight in expected}  # A name without an expert's index stands for all experts.
+    for weight in filter(_EXPERT.search, expected):
+        by_layer.setdefault(_EXPERT.sub("", weight), []).append(weight)
     for name, tensor in tensors:
         match = _MATRIX.fullmatch(name)
         weight, which = (own_name(f"{match[1]}.weight"), match[2]) if match else ("", "")
+        projections = dict.fromkeys(weight.replace(".gate_up_proj.", f".{x}_proj.") for x in ("gate", "up"))
         if weight in expected:
             found.setdefault(weight, {})[which] = tensor
         elif match and len(expected.get(match[1], ())) == 3:
             found.setdefault(match[1], {})[which] = tensor
-        elif weight in shared:
-            for one in shared[weight]:
-                found.setdefault(one, {})[which] = tensor.squeeze(0)  # It arrives as [1, ...].
+        elif projections.keys() <= by_layer.keys():
+            weights = [by_layer[projection] for projection in projections]
+            count = len(weights[0])
+            # megatron-bridge may send one expert's matrix after the other under this name, which must not pass as shared.
+            may_be_flat = count == 1 or (len(weights) == 1 and which not in found.get(weights[0][0], ()))
+            if not (tensor.shape[:-2] in ((1,), (count,)) or (tensor.ndim == 2 and may_be_flat)):
+                wrong.append(f"{name} has shape {list(tensor.shape)}, but needs [{count} experts or 1, rows, columns]")
+                continue
+            for one, matrix in _per_expert(tensor, which, weights):
+                found.setdefault(one, {})[which] = matrix
         else:
             unknown.append(name)
     for name, both in found.items():
@@ -98,8 +163,8 @@ def adapter_pairs(
             wrong.append(f"{name} of shape {[*experts, rows, columns]} has {shapes}")
     if unknown or wrong or not found:
         problems = [f"the model has no weight for {listed(unknown)}"] if unknown else []
-        raise BadWeights("; ".join([*problems, *wrong]) or "the adapter has no matrices")
-    return {name: (both["A"], both["B"]) for name, both in found.items()}
+        raise BadWeights("; ".join([*problems, *dict.fromkeys(wrong)]) or "the adapter has no matrices")
+    return _joined({name: (both["A"], both["B"]) for name, both in found.items()}, parts, expected)
 
 
 class Adapter:
@@ -148,6 +213,18 @@ class Adapter:
         for a, b in self._buffers.values():
             a.zero_()
             b.zero_()
+
+    @contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Let the model compute without the adapter, whose matrices wait in host memory."""
+        saved = [(matrix, matrix.to("cpu", copy=True)) for pair in self._buffers.values() for matrix in pair]
+        for matrix, _ in saved:
+            matrix.zero_()
+        try:
+            yield
+        finally:
+            for matrix, values in saved:
+                matrix.copy_(values)
 
     def _layout(self, parameter: str, pairs: Pairs) -> dict[str, tuple[int, slice]]:
         """Map each adapted tensor in a parameter to its local expert (0 if dense) and its span of the stacked rank."""

@@ -24,7 +24,7 @@ from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.refit.buckets import unflatten
 from megatron_rollout.refit.checksums import hf_checksums
-from megatron_rollout.refit.lora import Adapter, adapter_pairs, adapter_scale
+from megatron_rollout.refit.lora import Adapter, adapter_pairs, adapter_scale, require_finite
 from megatron_rollout.refit.order import WeightUpdates, any_rank, update_call
 from megatron_rollout.refit.payload import dtype_of, is_flattened, named_tensors
 from megatron_rollout.refit.tensors import (
@@ -349,6 +349,7 @@ class SGLangUpdates:
             self.updates.check_base()
             pairs = adapter_pairs(tensors, self.loader.expected, self.loader.own_name)
             scale = adapter_scale(config)
+            require_finite(tensors)
         with self.updates.writing_adapter(f"the update of adapter {name} is not complete"):
             self.adapter.load(name, pairs, scale)
             synchronize()  # The sender reuses its memory once it has the response.
