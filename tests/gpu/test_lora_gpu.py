@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from engine_support import generate, greedy, prompts
+from engine_support import finish, generate, greedy, prompts
 from lora_support import check_expert_kernel, kept_share, load_adapter, random_adapter
 from sizes import sized
 
@@ -37,3 +37,19 @@ def test_graphs_use_the_current_adapter(make_rank, model, std):
         share = kept_share(rank, 1e-5, batch, 8192 // batch)
         print(f"{model}, batch {batch}: {share:.4f} of a young adapter is kept")
         assert share == pytest.approx(1, abs=0.01)
+
+
+def test_the_fixed_prompts_tell_an_adapter_that_overflows_from_broken_weights(make_rank):
+    rank = make_rank("small-cpu", max_requests=8, num_cuda_graphs=2, max_sequence_length=64)
+
+    def fails():
+        rank.engine.add(rank.fixed_prompts()[0])
+        return finish(rank.engine)["probe"].finish_reason == "error"
+
+    assert not fails()
+    with pytest.raises(ValueError, match="NaN or infinity"):
+        load_adapter(rank, random_adapter(rank, 0, std=float("inf")))
+    load_adapter(rank, random_adapter(rank, 0, std=1e30))
+    assert not rank.fails_without_adapter() and fails()
+    rank.model.decoder.final_layernorm.weight.data.fill_(float("nan"))
+    assert rank.fails_without_adapter()

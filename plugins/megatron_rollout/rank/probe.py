@@ -2,23 +2,24 @@
 
 The failed sample is held back while the engine tries a few fixed prompts. If one of them works, the sample fails alone.
 Otherwise the engine fails, so that clients take all its samples to another server. Every attention DP group is tried,
-since each has its own copy of most weights.
+since each has its own copy of most weights. What the clients send is never evidence, so no call can end a healthy engine.
 """
 
 from __future__ import annotations
 
 import itertools
+import random
 import secrets
 from collections.abc import Callable, Collection
+from dataclasses import replace
 
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams
 
-#: The fixed prompts share no token, so that a single bad embedding cannot fail them all.
-_PROMPTS = 3
-#: The second token comes from a decode step, which has its own kernels and graphs.
-_SAMPLING = SamplingParams(temperature=0.0, max_new_tokens=2, ignore_eos=True, seed=0)
-#: Short prompts may miss a fault, such as one broken expert. So many different prompts in a row show it too.
-MOST_IN_A_ROW = 16
+#: Prompts of this length reach nearly every expert, and the kernels of a prefill.
+_PROMPTS, _TOKENS = 3, 384
+#: Without prompt logprobs, a fault in the last layer would show only if it hit the last token. The second sampled token
+#: comes from a decode step, which has its own kernels and graphs.
+_SAMPLING = SamplingParams(temperature=0.0, max_new_tokens=2, ignore_eos=True, seed=0, prompt_logprobs=True)
 
 #: Requests, each with the attention DP group that must run it.
 Probes = list[tuple[int, GenerationRequest]]
@@ -33,70 +34,70 @@ def reports_non_finite_logits(cause: str) -> bool:
     return f"{NonFiniteLogits.__name__}: " in cause
 
 
+def fixed_prompts(vocab_size: int, max_request_tokens: int) -> list[GenerationRequest]:
+    """Return the requests to try.
+
+    They share no token, so that one bad embedding cannot fail them all. They also avoid both ends of the vocabulary, where
+    special and untrained tokens are.
+    """
+    width = max(1, vocab_size // (_PROMPTS + 2))
+    length = max(1, min(_TOKENS, max_request_tokens - _SAMPLING.max_new_tokens))
+    rng = random.Random(0)
+    bands = [range(number * width, (number + 1) * width) for number in range(1, _PROMPTS + 1)]
+    return [GenerationRequest("probe", tuple(rng.choices(band, k=length)), _SAMPLING) for band in bands]
+
+
 class Probe:
     """The leader's view of the outputs of one engine.
 
     Args:
-        vocab_size: The model's.
+        prompts: The `fixed_prompts`.
         groups: The number of attention DP groups.
         submit: Queues requests on all ranks.
     """
 
-    def __init__(self, vocab_size: int, groups: int, submit: Callable[[Probes], None]) -> None:
-        self._tokens = [vocab_size * (i + 1) // (_PROMPTS + 2) for i in range(_PROMPTS)]
+    def __init__(self, prompts: list[GenerationRequest], groups: int, submit: Callable[[Probes], None]) -> None:
+        self._prompts = prompts
         self._groups = groups
         self._submit = submit
         self._prefix = f"probe-{secrets.token_hex(8)}-"
         self._numbers = itertools.count()
         self._held: list[GenerationOutput] = []
-        #: The group of each fixed prompt in the engine, and the groups in which none has worked yet.
-        self._running: dict[str, int] = {}
+        #: The fixed prompts in the engine with their groups, by request id, and the groups in which none has worked yet.
+        self._running: dict[str, tuple[int, GenerationRequest]] = {}
         self._in_doubt: set[int] = set()
-        #: The hashes of the prompts that have failed since a sample last succeeded.
-        self._failed_prompts: set[int] = set()
 
-    def sift(self, output: GenerationOutput, outstanding: int) -> list[GenerationOutput]:
+    def sift(self, output: GenerationOutput) -> list[GenerationOutput]:
         """Take an output of the engine, and return those that may go to their callers now.
 
-        Args:
-            outstanding: How many requests are unanswered.
-
         Raises:
-            NonFiniteLogits: The engine is at fault.
+            NonFiniteLogits: All fixed prompts have failed in one group.
         """
         if output.request_id.startswith(self._prefix):
             return self._judge(output) if output.request_id in self._running else []
         if not _is_not_finite(output):
-            has_computed = output.logprobs or output.prompt_version is not None
-            if has_computed and output.finish_reason in ("stop", "length"):
-                self._failed_prompts.clear()
             return [output]
         self._held.append(output)
-        self._failed_prompts.add(hash(output.prompt_ids))
-        failed = len(self._failed_prompts)
-        still_running = outstanding - len(self._held)  # Long responses that are healthy take a while to succeed.
-        if failed >= max(MOST_IN_A_ROW, still_running):
-            raise NonFiniteLogits(f"{failed} different prompts in a row have failed: {output.error}")
         if not self._in_doubt:
-            self._start()
+            self._running.clear()
+            self._in_doubt = set(range(self._groups))
+            self._try([(group, prompt) for group in range(self._groups) for prompt in self._prompts])
         return []
 
-    def _start(self) -> None:
-        probes = [
-            (group, GenerationRequest(f"{self._prefix}{next(self._numbers)}", (token,), _SAMPLING))
-            for group in range(self._groups)
-            for token in self._tokens
-        ]
-        self._running = {request.request_id: group for group, request in probes}
-        self._in_doubt = set(range(self._groups))
+    def _try(self, prompts: Probes) -> None:
+        probes = [(group, replace(one, request_id=f"{self._prefix}{next(self._numbers)}")) for group, one in prompts]
+        self._running |= {request.request_id: (group, request) for group, request in probes}
         self._submit(probes)
 
     def _judge(self, output: GenerationOutput) -> list[GenerationOutput]:
-        group = self._running.pop(output.request_id)
-        if not _is_not_finite(output):
+        group, request = self._running.pop(output.request_id)
+        if _is_not_finite(output):
+            if group in self._in_doubt and all(group != other for other, _ in self._running.values()):
+                raise NonFiniteLogits(f"even fixed prompts fail: {output.error}")
+        elif output.error and request.sampling.prompt_logprobs:  # There was no memory for the scores.
+            self._try([(group, replace(request, sampling=replace(request.sampling, prompt_logprobs=False)))])
+        else:
             self._in_doubt.discard(group)
-        elif group in self._in_doubt and group not in self._running.values():
-            raise NonFiniteLogits(f"even fixed prompts fail: {output.error}")
         return [] if self._in_doubt else self.release(None)
 
     def release(self, request_ids: Collection[str] | None) -> list[GenerationOutput]:
@@ -109,7 +110,6 @@ class Probe:
         """Drop all evidence, because a command may change the weights. Return the held samples."""
         self._running.clear()
         self._in_doubt.clear()
-        self._failed_prompts.clear()
         return self.release(None)
 
 

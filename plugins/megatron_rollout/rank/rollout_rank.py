@@ -29,9 +29,9 @@ from megatron_rollout.model.mtp import MTPHead
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.model.weights import WeightMap, load_hf
 from megatron_rollout.rank.agreement import require_same, with_smallest_sizes
-from megatron_rollout.rank.probe import Probes
+from megatron_rollout.rank.probe import Probes, fixed_prompts
 from megatron_rollout.refit.lora import Adapter
-from megatron_rollout.refit.order import WeightUpdates
+from megatron_rollout.refit.order import WeightUpdates, any_rank
 from megatron_rollout.refit.peer_copy import PeerCopy
 from megatron_rollout.refit.sglang_updates import SGLangUpdates
 from megatron_rollout.refit.tensors import HFLoader, ModelPart
@@ -167,6 +167,24 @@ class RolloutRank(SGLangUpdates, PeerCopy):
     def has_weights(self) -> bool:
         """Whether the weights are a complete version. False before the first refit, and during or after a partial one."""
         return not self.updates.lacking
+
+    def fixed_prompts(self) -> list[GenerationRequest]:
+        """Return the requests by which `rank.probe` tries this engine."""
+        return fixed_prompts(self.architecture.vocab_size, self.engine.max_request_tokens)
+
+    def fails_without_adapter(self) -> bool:
+        """Return whether no fixed prompt has finite scores with the base weights alone. Collective over the cell."""
+        if self.engine.suspended or not self.has_weights:  # An update or a sleep has begun since they failed.
+            return False
+        with self.adapter.set_aside():
+            return all(any_rank(self.cell_group, not self._can_score(prompt)) for prompt in self.fixed_prompts())
+
+    def _can_score(self, request: GenerationRequest) -> bool:
+        try:
+            self.engine.reference_scores(request)
+        except RuntimeError:
+            return False
+        return True
 
     def add_probes(self, probes: Probes) -> None:
         """Queue requests in the attention DP groups that they name."""

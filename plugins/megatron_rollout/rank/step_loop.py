@@ -31,7 +31,7 @@ import torch.distributed as dist
 from megatron_rollout.device import device, enter_thread
 from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.rank.prefill_log import PrefillLog
-from megatron_rollout.rank.probe import Probe, Probes
+from megatron_rollout.rank.probe import NonFiniteLogits, Probe, Probes
 from megatron_rollout.rank.progress import HEARTBEAT_S, Activity, Progress
 from megatron_rollout.stacks import is_compiling
 from megatron_rollout.threads import take_all
@@ -101,7 +101,7 @@ class StepLoop(threading.Thread):
         self._activity = Activity.IDLE
         self._probe: Probe | None = None
         if probes and self.is_leader:
-            self._probe = Probe(rank.architecture.vocab_size, rank.spec.attention_dp, self._submit_probes)
+            self._probe = Probe(rank.fixed_prompts(), rank.spec.attention_dp, self._submit_probes)
 
     # -- called from any thread of the leader's process ---------------------------------------------------------
 
@@ -272,6 +272,8 @@ class StepLoop(threading.Thread):
             self._abort(**command.arguments)
         elif command.name == "probe":
             self.rank.add_probes(**command.arguments)
+        elif command.name == "probe_base_weights":
+            self._probe_base_weights(**command.arguments)
         elif command.name in _QUICK:
             self._call(command)
         else:
@@ -291,6 +293,16 @@ class StepLoop(threading.Thread):
 
     def _submit_probes(self, probes: Probes) -> None:
         self._commands.put(_Command("probe", {"probes": probes}))
+
+    def _probe_base_weights(self, cause: str) -> None:
+        """End the cell, unless only its adapter has made the fixed prompts fail. Then the held samples fail alone."""
+        are_broken = self.rank.fails_without_adapter()
+        if self._probe is None:
+            return
+        if are_broken:
+            raise NonFiniteLogits(cause)
+        for output in self._probe.forget():
+            self._resolve(replace(output, error=f"{output.error}; the model works without the LoRA adapter"))
 
     def _call(self, command: _Command) -> None:
         result, error = None, None
@@ -327,7 +339,13 @@ class StepLoop(threading.Thread):
 
     def _finish(self, output: GenerationOutput) -> None:
         """Resolve an output of the engine, unless the probe holds it back."""
-        outputs = [output] if self._probe is None else self._probe.sift(output, self.outstanding())
+        try:
+            outputs = [output] if self._probe is None else self._probe.sift(output)
+        except NonFiniteLogits as error:
+            if not self.rank.adapter.name:
+                raise
+            self._commands.put(_Command("probe_base_weights", {"cause": str(error)}))
+            return
         for one in outputs:
             self._resolve(one)
 
