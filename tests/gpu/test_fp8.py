@@ -1,5 +1,7 @@
 """FP8 weights on a GPU: the kernels against torch, and the engine under CUDA graphs against transformers."""
 
+from pathlib import Path
+
 import pytest
 import torch
 from fp8_support import (
@@ -14,9 +16,11 @@ from fp8_support import (
 )
 from lora_support import load_adapter, random_adapter
 from megatron_ranks import build_rank
+from safetensors.torch import load_file
 from sizes import sized
 
 from megatron_rollout.kernels.fp8_tilings import DENSE
+from megatron_rollout.model.quantization import unpack_scales
 
 
 def test_fused_and_separate_quantization_agree():
@@ -78,3 +82,9 @@ def test_graphs_follow_sleep_refits_and_lora(world, tmp_path, family):
     expected = torch.tensor([one["logprobs"] for one in scored])
     near = (torch.tensor([o.logprobs for o in outputs]) - expected).abs().mean()
     assert near < 2 * noise < errors(outputs, first / "plain").mean() / 2
+
+
+def test_packed_scales_are_unpacked_on_the_device():
+    stored = load_file(Path(__file__).parents[1] / "fast/model/packed_scales.safetensors")
+    sent = {"a.weight": torch.empty(200, 640, device="cuda"), "a.weight_scale_inv": stored["packed [200, 640]"].cuda()}
+    assert torch.equal(unpack_scales(sent)["a.weight_scale_inv"].cpu(), stored["plain [200, 640]"])

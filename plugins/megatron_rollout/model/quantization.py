@@ -1,7 +1,8 @@
 """FP8, INT4 and MXFP4 quantization: validate and convert the weights of checkpoints and weight updates.
 
 FP8: the tensor NAME comes with NAME_scale_inv or NAME_scale, which holds one scale per 128 x 128 block or a single
-one.
+one. On Blackwell, trainers send NAME_scale_inv as DeepGEMM takes it. Each scale is then a power of two and is repeated for
+every row, and an int32 holds the float32 exponents of four blocks, the first in its lowest byte.
 
 INT4, as compressed-tensors packs it: NAME_packed holds eight values of a row per int32, and NAME_scale one scale per
 group of a row's values. NAME_shape is redundant.
@@ -118,6 +119,35 @@ def weights_among(names: Iterable[str]) -> list[tuple[str, str]]:
     weights = [(name.removesuffix(PACKED).removesuffix(BLOCKS), name) for name in names]
     others = {weight + end for weight, _ in weights for end in (*SCALES, EXPONENTS, "_shape")}
     return [(weight, name) for weight, name in weights if name not in others]
+
+
+def unpack_scales(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Return ordinary scales for those FP8 weights whose scales are packed, by the scales' names.
+
+    Raises:
+        ValueError: Packed scales do not fit their weight, or differ between the rows of a block.
+    """
+    scales, are_repeated = {}, []
+    for name, packed in tensors.items():
+        weight = tensors.get(name.removesuffix(SCALES[0])) if name.endswith(SCALES[0]) else None
+        if weight is None or weight.ndim != 2 or packed.dtype != torch.int32:
+            continue
+        rows, blocks = len(weight), math.ceil(weight.shape[1] / FP8_BLOCK)
+        if list(packed.shape) != (wanted := [rows, math.ceil(blocks / 4)]):
+            raise ValueError(
+                f"{name} has shape {list(packed.shape)}, but the packed scales of a weight of {list(weight.shape)} "
+                f"have {wanted}; {_SUPPORTED}"
+            )
+        firsts = packed[::FP8_BLOCK]
+        are_repeated.append((firsts.repeat_interleave(FP8_BLOCK, 0)[:rows] == packed).all())
+        bits = torch.arange(0, 32, 8, dtype=torch.int32, device=packed.device)
+        exponents = (firsts[..., None] >> bits & 255).flatten(1)[:, :blocks]
+        scales[name] = (exponents << 23).contiguous().view(torch.float32)
+    verdicts = torch.stack(are_repeated).tolist() if scales else []  # This waits for the device only once.
+    for name, is_repeated in zip(scales, verdicts, strict=True):
+        if not is_repeated:
+            raise ValueError(f"the packed scales in {name} differ between the rows of a block; {_SUPPORTED}")
+    return scales
 
 
 def dequantize(weight: torch.Tensor, scale: torch.Tensor, dim: int = 0, start: int = 0) -> torch.Tensor:

@@ -22,6 +22,7 @@ from megatron_rollout.model.quantization import (
     check_tensors,
     dequantize,
     expand_mxfp4,
+    unpack_scales,
     unpacked,
     weights_among,
 )
@@ -105,7 +106,8 @@ def dequantize_all(
     """
     found = dict(tensors)
     try:
-        check_tensors({name: (tensor.dtype, tensor.shape) for name, tensor in tensors})
+        found |= unpack_scales(found)
+        check_tensors({name: (tensor.dtype, tensor.shape) for name, tensor in found.items()})
     except ValueError as error:
         raise BadWeights(str(error)) from None
     weights = []

@@ -169,6 +169,37 @@ def test_checkpoints_and_updates_are_dequantized(
         assert found["one by one"]
 
 
+def _packed(rank, world, directory, mode):
+    from fp8_support import make_checkpoints
+    from megatron_ranks import build_rank
+    from refit_payloads import _payload
+    from safetensors.torch import load_file
+
+    sizes = dict(hidden_size=640, intermediate_size=200, head_dim=16)
+    rollout = build_rank(str(make_checkpoints("qwen3", directory, sizes=sizes) / "fp8"), fp8_weights=mode)
+    assert rollout.architecture.fp8 == (mode == "keep")
+    stored = load_file(Path(__file__).with_name("packed_scales.safetensors"))
+    weights = load_file(directory / "fp8/model.safetensors")
+    checksums = [rollout.do_checksum()]
+    for form in ("plain", "packed"):
+        sent = []
+        for projection in ("up_proj", "down_proj"):
+            name = f"model.layers.0.mlp.{projection}.weight"
+            scale = stored[f"{form} {list(weights[name].shape)}"].mT.contiguous().mT  # DeepGEMM's are column-major.
+            sent += [(name, weights[name]), (f"{name}_scale_inv", scale)]
+        rollout.do_update_weights_from_disk(str(directory / "fp8"))
+        rollout.do_update_weights_from_tensor([_payload(sent)])
+        checksums.append(rollout.do_checksum())
+    return checksums
+
+
+@pytest.mark.parametrize("mode", ["dequantize", "keep"])
+def test_packed_scales_give_the_same_weights_as_plain_ones(one_rank, tmp_path, mode):
+    """SGLang has packed the stored scales. tests/hosts/test_packed_scales.py checks that it still does so."""
+    [(before, plain, packed)] = one_rank.run(_packed, tmp_path, mode)
+    assert packed == plain != before
+
+
 def _unsupported_formats(rank, world, checkpoint, directory):
     import torch
     from megatron_ranks import build_rank
@@ -187,6 +218,7 @@ def _unsupported_formats(rank, world, checkpoint, directory):
         "Q3 scale per row": fp8 | {f"{name}_scale": torch.ones(64, 1)},
         "Q4 no scale": fp8,
         "packed scale": fp8 | {f"{name}_scale_inv": torch.ones(1, 1, dtype=torch.int32)},
+        "packed scale per row": fp8 | {f"{name}_scale_inv": torch.arange(64, dtype=torch.int32)[:, None]},
         "uneven groups": int4 | {f"{name}_scale": torch.ones(64, 3)},
         "integers": {name: weight.int()},
         "stray scale": {name: weight, f"{name}_scale": torch.ones(1)},
