@@ -205,6 +205,7 @@ _NEMOTRON_EXPERTS = ExpertNames(
 
 FAMILIES = {
     "llama": Family(),
+    "arcee": Family(activation="relu2"),
     "mistral": Family(windows=True),
     "ministral": Family(windows=True),
     "qwen2": Family(qkv_bias=True),

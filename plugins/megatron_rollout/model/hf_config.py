@@ -16,7 +16,7 @@ from typing import Any
 
 from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
 from megatron_rollout.model.config_classes import resolve
-from megatron_rollout.model.families import FAMILIES, Activation, ExpertNames, Family
+from megatron_rollout.model.families import FAMILIES, Activation, ExpertNames, Family, Kind
 from megatron_rollout.model.indexer_config import indexer_problems, read_indexer
 from megatron_rollout.model.layer_types import (
     attention_layers,
@@ -40,13 +40,20 @@ _DELTA_SIZES = {
 _NUM_EXPERTS = ("num_experts", "num_local_experts", "n_routed_experts")
 #: Keys that change the computation in transformers, SGLang or a model's own code, with the values that we implement.
 _FIXED: dict[str, tuple[Any, ...]] = {
-    "hidden_act": ("silu", "swish"), "output_gate_type": ("silu", "swish"), "is_causal": (True,),
+    "output_gate_type": ("silu", "swish"), "is_causal": (True,),
     "rope_interleave": (True,), "moe_layer_freq": (1,), "topk_method": ("noaux_tc",), "rope_ratio": (1,),
     "embedding_multiplier": (1,), "residual_multiplier": (1,), "logits_scaling": (1,), "logit_scale": (1,),
     "hidden_activation": ("gelu_pytorch_tanh",), "use_bidirectional_attention": (False, "vision"),
     "hidden_size_per_layer_input": (0,), "num_kv_shared_layers": (0,), "use_routing_bias": (True,),
     "qk_norm_type": ("per_layer",), "shared_intermediate_size": (0,),
 }  # fmt: skip
+#: What `hidden_act` may be for each `Family.activation`.
+_HIDDEN_ACT: dict[Kind, tuple[str, ...]] = {
+    "silu": ("silu", "swish"),
+    "clamped": ("silu", "swish"),
+    "gelu": ("gelu_pytorch_tanh",),
+    "relu2": ("relu2",),
+}
 #: Keys that switch on something that we do not implement, except in the families that list them in `reads`.
 _UNSUPPORTED = (
     "mlp_bias", "attention_chunk_size", "attn_logit_softcapping", "clip_qkv",
@@ -259,7 +266,7 @@ def _problems(resolved: Mapping[str, Any], stated: Mapping[str, Any], family: Fa
 
     config = {**stated, **resolved}
     foreign = {key: (value,) for key, value in _family_constants(resolved, family).items() if key not in resolved}
-    for key, supported in (_FIXED | foreign).items():
+    for key, supported in (_FIXED | _hidden_act(resolved, family) | foreign).items():
         if config.get(key) not in (None, *supported):
             yield f"{key}={json.dumps(config[key])} is not supported for this model, only {json.dumps(supported[0])}"
     for key in _UNSUPPORTED:
@@ -277,6 +284,12 @@ def _problems(resolved: Mapping[str, Any], stated: Mapping[str, Any], family: Fa
         yield from _moe_problems(resolved, family)
     elif not family.experts:
         yield from (f"{key}={config[key]}: this family has no experts" for key in _NUM_EXPERTS if config.get(key))
+
+
+def _hidden_act(resolved: Mapping[str, Any], family: Family) -> dict[str, tuple[str, ...]]:
+    """Return the values that `hidden_act` may have. Gemma and Nemotron read other keys, so a stray SiLU does no harm."""
+    stray = () if "hidden_act" in resolved else _HIDDEN_ACT["silu"]
+    return {"hidden_act": _HIDDEN_ACT[family.activation] + stray}
 
 
 def _family_constants(resolved: Mapping[str, Any], family: Family) -> dict[str, Any]:

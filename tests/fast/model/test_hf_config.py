@@ -122,6 +122,7 @@ WITH_OWN_CLASS = [name for name, family in FAMILIES.items() if not family.config
     "family", [pytest.param(f, marks=() if f == "glm" else pytest.mark.slow) for f in WITH_OWN_CLASS]
 )
 def test_logprobs_match_transformers_with_each_key_left_out(one_rank, checkpoints, family):
+    architecture_from_config(config_of(checkpoints, family))  # Otherwise the first key below would take the blame.
     accepted = {}
     for key, change, config in variants(config_of(checkpoints, family)):
         try:
@@ -209,6 +210,8 @@ def test_yarn_extends_the_context():
         ("qwen2", {"dual_chunk_attention_config": {"chunk_size": 8}}),
         ("llama", {"partial_rotary_factor": 0.5}),
         ("llama", {"hidden_act": "gelu"}),
+        ("llama", {"hidden_act": "relu2"}),
+        ("arcee", {"hidden_act": "silu"}),
         ("mixtral", {"norm_topk_prob": False}),
         ("qwen3_moe", {"routed_scaling_factor": 2.0}),
         ("deepseek_v3", {"scoring_func": "softmax", "topk_method": "greedy", "moe_layer_freq": 2}),

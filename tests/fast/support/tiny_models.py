@@ -11,6 +11,7 @@ from typing import Any
 FAMILIES = ("llama", "qwen2", "qwen3", "qwen3-tied", "qwen3_moe")
 # These dense families have layers that differ from those of `FAMILIES`.
 OTHERS = (
+    "arcee",
     "glm",
     "glm4",
     "mistral",
