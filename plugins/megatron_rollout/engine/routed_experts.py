@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import os
-from collections.abc import Buffer
+from collections.abc import Buffer, Sequence
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -14,7 +13,11 @@ from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.model.architecture import Architecture
 
-logger = logging.getLogger(__name__)
+
+def recorded_layers(architecture: Architecture) -> list[int]:
+    """Return the layers whose routing is stored. A reply has zeros for the others."""
+    assert architecture.experts is not None
+    return sorted(architecture.experts.layers) or [0]
 
 
 @dataclass(slots=True)
@@ -34,11 +37,16 @@ class Int32Bytes:
     """Acts as the bytes of the first `count` values of `pages` in int32. Pickling gives `bytes`.
 
     The experts of a long answer take 50 MB in int32. So the step loop copies nothing, and the reader widens what it reads.
+
+    Args:
+        is_stored: [layers], whether the pages have a layer's `top_k` values of each token. The others read as zeros.
     """
 
-    def __init__(self, pages: list[_Page], count: int) -> None:
+    def __init__(self, pages: list[_Page], count: int, is_stored: Sequence[bool] = (True,), top_k: int = 1) -> None:
         self._pages = pages
-        self._length = 4 * count
+        self._is_stored = list(is_stored)
+        self._top_k = top_k
+        self._length = 4 * count * len(is_stored) // sum(is_stored)
         self._viewed: np.ndarray | None = None
 
     def __len__(self) -> int:
@@ -47,11 +55,20 @@ class Int32Bytes:
     def _read(self, start: int, stop: int) -> np.ndarray:
         if start >= stop:
             return np.empty(0, np.uint8)
+        layers, stored = len(self._is_stored), sum(self._is_stored)
+        token_bytes = 4 * layers * self._top_k
+        tokens = range(start // token_bytes, -(-stop // token_bytes))
+        wide = self._values(tokens.start * stored * self._top_k, tokens.stop * stored * self._top_k)
+        if stored < layers:
+            rows = np.zeros((len(tokens), layers, self._top_k), np.int32)
+            rows[:, self._is_stored] = wide.reshape(len(tokens), stored, self._top_k)
+            wide = rows.reshape(-1)
+        return wide.view(np.uint8)[start % token_bytes :][: stop - start]
+
+    def _values(self, first: int, end: int) -> np.ndarray:
         size = len(self._pages[0].values)
-        first, end = start // 4, (stop + 3) // 4
         offsets = range(first // size * size, end, size)
-        wide = np.concatenate([self._pages[at // size].widened(slice(max(0, first - at), end - at)) for at in offsets])
-        return wide.view(np.uint8)[start % 4 : start % 4 + stop - start]
+        return np.concatenate([self._pages[at // size].widened(slice(max(0, first - at), end - at)) for at in offsets])
 
     def __getitem__(self, part: slice) -> bytes:
         return self._read(*part.indices(self._length)[:2]).tobytes()
@@ -75,7 +92,7 @@ class RoutedExperts:
         num_experts: The number of things that a token chooses from.
         padded: Whether -1 stands for no choice.
         saved_as: The attribute of `Sample` that holds its entries once it has lost its blocks.
-        copies: How many ranks on this host have such a table.
+        stored_layers: The layers that `record` gets, by default all.
 
     Raises:
         ValueError: The table is larger than the host's memory.
@@ -91,26 +108,33 @@ class RoutedExperts:
         num_experts: int,
         padded: bool = False,
         saved_as: str = "routing",
-        copies: int = 1,
+        stored_layers: Sequence[int] | None = None,
     ) -> None:
+        self._is_stored = [stored_layers is None or layer in stored_layers for layer in range(layers)]
+        stored = sum(self._is_stored)
         dtype = np.min_scalar_type(-num_experts if padded else num_experts - 1)
-        needed = blocks * block_size * layers * top_k * dtype.itemsize
+        needed = blocks * block_size * stored * top_k * dtype.itemsize
         if needed > (memory := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")):
             raise ValueError(
                 f"replay needs {needed / 1e9:.0f} GB of host memory for the {blocks * block_size:,} tokens of the KV "
                 f"cache, and the host has {memory / 1e9:.0f} GB; lower --rollout-kv-cache-gb"
             )
-        if needed * copies > memory:  # A table takes memory only as the cache fills, so short runs still work.
-            logger.warning(
-                "Once the KV cache is full, replay needs %.0f GB of host memory on each of %d ranks, and the host has "
-                "%.0f GB; lower --rollout-kv-cache-gb",
-                needed / 1e9,
-                copies,
-                memory / 1e9,
-            )
-        self._table = np.zeros((blocks, block_size, layers, top_k), dtype)
+        self._table = np.zeros((blocks, block_size, stored, top_k), dtype)
         self._lent: dict[int, _Page] = {}  # Outputs may still refer to these blocks.
         self._saved_as = saved_as
+
+    @classmethod
+    def of_experts(cls, blocks: int, architecture: Architecture, config: EngineConfig) -> RoutedExperts:
+        """Return the table for routing replay."""
+        assert architecture.experts is not None
+        return cls(
+            blocks,
+            config.block_size_tokens,
+            layers=architecture.num_layers,
+            top_k=architecture.experts.top_k,
+            num_experts=architecture.experts.num_experts,
+            stored_layers=recorded_layers(architecture),
+        )
 
     @classmethod
     def of_selected_keys(cls, blocks: int, architecture: Architecture, config: EngineConfig) -> RoutedExperts:
@@ -122,7 +146,7 @@ class RoutedExperts:
         return cls(blocks, config.block_size_tokens, **shape, padded=True, saved_as="selections")
 
     def record(self, places: np.ndarray, experts: np.ndarray) -> None:
-        """Store a step's `experts` [tokens, layers, k] under the tokens' `places` in the KV cache."""
+        """Store a step's `experts` [tokens, stored layers, k] under the tokens' `places` in the KV cache."""
         for block in self._lent.keys() & (places // self._table.shape[1]).tolist():
             page = self._lent.pop(block)
             page.values = page.values.copy()
@@ -148,11 +172,14 @@ class RoutedExperts:
             saved = getattr(sample, self._saved_as)
             size = self._table.shape[1]
             pages = [_Page(saved[start : start + size].reshape(-1)) for start in range(0, len(saved), size)]
-            return cast(bytes, Int32Bytes(pages, saved.size))
+            return self._as_bytes(pages, saved.size)
         if not sample.started and (sample.prompt_version is None or sample.request.output_ids):
             return None
         for block in sample.blocks:
             if block not in self._lent:
                 self._lent[block] = _Page(self._table[block].reshape(-1))
         count = (len(sample.tokens) - 1) * self._table[0, 0].size
-        return cast(bytes, Int32Bytes([self._lent[block] for block in sample.blocks], count))
+        return self._as_bytes([self._lent[block] for block in sample.blocks], count)
+
+    def _as_bytes(self, pages: list[_Page], count: int) -> bytes:
+        return cast(bytes, Int32Bytes(pages, count, self._is_stored, self._table.shape[-1]))

@@ -33,6 +33,7 @@ from megatron_rollout.engine.grammar.constraints import Constraints
 from megatron_rollout.engine.images import place_images
 from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.prompt_logprobs import ScoredChunk, Tables, prompt_temperature
+from megatron_rollout.engine.routed_experts import recorded_layers
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.engine.sampler.memory import sampling_bytes
 from megatron_rollout.engine.sampler.sampler import RequestSampler
@@ -118,6 +119,9 @@ class ModelRunner:
         self._newest = torch.zeros(config.max_requests + 1, dtype=torch.int32, device=device())
         rows = max(config.max_requests, MAX_PREFILL_GRAPH) if on_gpu() else 0
         self._graph_hidden = torch.zeros(rows, 1, architecture.hidden_size, dtype=self._dtype, device=device())
+        self._routed_layers = None
+        if self.forward.routing is not None:
+            self._routed_layers = torch.tensor(recorded_layers(architecture), device=device())
         self.graphs = CudaGraphs()
         self._one_shot = None
         if config.one_shot_all_reduce and groups.tp.size() > 1:
@@ -198,7 +202,7 @@ class ModelRunner:
         if batch.to_score:
             self._score_prompts(step, self._all_tokens(hidden) if self.model.post_process else hidden)
         self._sample(step, hidden)
-        step.routing = self._recorded(self.forward.routing, len(batch.tokens))
+        step.routing = self._recorded(self.forward.routing, len(batch.tokens), self._routed_layers)
         step.selections = self._recorded(self.forward.selections, len(batch.tokens))
         step.done.record()
         return step
@@ -234,14 +238,21 @@ class ModelRunner:
     def _all_tokens(self, hidden: Tensor) -> Tensor:
         return gather_from_sequence_parallel_region(hidden, group=self.groups.tp) if self._shards > 1 else hidden
 
-    def _recorded(self, record: Tensor | None, tokens: int) -> tuple[Tensor, Tensor] | None:
-        """Start copying the tokens' places in the KV cache, and their rows of a record [tokens, layers, k], to the host."""
-        if record is None:
+    def _recorded(
+        self, record: Tensor | None, tokens: int, layers: Tensor | None = None
+    ) -> tuple[Tensor, Tensor] | None:
+        """Start copying the tokens' places in the KV cache, and their rows of a record [tokens, layers, k], to the host.
+
+        Only the rank that replies does so, and only for these `layers`, by default all.
+        """
+        if record is None or self.groups.tp.rank():
             return None
-        record = record[:tokens]
+        record = record[:tokens] if layers is None else record[:tokens].index_select(1, layers)
         if self.groups.pp.size() > 1:  # Each pipeline stage has recorded only its own layers.
             record = record.clone()
             dist.all_reduce(record, group=self.groups.pp)
+        if self.groups.pp.rank():
+            return None
         places = self.forward.inputs["places"][:tokens]
         return places.to("cpu", non_blocking=True, copy=True), record.to("cpu", non_blocking=True, copy=True)
 

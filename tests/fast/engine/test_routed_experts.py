@@ -41,6 +41,9 @@ def _routing_case(rank: int, world: int, checkpoint: str, tp: int, pp: int, sp: 
     result: dict[str, Any] = {"unborn": engine.abort(["unborn"])[0].routed_experts is None}
     outputs |= drain(engine)
 
+    if rank:
+        return {"has nothing": engine._routing is None and not any(one.routed_experts for one in outputs.values())}
+    assert engine._routing._table.shape[2] == len(engine.architecture.experts.layers)
     model = load_reference(checkpoint)
     config = model.config
     for name, output in outputs.items():
@@ -65,8 +68,9 @@ def test_outputs_include_the_moe_routing(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], family: str, tp: int, pp: int, sp: bool
 ) -> None:
     pool = one_rank if tp * pp == 1 else two_ranks
-    for result in pool.run(_routing_case, str(checkpoints[family]), tp, pp, sp):
-        assert len(result) == 16 and all(result.values()), result
+    result, *followers = pool.run(_routing_case, str(checkpoints[family]), tp, pp, sp)
+    assert len(result) == 16 and all(result.values()), result
+    assert all(follower["has nothing"] for follower in followers)
 
 
 def test_arrays_from_the_buffer_of_routed_experts_stay_valid():
@@ -83,11 +87,19 @@ def test_arrays_from_the_buffer_of_routed_experts_stay_valid():
     assert array.tolist() == tensor.tolist() == values.tolist()
 
 
-def test_tables_that_together_exceed_the_host_get_a_warning(caplog):
-    from megatron_rollout.engine.routed_experts import RoutedExperts
+def test_any_part_of_a_reply_has_zeros_for_the_layers_that_are_not_stored():
+    import pickle
+    import random
 
-    sizes = dict(layers=88, top_k=22, num_experts=512)
-    RoutedExperts(4, 64, **sizes, copies=8)
-    assert not caplog.text
-    RoutedExperts(4, 64, **sizes, copies=10**9)
-    assert "on each of 1000000000 ranks" in caplog.text
+    import numpy as np
+
+    from megatron_rollout.engine.routed_experts import Int32Bytes, _Page
+
+    rng, is_stored = random.Random(0), [False, True, False, True, True]
+    whole = np.random.default_rng(0).integers(1, 256, (12, 5, 3)) * np.array(is_stored)[:, None]
+    pages = [_Page(block.astype(np.uint8).ravel()) for block in np.split(whole[:, is_stored], 3)]
+    found, expected = Int32Bytes(pages, 11 * 3 * 3, is_stored, 3), whole[:11].astype(np.int32).tobytes()
+    assert len(found) == len(expected) and bytes(found) == pickle.loads(pickle.dumps(found)) == expected
+    for _ in range(200):
+        part = slice(rng.randrange(len(expected) + 9), rng.randrange(len(expected) + 9))
+        assert found[part] == expected[part]
