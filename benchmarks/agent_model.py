@@ -50,11 +50,13 @@ MODELS = {
     "Gated DeltaNet": (("qwen3.5-4b", 4e9, 1), ("qwen3.5-27b", 26e9, 1)),
     "attention DP": (("30b-a3b", 3.3e9, 2),),
 }
+#: No workload is drawn for this model with Mamba-2, because a further kind of cache would change those of all seeds.
+NANO = "nemotron-3-nano"
 
 
 @dataclass(frozen=True)
 class Hardware:
-    """A model on the two GPUs. The sizes are those of one attention DP group, in simulated tokens.
+    """A model on its `gpus`. The sizes are those of one attention DP group, in simulated tokens.
 
     Attributes:
         step_s: The fixed part of a real step.
@@ -74,6 +76,7 @@ class Hardware:
     state_s: float = 0.0
     groups: int = 1
     max_tokens: int = 8192  # SCALE real steps may prefill so many tokens each, so this is not scaled.
+    gpus: int = 2
 
     @property
     def cache_tokens(self) -> int:
@@ -85,7 +88,7 @@ class Hardware:
         size = self.size
         fit = self.cache_tokens / tokens
         if size.snapshots:
-            fit = min(fit, size.snapshots / 2)
+            fit = min(fit, max(size.snapshots / 2, (size.snapshots + self.max_requests) / 3))
         if size.window_pages:
             pages = size.window_pages - self.max_tokens * SCALE // BLOCK
             fit = min(fit, pages / (size.window * SCALE // BLOCK + 2) / 2)
@@ -110,11 +113,19 @@ def _architecture(shape: str) -> Architecture:
         return read_architecture(str(host.write_config(shape, Path(directory))))
 
 
-def hardware(shape: str, active_parameters: float, groups: int, cache_share: float) -> Hardware:
-    """Size a server with the engine's own functions. Its cache is a share of what a memory fraction of 0.75 leaves."""
-    a, tp = _architecture(shape), 2 // groups
-    weights = weight_bytes(a, 2, 1)
-    cache_gb = cache_share * (105 - weights / 2**30)
+def hardware(
+    shape: str,
+    active_parameters: float,
+    groups: int,
+    cache_share: float,
+    *,
+    gpus: int = 2,
+    memory_fraction: float = 0.75,
+) -> Hardware:
+    """Size a server with the engine's own functions. Its cache is a share of what the weights leave."""
+    a, tp = _architecture(shape), gpus // groups
+    weights = weight_bytes(a, gpus, 1)
+    cache_gb = cache_share * (140 * memory_fraction - weights / 2**30)
     config = EngineConfig(buffer_size_gb=cache_gb, max_sequence_length=CONTEXT)
     config = replace(config, max_requests=sizes.default_max_requests(a, config, tp=tp))
     real = sizes.cache_size(a, config, tp=tp)
@@ -126,7 +137,7 @@ def hardware(shape: str, active_parameters: float, groups: int, cache_share: flo
         pages = requests * (real.window // BLOCK + 1) + max_tokens * SCALE // BLOCK
         size = replace(size, window_pages=pages, window=real.window // SCALE)
     key_bytes = sizes.kv_bytes_per_sample(a, CONTEXT + 1, tp=tp) - sizes.kv_bytes_per_sample(a, CONTEXT, tp=tp)
-    layers = [a.attention(number) for number in range(a.num_layers) if not (a.delta and number in a.delta.layers)]
+    layers = [a.attention(number) for number in range(a.num_layers) if a.has_kv_cache(number)]
     return Hardware(
         shape,
         size,
@@ -139,7 +150,13 @@ def hardware(shape: str, active_parameters: float, groups: int, cache_share: flo
         state_s=2 * sizes.state_bytes(a, tp=tp) / _BYTES_PER_S,
         groups=groups,
         max_tokens=max_tokens,
+        gpus=gpus,
     )
+
+
+def nano(cache_share: float) -> Hardware:
+    """Size a server as Miles' script for Nemotron 3 Nano does."""
+    return hardware(NANO, 3.2e9, 1, cache_share, gpus=1, memory_fraction=0.7)
 
 
 class ModelledGpu(host.SimulatedGpu):
@@ -194,7 +211,8 @@ class ModelledServer:
         self._engines = [
             engine_module.Engine(rank.model, architecture, config, groups=rank.groups) for _ in range(hardware.groups)
         ]
-        costs = StepCosts.of(architecture.with_attention_dp(hardware.groups), tp=2 // hardware.groups, gpu=True)
+        tp = hardware.gpus // hardware.groups
+        costs = StepCosts.of(architecture.with_attention_dp(hardware.groups), tp=tp, gpu=True)
         for engine in self._engines:
             engine.scheduler._rule.costs = replace(costs, pair=costs.pair * SCALE, key=costs.key * SCALE)
         room = dict(max_requests=hardware.max_requests, blocks=hardware.size.blocks, block_size=BLOCK // SCALE)

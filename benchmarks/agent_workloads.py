@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from agent_model import BLOCK, CONTEXT, MODELS, SCALE, Hardware, ModelledServer, hardware
+from agent_model import BLOCK, CONTEXT, MODELS, NANO, SCALE, Hardware, ModelledServer, hardware, nano
 
 #: The seconds after which OpenAI's client and slime's agent adapters give up on a turn.
 TIMEOUTS = (600, 900)
@@ -307,6 +307,8 @@ class Workload:
 
     @property
     def hardware(self) -> Hardware:
+        if self.model == NANO:
+            return nano(self.cache_share)
         return hardware(*next(one for one in MODELS[self.cache] if one[0] == self.model), self.cache_share)
 
     def run(self, world: World) -> None:

@@ -4,7 +4,7 @@ import conversation_scenarios
 import numpy as np
 import pytest
 import torch
-from engine_scenarios import gpu_like_engine, live
+from engine_scenarios import gpu_like_engine, live, watch_states
 from engine_support import add_all, finish, full_precision_logits, plain_logits, prompts
 from generation_kernels import check_top_k_top_p
 from tiny_models import make_model
@@ -17,7 +17,9 @@ def test_requests_equal_the_torch_path_run_alone(world, tmp_path, family):
     checkpoint = str(make_model(family, tmp_path))
     reference = gpu_like_engine(checkpoint, 16, attention_backend="torch", async_scheduling=False)
     engine = gpu_like_engine(checkpoint, 9, max_tokens=100, kv_cache_management_mode="offload")
+    of_states = watch_states(engine) if engine.architecture.recurrent else None
     seen = live(engine, reference, seed=0, tolerance=2e-4)
+    assert of_states is None or of_states["arrival at a full pool"]
     assert seen["prefix hit"] and seen["abort"] and seen["sleep"]
 
 

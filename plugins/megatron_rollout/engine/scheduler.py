@@ -290,7 +290,9 @@ class Scheduler(DynamicInferenceEngine):
                 self._holding = not self._fits_beside_leases(needed)
             if self._holding or not context.kv_block_allocator.is_memory_available(needed):
                 return False
-        return bool(super()._can_schedule_chunked_prefill(req)) and context.has_pages_for(req, context.tokens_left)
+        if not (context.has_state_for(req) and super()._can_schedule_chunked_prefill(req)):
+            return False
+        return context.has_pages_for(req, context.tokens_left)
 
     def _fits_beside_leases(self, blocks: int) -> bool:
         context = self.context

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from published_models import NEMOTRON
 
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.engine.cache.cache_size import (
@@ -12,9 +13,10 @@ from megatron_rollout.engine.cache.cache_size import (
     default_max_requests,
     kv_bytes_per_sample,
     kv_bytes_per_token,
+    state_bytes,
 )
 from megatron_rollout.model.architecture import MLAConfig
-from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.model.hf_config import architecture_from_config, read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.serve.memory import describe
 
@@ -87,6 +89,24 @@ def test_blocks_and_pages_fit_the_memory_and_hold_at_least_what_blocks_alone_wou
             divided += 1
             assert size.window_pages * 64 >= min(config.max_sequence_length, size.window + config.max_tokens + 64)
     assert 100 < divided < 300
+
+
+def test_states_and_blocks_fit_the_memory_and_run_out_together():
+    rng, balanced = random.Random(0), 0
+    models = [architecture_from_config(config) for config in NEMOTRON.values()]
+    for _ in range(300):
+        a, context = rng.choice(models), rng.choice((512, 8192, 262144))
+        config = EngineConfig(max_sequence_length=context, buffer_size_gb=2 ** rng.uniform(1.5, 7))
+        config = replace(config, max_requests=rng.choice((1, default_max_requests(a, config))))
+        size, state, block = cache_size(a, config), state_bytes(a), 64 * kv_bytes_per_token(a)
+        used = (config.max_requests + 1 + size.snapshots) * state + (size.blocks + 1) * block
+        assert 0 <= config.buffer_size_gb * 2**30 - used < block + 1
+        assert size.blocks * 64 >= context or size.snapshots <= 2
+        if size.blocks * 64 > 2 * context + 64 * state / block:
+            balanced += 1
+            typical = min(context, 8192) // 64
+            assert 0 <= size.blocks - size.snapshots * typical <= typical + state / block
+    assert balanced > 100
 
 
 def _allocated(rank, world, checkpoint):

@@ -132,7 +132,8 @@ def _engine(checkpoint, size=None, blocks=300, **options):
     from megatron_rollout.engine.launched import Launched
     from megatron_rollout.engine.sampler.draws import Draws
 
-    engine = gpu_like_engine(checkpoint, blocks, block_size_tokens=BLOCK, max_requests=64, max_tokens=512, **options)
+    options = dict(block_size_tokens=BLOCK, max_requests=64, max_tokens=512) | options
+    engine = gpu_like_engine(checkpoint, blocks, **options)
     if size:
         engine.size = replace(engine.size, **size)
         engine._build()
@@ -213,8 +214,8 @@ def test_the_default_margin_saves_two_thirds_of_the_prefill(one_rank, checkpoint
 @pytest.mark.e2e
 @pytest.mark.parametrize("rewrite", [False, True])
 def test_the_same_when_recurrent_states_run_out_first(one_rank, checkpoints, rewrite):
-    size = dict(blocks=3000, snapshots=20)
-    _assert_gain(*one_rank.run(_with_and_without, str(checkpoints["qwen3_5_text"]), size, rewrite, {})[0])
+    size, batch = dict(blocks=3000, snapshots=6), dict(max_requests=24)  # Ten conversations fit.
+    _assert_gain(*one_rank.run(_with_and_without, str(checkpoints["qwen3_5_text"]), size, rewrite, batch)[0])
 
 
 @pytest.mark.e2e

@@ -4,7 +4,8 @@ from collections import Counter
 
 import conversation_scenarios
 import pytest
-from engine_scenarios import BLOCK, fill_a_step, gpu_like_engine, live
+from drafts import speculative_lives
+from engine_scenarios import BLOCK, fill_a_step, gpu_like_engine, live, watch_states
 from lora_support import load_adapter, random_adapter
 from megatron_ranks import build_rank
 
@@ -19,8 +20,9 @@ def _lives(rank, world, checkpoint, seeds, options):
     for model in (engine.model, reference.model):  # The tiny models' large logits would magnify float32 rounding.
         if model.post_process:
             model.output_layer.weight.data /= 8
+    of_states = watch_states(engine) if engine.architecture.recurrent else Counter()
     seen = sum((live(engine, reference, seed) for seed in seeds), Counter())
-    return seen + Counter(preemption=engine.scheduler.preemptions)
+    return seen + of_states + Counter(preemption=engine.scheduler.preemptions)
 
 
 CASES = [
@@ -81,6 +83,25 @@ def test_two_tensor_parallel_ranks_stay_in_lockstep(two_ranks, checkpoints):
 def test_two_ranks_stay_in_lockstep(two_ranks, checkpoints, family, options, layout):
     first, second = two_ranks.run(_lives, str(checkpoints[family]), [0], options | layout)
     assert first == second and first["prefix hit"]
+
+
+def _full_pool(rank, world, checkpoint, seeds):
+    return speculative_lives(checkpoint, seeds, dict(max_requests=4, max_tokens=4 * BLOCK), tp=world)
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(
+    ("family", "seeds"),
+    [
+        ("nemotron_h", [0]),
+        pytest.param("nemotron_h", range(1, 5), marks=pytest.mark.slow),
+        pytest.param("qwen3_next", range(4), marks=pytest.mark.slow),
+    ],
+)
+def test_requests_arrive_at_a_pool_full_of_snapshots_with_drafts_on_two_ranks(two_ranks, checkpoints, family, seeds):
+    """The pool has only the four slots that a full batch needs."""
+    first, second = two_ranks.run(_full_pool, str(checkpoints[family]), seeds)
+    assert first == second and set(first) >= {"arrival at a full pool", "prefix hit", "preemption", "sleep"}, first
 
 
 def _conversations(rank, world, checkpoint, options):

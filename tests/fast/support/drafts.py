@@ -6,7 +6,7 @@ import random
 from collections import Counter
 
 import torch
-from engine_scenarios import gpu_like_engine, live, run_alone
+from engine_scenarios import gpu_like_engine, live, run_alone, watch_states
 from megatron_ranks import build_rank, drain
 from safetensors.torch import load_file, save_file
 from tiny_models import load_reference, make_model
@@ -104,12 +104,13 @@ def speculative_lives(checkpoint, seeds, options, tolerance=2e-5, count=24, **sh
         if model.post_process:
             model.output_layer.weight.data /= 8
     script = Script(engine, 0)
+    of_states = watch_states(engine) if engine.architecture.recurrent else Counter()
     for seed in seeds:
         script.right, before = (0.7, 1.0, 0.0)[seed % 3], engine.draft_counts
         seen += live(engine, reference, seed, count, tolerance, script.answers)
         accepted, proposed = (getattr(engine.draft_counts, x) - getattr(before, x) for x in ("accepted", "proposed"))
         assert proposed and (accepted > proposed * script.right**3 / 2 if script.right else accepted < proposed / 20)
-    return seen + Counter(preemption=engine.scheduler.preemptions)
+    return seen + of_states + Counter(preemption=engine.scheduler.preemptions)
 
 
 def head_agreement(engine, model, script):

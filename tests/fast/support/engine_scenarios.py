@@ -1,5 +1,6 @@
 """Randomized engine workloads, checked against each request run alone. The CPU and GPU suites share them."""
 
+import itertools
 import random
 from collections import Counter
 from dataclasses import replace
@@ -32,8 +33,7 @@ def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
     if architecture.mamba and options.get("speculative_algorithm"):  # Unverified inputs would take most of the blocks.
         tokens = EngineConfig(**{key: options[key] for key in options.keys() & _DRAFT_SIZES}).max_verified_tokens
         size += 4 * tokens * architecture.mamba.width * len(architecture.mamba.layers) // layout["tp"]
-    if state := state_bytes(architecture, **layout):
-        size = (size + (options["max_requests"] + 1) * state) * 8 / 7
+    size += (options["max_requests"] + 1) * state_bytes(architecture, **layout)
     if architecture.indexer:
         options["return_indexer_topk"] = True
         step = EngineConfig(max_requests=1, max_tokens=options.get("max_tokens"), return_indexer_topk=True)
@@ -149,6 +149,36 @@ def live(engine, reference, seed, count=24, tolerance=1e-5, answers=None):
     assert not (arriving or running), "the engine has stalled"
     engine.drop_prefix_cache()
     assert engine.context.kv_block_allocator.pool_avail == free, "blocks have leaked"
+    if (pool := engine.context.snapshots) is not None:
+        assert len(set(pool._free)) == len(pool._free) == engine.config.max_requests + engine.size.snapshots
+    return seen
+
+
+def watch_states(engine):
+    """Check that no request of a step writes a state that another uses. Return a counter of what a full pool has caused."""
+    context, pool, seen = engine.context, engine.context.snapshots, Counter()
+    take_batch, add_request, has_state_for = context.take_batch, context.add_request, context.has_state_for
+
+    def checked_batch():
+        batch = take_batch()
+        rows = [(source, {source if target < 0 else target}) for source, target, *_ in batch.states.tolist()]
+        for (_, written), (*_, snapshot, after) in zip(rows, batch.states.tolist(), strict=True):
+            written.update([snapshot] * bool(after))
+        for (source, written), (_, others) in itertools.permutations(rows, 2):
+            assert not {source, *written} & others, batch.states
+        return batch
+
+    def counted_request(request, **chunk):
+        is_full = not pool._free and request.request_id not in context.state_slots
+        add_request(request, **chunk)
+        source, slot, *_ = context._prefill_states[-1]
+        seen.update({"arrival at a full pool": is_full, "snapshot taken over": is_full and source == slot})
+
+    def counted_wait(request):
+        seen["wait for a slot"] += not has_state_for(request)
+        return has_state_for(request)
+
+    context.take_batch, context.add_request, context.has_state_for = checked_batch, counted_request, counted_wait
     return seen
 
 

@@ -76,7 +76,8 @@ class RecurrentAttention(Attention):
         if batch.speculative:
             out[: batch.decode_tokens] = self.advance(x)
         elif n:
-            out[:n] = self.module.decode(x[:n], self.context.inputs["slots"][:n].long(), history, states)
+            slots = self.context.inputs["state_requests"].view(-1, 6)[:n, 2].long()
+            out[:n] = self.module.decode(x[:n], slots, history, states)
             for _, target, snapshot, _ in batch.states[:n][batch.states[:n, 3] > 0].tolist():
                 self._save(snapshot, history[target], states[target])
         bounds = batch.bounds.tolist()

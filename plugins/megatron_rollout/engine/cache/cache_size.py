@@ -11,10 +11,8 @@ from megatron_rollout.model.architecture import Architecture
 _ITEM_BYTES = {"float32": 4, "bfloat16": 2, "fp8_e4m3": 1}
 #: An FP8 cache has two float32 scales per token and KV head.
 _SCALE_BYTES = 8
-#: The mean length of the running samples at which KV blocks and window pages run out together.
+#: The mean length of the samples at which KV blocks run out together with window pages, or with recurrent states.
 _TYPICAL_LENGTH = 8192
-#: The share of the cache that holds recurrent states for the prefix cache.
-_SNAPSHOT_SHARE = 1 / 8
 
 
 @dataclass(frozen=True)
@@ -23,7 +21,8 @@ class CacheSize:
 
     Attributes:
         blocks: The KV blocks.
-        snapshots: The recurrent states that the prefix cache may keep.
+        snapshots: The slots for recurrent states beyond one for each of `max_requests`. All slots form one pool, so the
+            prefix cache keeps so many snapshots when the batch is full, and more otherwise.
         window_pages: The pages of the windowed layers, or 0 if those layers have a part of every KV block.
         window: The longest sliding window, if there are window pages.
     """
@@ -125,15 +124,14 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
                 f"buffer_size_gb {config.buffer_size_gb:g}; lower --rollout-max-requests or raise --rollout-kv-cache-gb"
             )
     total, state = int(config.buffer_size_gb * 2**30), state_bytes(architecture, tp=tp, pp=pp, dtype=config.dtype)
-    snapshots = (
-        min(4 * config.max_requests, int(total * _SNAPSHOT_SHARE / state)) if state and config.prefix_caching else 0
-    )
-    left = total - (config.max_requests + 1 + snapshots) * state - _selection_bytes(architecture, config)
+    left = total - (config.max_requests + 1) * state - _selection_bytes(architecture, config)
     if recurrent is not None:  # These layers keep their inputs until the drafts have been verified.
         inputs = config.max_verified_tokens * recurrent.width // tp * _ITEM_BYTES[config.dtype]
         left -= _recurrent_layers(architecture, pp) * inputs
     mtp = config.speculative_algorithm == "mtp"
     block = config.block_size_tokens * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.cache_dtype, mtp=mtp)
+    snapshots = _snapshots(left - block, state, block, config) if state and config.prefix_caching else 0
+    left -= snapshots * state
     whole = max(1, left // block - 1)  # One block is reserved for padding tokens.
     if window := _longest_window(architecture):
         stages = _stage_bytes(architecture, tp, pp, config.cache_dtype, mtp)
@@ -142,6 +140,17 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
         if blocks > max(whole, pages):  # Otherwise the context or the memory is too small for windows to save anything.
             return CacheSize(blocks, snapshots, pages, window)
     return CacheSize(whole, snapshots)
+
+
+def _snapshots(total: int, state: int, block_bytes: int, config: EngineConfig) -> int:
+    """Return how many snapshots fit into `total` bytes, if each comes with the KV blocks of a typical sample.
+
+    Snapshots only save time, so the blocks of one full context come first, except for the two of a single conversation.
+    """
+    context = -(-(config.max_sequence_length + config.lookahead) // config.block_size_tokens)
+    typical = min(context, -(-_TYPICAL_LENGTH // config.block_size_tokens))
+    balanced = total // (state + typical * block_bytes)
+    return max(0, min(balanced, max(2, (total - context * block_bytes) // state)))
 
 
 def _blocks_and_pages(

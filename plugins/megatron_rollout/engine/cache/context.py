@@ -29,6 +29,8 @@ class PagedContext(ContextWithoutCache):
 
     Attributes:
         slots: For each request id that holds KV blocks, its index in the per-request tables on the device.
+        state_slots: For each of those, the slot of its recurrent state, if the model has one.
+        snapshots: The pool of those slots.
         reusable_tokens: By request id, how many leading tokens may come from the prefix cache.
         windows: The pages of the layers with a sliding window, if they have their own.
         max_ends: How many sequences can keep the last window or recurrent state that a prefix hit needs.
@@ -74,19 +76,25 @@ class PagedContext(ContextWithoutCache):
         self.kv_block_allocator = BlockAllocator(self, size.blocks + 1, 0, config.prefix_caching, lru)
         # megatron-core keeps this on the GPU, where each write would wait for the running step.
         self.chunked_prefill_next_prompt_token = torch.zeros((), dtype=torch.long)
-        spare = config.max_requests  # Warm-up steps use this slot.
-        self.snapshots = StateSnapshots(range(spare + 1, spare + 1 + size.snapshots)) if recurrent else None
+        self.snapshots = None
+        self.max_ends = size.blocks
+        if recurrent:
+            pool = config.max_requests + size.snapshots
+            # Warm-up steps use the slot `max_requests`, here as in the per-request tables.
+            self.snapshots = StateSnapshots(slot for slot in range(pool + 1) if slot != config.max_requests)
+            # A conversation that runs has its state beside the two that it leaves.
+            self.max_ends = max(size.snapshots, 2 * pool // 3, 1)
         self.windows = WindowPages(size, config) if size.window_pages else None
-        self.max_ends = size.snapshots if recurrent and size.snapshots else size.blocks
         if size.window_pages:
             pages = size.window_pages - tokens // config.block_size_tokens  # A prefill takes these for one step.
             self.max_ends = min(self.max_ends, pages // (size.window // config.block_size_tokens + 2))
         self._lookahead = config.lookahead
         self.slots: dict[int, int] = {}
+        self.state_slots: dict[int, int] = {}
         self.reusable_tokens: dict[int, int] = {}
         self._free_slots = list(reversed(range(config.max_requests)))
-        #: For each row, its slot and the number of its leading blocks that other rows have too.
-        self._row_slots, self._row_shared = np.zeros((2, config.max_requests), np.int32)
+        #: For each row, its two slots and the number of its leading blocks that other rows have too.
+        self._row_slots, self._row_states, self._row_shared = np.zeros((3, config.max_requests), np.int32)
         self._chunked_blocks = torch.empty(0, dtype=torch.int32)
         self._prefill_states: list[tuple[int, int, int, int]] = []
 
@@ -143,6 +151,10 @@ class PagedContext(ContextWithoutCache):
             needed += windows.reserve(self._row_slots[:rows], tokens_left, req.sampling_params.num_tokens_to_generate)
         return needed <= windows.available
 
+    def has_state_for(self, req: DynamicInferenceRequest) -> bool:
+        """Return whether a request has a state slot or can take one. If not, it can in the next step."""
+        return self.snapshots is None or req.request_id in self.state_slots or self.snapshots.has_room
+
     def _computed(self) -> np.ndarray:
         """Return the least number of tokens that each row has in the KV cache after its latest step."""
         rows = self.total_request_count
@@ -196,14 +208,23 @@ class PagedContext(ContextWithoutCache):
             last = self.request_to_kv_block_ids.numpy()[: row + 1, shared - 1]
             holders = np.flatnonzero(last == last[row])
             self._row_shared[holders] = self._row_shared[holders].clip(min=shared)
-        if self.snapshots is None:
-            return
-        slot, hashes, block = self.slots[req.request_id], req.precomputed_block_hashes, self.block_size_tokens
+        if self.snapshots is not None:
+            self._plan_states(self.snapshots, req, row)
+
+    def _plan_states(self, snapshots: StateSnapshots, req: DynamicInferenceRequest, row: int) -> None:
+        """Choose the slots from which a new row's recurrent state comes, and to which it and its snapshot go."""
+        hashes, block = req.precomputed_block_hashes, self.block_size_tokens
         start, count = int(self.request_kv_length_offsets[row]), int(self.request_query_lengths[row])
-        source = slot if continued else self.snapshots.read(hashes[start // block - 1]) if start else -1
+        if req.request_id in self.state_slots:
+            source = slot = self.state_slots[req.request_id]
+        elif start:
+            source, slot = snapshots.resume(hashes[start // block - 1])
+        else:
+            source, slot = -1, snapshots.take()
+        self._row_states[row] = self.state_slots[req.request_id] = slot
         boundary = (len(req.prompt_tokens) - 1) // block  # The last token is always computed, for its logits.
         after = boundary * block - start
-        snapshot = self.snapshots.write(hashes[boundary - 1]) if hashes and 0 < after <= count else None
+        snapshot = snapshots.write(hashes[boundary - 1]) if hashes and 0 < after <= count else None
         self._prefill_states.append((source, slot, 0, 0) if snapshot is None else (source, slot, snapshot, after))
 
     def _hold_pages(
@@ -229,9 +250,11 @@ class PagedContext(ContextWithoutCache):
         positions = self.token_to_pos_ids.numpy()[:tokens]
         states = np.zeros((rows, 4), np.int32)
         if self.snapshots is not None:
-            states[:decoding, :2] = slots[:decoding, None]
+            states[:decoding, :2] = self._row_states[:decoding, None]
             states[decoding:] = np.reshape(self._prefill_states, (-1, 4))
-            self._snapshot_responses(self.snapshots, self.request_kv_length_offsets.numpy()[:decoding] + 1, states)
+            if self.enable_prefix_caching:
+                lengths = self.request_kv_length_offsets.numpy()[:decoding] + 1
+                self._snapshot_responses(self.snapshots, lengths, states)
             self.snapshots.end_step()
         if self.windows is not None:
             self.windows.slide(slots, self._computed())
@@ -300,6 +323,9 @@ class PagedContext(ContextWithoutCache):
         if self.windows is not None:
             self.windows.remove(self.slots[request_id] for request_id in request_ids)
         self._free_slots.extend(self.slots.pop(request_id) for request_id in request_ids)
+        if self.snapshots is not None:
+            for request_id in request_ids:
+                self.snapshots.give_back(self.state_slots.pop(request_id))
         if self.chunked_prefill_request_id in request_ids:
             self.kv_block_allocator.release_memory_blocks(self._chunked_blocks)
             self.chunked_prefill_request_id = -1
@@ -309,7 +335,7 @@ class PagedContext(ContextWithoutCache):
         self.total_request_count = left = len(leaving) - len(rows)
         if len(moved := (~leaving[left:]).nonzero()[:, 0] + left):
             self._move_book_keeping_tensors(moved, rows[: len(moved)], self.token_to_input_ids)
-            for column in (self._row_slots, self._row_shared):
+            for column in (self._row_slots, self._row_states, self._row_shared):
                 column[rows[: len(moved)].numpy()] = column[moved.numpy()]
         if len(sharing := np.flatnonzero(self._row_shared[:left])):
             last = self.request_to_kv_block_ids.numpy()[sharing, self._row_shared[sharing] - 1]

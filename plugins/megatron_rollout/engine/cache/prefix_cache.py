@@ -1,4 +1,4 @@
-"""The prefix cache: hashes of KV blocks, their eviction, and snapshots of recurrent states at block boundaries."""
+"""The prefix cache: hashes of KV blocks, their eviction, and the pool of recurrent states with its snapshots."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import hashlib
 import itertools
 from array import array
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -120,13 +120,15 @@ class BlockAllocator(KVBlockAllocator):
 
 
 class StateSnapshots:
-    """Maps block hashes to the `slots` that hold the recurrent state after those blocks, with LRU eviction.
+    """The pool of `slots` for recurrent states. Each running request has taken one, and all others can hold snapshots.
+
+    A snapshot is the state after a block, under that block's hash. The least recently used one is evicted first.
 
     The requests of a step run in parallel. So a snapshot can be read only from the step after the one that writes it,
-    and a slot is not overwritten in a step that reads it.
+    and no other request overwrites a slot in a step that reads it.
     """
 
-    def __init__(self, slots: range) -> None:
+    def __init__(self, slots: Iterable[int]) -> None:
         self._free = list(slots)
         self._saved: OrderedDict[int, int] = OrderedDict()
         self._reading: set[int] = set()
@@ -147,14 +149,37 @@ class StateSnapshots:
 
     def write(self, key: int) -> int | None:
         """Return the slot in which this step saves a snapshot, or None if it exists or no slot can be spared."""
-        if key in self._saved or key in self._writing:
+        if key in self._saved or key in self._writing or not self.has_room:
             return None
-        if not self._free:
-            if not self._saved or next(iter(self._saved)) in self._reading:
-                return None
-            self._free.append(self._saved.popitem(last=False)[1])
-        self._writing[key] = self._free.pop()
+        self._writing[key] = self.take()
         return self._writing[key]
+
+    @property
+    def has_room(self) -> bool:
+        """Whether a slot is free or can be evicted. Before a step has read or written any, that holds for every idle one."""
+        return bool(self._free) or len(self._saved) > len(self._reading)
+
+    def take(self) -> int:
+        """Return a slot, which the caller has until `give_back`. There must be room."""
+        if self._free:
+            return self._free.pop()
+        return self._saved.pop(next(key for key in self._saved if key not in self._reading))
+
+    def resume(self, key: int) -> tuple[int, int]:
+        """Return the slot of a snapshot that a new request starts from, and a slot that is taken for that request.
+
+        If there is no other room, the request takes the snapshot's own slot.
+        """
+        source = self._saved[key]
+        self._saved.move_to_end(key)
+        slot = self.take()
+        if slot != source:
+            self._reading.add(key)
+        return source, slot
+
+    def give_back(self, slot: int) -> None:
+        """Free the slot of a request that has left."""
+        self._free.append(slot)
 
     def discard(self, key: int) -> None:
         """Free a snapshot that a later one of the same response replaces."""
