@@ -16,6 +16,7 @@ from typing import Any
 from megatron_rollout.patches import Original, patch, patched, wrapper_of
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.launcher.launch import Framework, launch, submit_by_shell
+from trainer_hooks.frameworks.miles.lora_options import warn_about_per_token_loss
 from trainer_hooks.frameworks.miles.lora_start import use_loaded_adapter
 from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
@@ -69,6 +70,7 @@ def _use_servers_as_workers(command: list[str]) -> None:
 def use_trainer_cells(args: Namespace) -> None:
     """Make the installed version of Miles train in cells. Raise ConfigError for unsupported options."""
     check_trainer_cells(args)
+    warn_about_per_token_loss(args)
     extend_retries(args)
     use_loaded_adapter(args)
     if is_package():

@@ -50,7 +50,7 @@ def save(args, rollout):
 @pytest.mark.parametrize(
     ("changes", "flag", "also_without_cells"),
     [
-        (dict(colocate=True), "--colocate", False),
+        (dict(colocate=True, pipeline_model_parallel_size=2), "--pipeline-model-parallel-size", False),
         (dict(use_critic=True), "--lora-rank", False),
         (dict(megatron_to_hf_mode="raw"), "--lora-rank", False),
         (dict(ref_update_interval=2, ref_load="other"), "--ref-update-interval", False),
@@ -72,7 +72,8 @@ def test_what_cannot_work_gets_one_line(changes, flag, also_without_cells):
     "changes",
     [
         {},
-        dict(colocate=True, num_trainer_cells=1),
+        dict(colocate=True),
+        dict(colocate=True, num_trainer_cells=1, pipeline_model_parallel_size=2),
         dict(colocate=True, lora_train_only=True),
         dict(ref_update_interval=2),
     ],
@@ -99,7 +100,7 @@ def test_servers_get_the_loaded_adapter_from_the_trainer(tmp_path):
 
 def test_a_restart_selects_the_adapter_and_keeps_the_base_model(tmp_path):
     def launch():
-        args = options(save=str(tmp_path / "saved"), output_dir=str(tmp_path), finetune=True)
+        args = options(str(tmp_path / "saved"), save=str(tmp_path / "saved"), output_dir=str(tmp_path), finetune=True)
         return args, resume.prepare_resume(args)
 
     first, _ = launch()
@@ -117,6 +118,7 @@ def test_a_restart_selects_the_adapter_and_keeps_the_base_model(tmp_path):
 
     args, resumes = launch()
     assert resumes and lora_options.adapter_checkpoint(args) == (0, checkpoint)
+    assert lora_options.cell_problems(args) == [], "a restart is not told to drop --finetune"
     assert (args.start_rollout_id, Settings(args).base_model_options["load"]) == (None, "base")
     assert Settings(args).base_model_options["finetune"] and identity_of(first.save, 0) == identity
 
@@ -137,6 +139,14 @@ def test_load_continues_the_checkpoint_of_another_run_if_it_fits(tmp_path):
     (checkpoint / directories.ADAPTER_MARK).write_text(json.dumps({"format": 99}))
     (line,) = lora_options.cell_problems(options(str(tmp_path)))
     assert "upgrade megatron-rollout" in line
+
+
+def test_finetuning_from_the_checkpoints_of_an_adapter_names_the_option_that_keeps_it(tmp_path):
+    path = save(options(save=str(tmp_path)), 3) / "adapter"
+    (line,) = lora_options.cell_problems(options(str(tmp_path), finetune=True))
+    assert line.startswith("--finetune") and f"--lora-adapter-path {path}" in line and "\n" not in line
+    args = options(str(tmp_path), finetune=True, lora_adapter_path=str(path))
+    assert lora_options.cell_problems(args) == [] and (args.load, args.start_rollout_id) == ("base", 0)
 
 
 def test_an_earlier_checkpoint_can_be_chosen_when_the_latest_is_gone(tmp_path):

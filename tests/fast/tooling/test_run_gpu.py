@@ -76,7 +76,7 @@ def test_qwen3_4b_comes_first_and_a_step_that_runs_out_of_time_stops_no_other(tm
 
     monkeypatch.setattr(run_gpu, "run", run)
     monkeypatch.setattr(run_gpu, "_machine", dict)
-    options = ["--output", str(tmp_path), "--sglang-python", "S", "--newest-python", "N"]
+    options = ["--output", str(tmp_path), "--sglang-python", "S", "--newest-python", "N", "--miles-python", "M"]
     monkeypatch.setattr(sys, "argv", ["run_gpu.py", *options])
     assert run_gpu.main() == 1 and len(ran) == len(run_gpu.STEPS)
     assert "--model qwen3-4b " in ran[0] and ran[0].endswith("--workloads short agent")
@@ -159,7 +159,7 @@ def test_the_setup_runs_until_it_succeeds(tmp_path, monkeypatch):
 
 
 def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
-    named = {word for step in run_gpu.STEPS for word in step.command.split() if word.startswith("tests/")}
+    named = {word for step in run_gpu.STEPS for word in step.command.split() if word.startswith("tests/gpu/")}
     root = BENCHMARKS.parent
     assert named == {str(path.relative_to(root)) for path in root.glob("tests/gpu/test_*.py")}
 

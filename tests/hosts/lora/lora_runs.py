@@ -17,25 +17,27 @@ import torch
 import transformers
 from environment import ROOT
 from framework_runs import LIMIT_S, PLAIN_PYTHON, PYTHON, forks
+from lora_scripts import CHECKOUT, SEPARATE, with_script
 from moe_job import make_moe_job
 from safetensors.torch import load_file, save_file
 
 from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.no_gpu import on_gpu
 from trainer_hooks.chaos.testbed.nodes import local_nodes
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.log import read_events
 
 RANK, ALPHA = 4, 8
-# As in Miles' examples. With a smaller epsilon, Adam turns the rounding of a tiny gradient into a whole step.
-_LORA = f"""--megatron-to-hf-mode bridge --lora-rank {RANK} --lora-alpha {ALPHA} --lora-dropout 0
-    --target-modules all-linear --calculate-per-token-loss --lr 1e-2 --adam-eps 1e-3
+# A micro-batch holds two to four samples. With a smaller epsilon, Adam turns the rounding of a tiny gradient into a
+# whole step.
+_TINY = f"""--lora-rank {RANK} --lora-alpha {ALPHA} --max-tokens-per-gpu 64 --lr 1e-2 --adam-eps 1e-3
     --transformer-impl transformer_engine --attention-backend unfused"""
 
 
-def make_model(directory: Path, *, experts: int = 0, dtype: str = "float32") -> Path:
+def make_model(directory: Path, *, experts: int = 0, dtype: str = "float32", rollouts: int = 0) -> Path:
     """Write a tiny job. megatron-bridge trains in the type that the checkpoint's config names."""
     assert importlib.util.find_spec("megatron.bridge"), "make this environment with tests/hosts/lora/make_env.sh"
-    hf = make_moe_job(directory, experts=experts, rollouts=0) / "hf"
+    hf = make_moe_job(directory, experts=experts, rollouts=rollouts) / "hf"
     weights = load_file(hf / "model.safetensors")
     weights = {name: tensor.to(getattr(torch, dtype)) for name, tensor in weights.items() if "correction" not in name}
     save_file(weights, hf / "model.safetensors", metadata={"format": "pt"})
@@ -45,19 +47,23 @@ def make_model(directory: Path, *, experts: int = 0, dtype: str = "float32") -> 
 
 @dataclass
 class Run:
-    """A run of the job from `make_model`, whose files go into `directory`."""
+    """A run of the job from `make_model`, whose files go into `directory`.
+
+    It has the options of `script`, one of Miles' own, except for those that a tiny model on CPUs needs changed.
+    """
 
     job: Path
     directory: Path
+    script: str | None = SEPARATE
 
-    def train(self, more: str, *, gpus: int = 1, servers: int = 2, launcher: bool = True) -> Run:
-        """Run Miles on `gpus` trainer GPUs, and with Megatron rollouts on `servers` GPUs, to its end."""
-        import miles
-
+    def train(self, more: str, *, gpus: int = 1, servers: int = 2, launcher: bool = True, status: int = 0) -> Run:
+        """Run Miles on `gpus` trainer GPUs, and with Megatron rollouts on `servers` GPUs, until it exits with `status`."""
         self.directory.mkdir(exist_ok=True)
-        total = gpus if "--colocate" in more else gpus + servers
+        more_words = more.split()
+        is_colocated = "--colocate" in (with_script(self.script, more_words) if self.script else more_words)
+        total = gpus if is_colocated else gpus + servers
         in_bfloat16 = json.loads((self.job / "hf/config.json").read_text())["dtype"] == "bfloat16"
-        given = f"""{_LORA} --ref-load {self.job}/hf --num-gpus-per-node {total} --save {self.directory}/saved
+        given = f"""{_TINY} --ref-load {self.job}/hf --num-gpus-per-node {total} --save {self.directory}/saved
             --save-interval 1 --save-debug-train-data {self.directory}/trained/{{rollout_id}}_{{rank}}.pt""".split()
         if servers:
             python = self._bfloat16_python() if in_bfloat16 else PYTHON
@@ -65,15 +71,16 @@ class Run:
             given += ["--save-debug-rollout-data", f"{self.directory}/samples/{{rollout_id}}.pt"]
         if "--num-trainer-cells" in more:
             given += ["--output-dir", f"{self.directory}/run"]
-        script = Path(next(iter(miles.__path__))).with_name("train.py")
-        command = [sys.executable, *["-m", "trainer_hooks.miles"] * launcher, script]
-        command += options(self.job, *given, *more.split(), gpus=gpus, generates=True)
-        variables = forks().variables | {"TESTBED_BFLOAT16": "1" * in_bfloat16}
+        words = options(self.job, *given, *more_words, gpus=gpus, generates=True)
+        command = [sys.executable, *["-m", "trainer_hooks.miles"] * launcher, CHECKOUT / "train.py"]
+        command += with_script(self.script, words) if self.script else words
+        variables = {} if on_gpu() else dict(forks().variables)  # CUDA does not survive a fork.
+        variables["TESTBED_BFLOAT16"] = "1" * in_bfloat16
         variables["NVTE_MASKED_SOFTMAX_FUSION"] = "0"  # The kernels' stand-in sets it too, but a fork forgets that.
         with mock.patch.dict(os.environ, variables), _without_leftovers(), local_nodes(gpus=total) as nodes:
             with (self.directory / "log").open("w") as log:
                 ended = subprocess.run(command, env=nodes.environment, stdout=log, stderr=log, timeout=LIMIT_S)
-        assert ended.returncode == 0, self.log[-4000:]
+        assert ended.returncode == status, self.log[-4000:]
         return self
 
     def _bfloat16_python(self) -> str:
@@ -118,7 +125,9 @@ class Run:
                 weights[name.replace(".lora_A", "")] += ALPHA / RANK * b @ a
         save_file(weights, merged / "model.safetensors", metadata={"format": "pt"})
         (merged / "config.json").write_text((self.job / "hf/config.json").read_text())
-        model = transformers.AutoModelForCausalLM.from_pretrained(merged, dtype=torch.float32)
+        return self.scored_by(transformers.AutoModelForCausalLM.from_pretrained(merged, dtype=torch.float32), rollout)
+
+    def scored_by(self, model: torch.nn.Module, rollout: int) -> torch.Tensor:
         found = []
         for batch in self.batches(rollout):
             for ids, length in zip(batch["tokens"], batch["response_lengths"], strict=True):

@@ -6,8 +6,9 @@ DIR/bin/python -m pytest tests/hosts/lora --transformer-engine -m slow
 import pytest
 import torch
 from drawn_options import EPSILON, TOLERANCE
-from framework_runs import LIMIT_S
+from framework_runs import LIMIT_S, PYTHON
 from lora_runs import Run, make_model
+from lora_scripts import COLOCATED, COLOCATED_TP_2, manual_block, manual_options
 from safetensors.torch import load_file
 
 from trainer_hooks.audit import audit
@@ -29,6 +30,8 @@ TRAINING = """--num-rollout 5 --lr-decay-style linear --lr-decay-iters 12 --lr-w
 FAULTS = (
     "refit:SIGKILL:rollout:1@0 after_step:SIGKILL:trainer:0@2 forward:SIGKILL:trainer:0@4 forward:SIGKILL:trainer:1@4"
 )
+#: A cell dies while it trains, and later the other one dies in the weight update.
+COLOCATED_FAULTS = "--num-rollout 4 --inject-fault forward:SIGKILL:trainer:1@0 --inject-fault refit:SIGKILL:trainer:0@1"
 TP_2 = "--num-rollout 3 --tensor-model-parallel-size 2 --sequence-parallel"
 
 
@@ -76,10 +79,31 @@ def cells(model, tmp_path_factory):
     return Run(model, tmp_path_factory.mktemp("cells")).train(more, gpus=2)
 
 
-def test_cells_train_the_adapter_of_miles_alone_through_faults(cells, tmp_path):
-    alone = Run(cells.job, tmp_path).train(f"{TRAINING} {samples_of(cells)}", servers=0, launcher=False)
+@pytest.fixture(scope="module")
+def alone(cells, tmp_path_factory):
+    """Miles alone trains on the same samples, and its model is told about the per-token loss."""
+    more = f"{TRAINING} {samples_of(cells)} --custom-megatron-init-path per_token_miles.install"
+    return Run(cells.job, tmp_path_factory.mktemp("alone")).train(more, servers=0, launcher=False)
+
+
+def test_cells_train_the_adapter_of_miles_alone_through_faults(cells, alone):
     for rollout in (2, 4):
         check_same_adapter(cells.adapter(rollout), alone.adapter(rollout), alone.adapter(0))
+    assert cells.log.count("Miles alone ignores --calculate-per-token-loss") == len(cells.events("run_started"))
+
+
+def test_one_two_and_three_live_cells_train_the_same_adapter(cells, alone, tmp_path):
+    faults = " ".join(f"--inject-fault forward:SIGKILL:trainer:{fault}" for fault in ("0@1", "1@3", "2@3"))
+    run = Run(cells.job, tmp_path).train(
+        f"{TRAINING} {samples_of(cells)} --num-trainer-cells 3 {faults}", gpus=3, servers=0
+    )
+    sizes = {event["quorum_id"]: len(event["members"]) for event in run.events("quorum")}
+    assert {sizes[event["quorum_id"]] for event in run.events("committed")} == {1, 2, 3}
+    (batch,) = alone.batches(0)
+    assert 2 * len(batch["num_microbatches"]) < sum(batch["num_microbatches"]) < len(batch["tokens"]), "it is packed"
+    for rollout in range(1, 5):
+        check_same_adapter(run.adapter(rollout), alone.adapter(rollout), alone.adapter(0))
+    assert audit(run.events()).problems == []
 
 
 def test_the_faults_cost_nothing_else(cells):
@@ -121,6 +145,45 @@ def test_miles_alone_loads_the_adapter_of_cells(cells, tmp_path):
     alone = Run(cells.job, tmp_path).train(more, gpus=2, servers=0, launcher=False)
     assert len(alone.batches(0)) == 2
     apart = alone.logprobs(0, "log_probs") - alone.reference_logprobs(0, cells.adapter(4))
+    assert apart.abs().max() < LOGPROBS["float32"]
+
+
+def check_colocated_faults(run):
+    """The survivor has updated the dead cell's server, and no server was replaced."""
+    assert audit(run.events()).problems == [] and run.events("restored") == []
+    assert deaths(run) == [("trainer", 0), ("trainer", 1)]
+    assert (1, 0, True) in [(e["trainer_cell"], e["rollout_cell"], e["ok"]) for e in run.events("refit")]
+    for rollout in (2, 3):
+        check_logprobs(run, rollout, run.adapter(rollout - 1))
+
+
+@pytest.fixture(scope="module")
+def colocated(model, tmp_path_factory):
+    """This is the manual's command. With --lora-base-cpu-backup, Miles sends no base weights."""
+    directory = tmp_path_factory.mktemp("colocated")
+    more = f"{manual_options(directory, PYTHON)} --save-interval 1 --lora-base-cpu-backup {COLOCATED_FAULTS}"
+    return Run(model, directory, COLOCATED).train(more, gpus=2)
+
+
+def test_colocated_cells_survive_a_death_in_training_and_one_in_the_update(colocated):
+    check_colocated_faults(colocated)
+
+
+def test_colocated_cells_with_tp_2_also_send_the_base_weights_to_a_dead_cells_server(model, tmp_path):
+    more = f"--num-trainer-cells 2 --rollout-num-gpus-per-engine 2 {COLOCATED_FAULTS}"
+    check_colocated_faults(Run(model, tmp_path, COLOCATED_TP_2).train(more, gpus=4, servers=4))
+
+
+@torch.no_grad()
+def test_the_manuals_recipe_gives_the_servers_logprobs_in_peft(colocated, tmp_path):
+    import peft
+    import transformers
+
+    names = dict(BASE=str(colocated.job / "hf"), ADAPTER=str(colocated.adapter_path(2)), OUTPUT=str(tmp_path))
+    exec(manual_block("python"), names)
+    model = peft.PeftModel.from_pretrained(transformers.AutoModelForCausalLM.from_pretrained(names["BASE"]), tmp_path)
+    apart = colocated.scored_by(model, 3) - colocated.logprobs(3, "rollout_log_probs")
+    print(f"PEFT is {apart.abs().max():.1e} from the servers")
     assert apart.abs().max() < LOGPROBS["float32"]
 
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
 
 from trainer_hooks.frameworks.checkpoints import adapters
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracks_adapters
+from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracked, tracks_adapters
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
 from trainer_hooks.frameworks.settings import Settings, option
+
+logger = logging.getLogger(__name__)
 
 #: The options with which Miles loads the base model. A restart changes them to select the adapter's checkpoint.
 _BASE_OPTIONS = ("load", "ckpt_step", "finetune", "no_load_optim", "no_load_rng")
@@ -23,7 +26,7 @@ def separate_base_model(args: Namespace, given_load: str | None) -> None:
     Call this after Miles' validation. It replaces a `given_load` that has no whole model by --ref-load or --hf-checkpoint.
     """
     base = {name: getattr(args, name) for name in _BASE_OPTIONS}
-    if tracks_adapters(given_load) and not args.finetune:
+    if tracks_adapters(given_load) and not (args.finetune and option(args, "lora_adapter_path")):
         base["ckpt_step"] = None
         args.load = given_load
         args.start_rollout_id = None
@@ -64,19 +67,15 @@ def cell_problems(args: Namespace) -> list[str]:
     if args.megatron_to_hf_mode != "bridge":
         return ["--lora-rank: Miles adds its adapters through megatron-bridge; add --megatron-to-hf-mode bridge"]
     found = [*_path_problems(args), *_checkpoint_problems(args)]
-    several = args.num_trainer_cells > 1
-    if not (args.debug_train_only or option(args, "lora_train_only")):
+    sends = not (args.debug_train_only or option(args, "lora_train_only"))
+    if sends:
         found += _update_problems(args)
-        if args.colocate and several:
-            found.append(
-                "--colocate: Miles cannot send an adapter to the servers of a dead cell; leave it out, or use "
-                "--num-trainer-cells 1"
-            )
         if not (has_rollout_manager() or wants_megatron(args)):
             found.append(
                 "--lora-rank: in this Miles, only one cell could update SGLang; use --rollout-backend megatron"
             )
-    elif several and args.pipeline_model_parallel_size > 1:
+    may_have_stages = args.colocate or not sends  # Otherwise a rule of the update has rejected them.
+    if may_have_stages and args.num_trainer_cells > 1 and args.pipeline_model_parallel_size > 1:
         found.append(
             "--pipeline-model-parallel-size: Miles names an adapter's files by rank, and cells number their stages "
             "differently; use 1, or --num-trainer-cells 1"
@@ -89,6 +88,15 @@ def cell_problems(args: Namespace) -> list[str]:
     if args.save and Path(args.save, TRACKER).exists():
         found.append(f"--save {args.save} holds checkpoints of a whole model; give the adapter's their own directory")
     return found
+
+
+def warn_about_per_token_loss(args: Namespace) -> None:
+    """Say where the loss of cells differs from that of Miles alone."""
+    if option(args, "lora_rank") and args.calculate_per_token_loss:
+        logger.warning(
+            "Miles alone ignores --calculate-per-token-loss for a LoRA model, and averages over micro-batches. Trainer "
+            "cells divide by all tokens of a step, so that neither packing nor a failure changes it."
+        )
 
 
 def _path_problems(args: Namespace) -> Iterator[str]:
@@ -120,6 +128,9 @@ def _update_problems(args: Namespace) -> Iterator[str]:
 
 
 def _checkpoint_problems(args: Namespace) -> Iterator[str]:
+    if args.finetune and tracks_adapters(args.load):
+        latest = path_of(args.load, tracked(args.load) or 0) / "adapter"
+        yield f"--finetune would discard the adapter in --load {args.load}; replace both by --lora-adapter-path {latest}"
     selected = adapter_checkpoint(args)
     if selected is None:
         return

@@ -7,6 +7,7 @@ checkpoint then brings the same state: everything but the frozen weights.
 from __future__ import annotations
 
 import functools
+import importlib
 import shutil
 from argparse import Namespace
 from collections.abc import Mapping
@@ -41,6 +42,7 @@ class LoraRank(PushingRank):
         vars(args).update(Settings(args).base_model_options or {})
         self.loads_frozen_weights = True
         self._patch_saves()
+        _pass_on_per_token_loss(args)
         start = super().init(args, role, **options)
         if selected is None:
             return start
@@ -115,6 +117,15 @@ class LoraRank(PushingRank):
         state = torch.load(file, map_location=_on_own_device, weights_only=True)
         del state["sleeps"]  # It tells how a heal ends.
         self.load_state(state)
+
+
+def _pass_on_per_token_loss(args: Namespace) -> None:
+    @wrapper_of(importlib.import_module("megatron.bridge").AutoBridge, "to_megatron_provider")
+    def with_per_token_loss(original: Original, *arguments: object, **options: object) -> Any:
+        """Tell a LoRA model about --calculate-per-token-loss. Otherwise its loss depends on how cells pack samples."""
+        provider = original(*arguments, **options)
+        provider.calculate_per_token_loss = args.calculate_per_token_loss
+        return provider
 
 
 def _is_frozen(value: object) -> bool:

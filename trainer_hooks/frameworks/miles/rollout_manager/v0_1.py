@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 
-import ray
-import torch.distributed as dist
 from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 from miles.ray.train import actor_factory
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
-from miles.utils.lora import LORA_ADAPTER_NAME, lora_rollout_enabled
+from miles.utils.lora import lora_rollout_enabled
 from ray.actor import ActorHandle
 
-from megatron_rollout.patches import Original, patch, wrapper_of
+from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.launcher.launch import derive_actor
 from trainer_hooks.frameworks.miles.actor import MilesRank
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
+from trainer_hooks.frameworks.miles.rollout_manager.adapter_push import AdapterPush
 from trainer_hooks.frameworks.miles.rollout_manager.cells import ManagedCells, RayWithActorClass, use_group
 from trainer_hooks.frameworks.miles.store import with_stored_samples
 from trainer_hooks.frameworks.trainer_protocols import Placement
@@ -29,35 +29,20 @@ class CellActor(MilesRank, MegatronTrainRayActor):
     def push(self, version: int, info: object, rollout_manager: ActorHandle | None = None) -> int:
         self.rollout_manager = rollout_manager
         with self._guarded(info) as engines:
-            if not lora_rollout_enabled(self.args):
+            with self._with_adapter(engines.rollout_engines, version + 1):
                 super().push(version, engines)
-            elif self.args.colocate:
-                super().push(version, engines)
-                self._set_version(version + 1, engines.rollout_engines)
-            else:
-                with self._guarding_adapter(engines.rollout_engines):
-                    super().push(version, engines)
         return version + 1
 
-    def _set_version(self, version: int, engines: Sequence[ActorHandle]) -> None:
-        """Miles sends a colocated adapter without a version, and a replaced server waits for one before it generates."""
-        if dist.get_rank() == 0:
-            self._guard.get([engine.update_weight_version.remote(weight_version=str(version)) for engine in engines])
+    def _with_adapter(self, engines: Sequence[ActorHandle], version: int) -> AbstractContextManager[None]:
+        if not lora_rollout_enabled(self.args):
+            return nullcontext()
+        if self.args.colocate:
+            return self._adapter_push.colocated(engines, version)
+        return self._adapter_push.broadcasting(engines)
 
-    @contextmanager
-    def _guarding_adapter(self, engines: Sequence[ActorHandle]) -> Iterator[None]:
-        def replace_adapter(original: Original, matrices: object) -> None:
-            """Unload the adapter wherever it is, and stop the next one's broadcast when an engine has died."""
-            for call in [engine.unload_lora_adapter.remote(lora_name=LORA_ADAPTER_NAME) for engine in engines]:
-                with suppress(ray.exceptions.RayError):  # SGLang rejects this if it has no adapter.
-                    self._guard.get_one(call)
-            self._guard.broadcast(original, matrices)
-
-        # Miles unloads only if this process has sent an adapter before, but cells and engines are replaced separately.
-        self.weight_updater._lora_loaded = False
-        with ExitStack() as patches:
-            wrapper_of(self.weight_updater, "_update_lora_weight_implementation", until=patches)(replace_adapter)
-            yield
+    @functools.cached_property
+    def _adapter_push(self) -> AdapterPush:
+        return AdapterPush(self.weight_updater, self._guard)
 
 
 class ReleaseCells(ManagedCells, ObjectStoreCells):

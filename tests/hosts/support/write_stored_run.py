@@ -1,0 +1,53 @@
+"""Record a run of the framework that was interrupted in its third rollout, for the tests that resume it.
+
+Copy this file and `stored_framework_runs.py` into a checkout of the release. Run it in slime's environment, and in that of
+`tests/hosts/lora/make_env.sh`:
+
+    python tests/hosts/support/write_stored_run.py slime tests/hosts/stored/RELEASE-slime-run.tar.xz
+    python tests/hosts/support/write_stored_run.py lora tests/hosts/stored/RELEASE-lora-run.tar.xz
+"""
+
+import shutil
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+from environment import use_testbed, use_transformer_engine
+
+use_testbed()
+if sys.argv[1] == "lora":
+    use_transformer_engine()
+
+from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401
+
+from stored_framework_runs import INTERRUPTED, LORA, continue_lora, launch  # noqa: E402  # isort: skip
+from trainer_hooks.chaos.testbed.job import make_job  # noqa: E402  # isort: skip
+
+
+def write_slime(root):
+    status, output = launch(make_job(root / "job"), root, "a", INTERRUPTED)
+    assert status == 1, output[-4000:]
+    return ["a/events.jsonl", "save/iter_0000001", "save/latest_checkpointed_iteration.txt"]
+
+
+def write_lora(root):
+    """The archive also has the adapter with which the release has finished a copy of the run."""
+    from lora_runs import Run, make_model
+
+    run = Run(make_model(root / "job"), root / "a", script=None).train(f"{LORA} {INTERRUPTED}", servers=1, status=1)
+    finished = continue_lora(Run(run.job, shutil.copytree(run.directory, root / "copy"), script=None))
+    shutil.copy(finished.adapter_path(2) / "adapter_model.bin", root / "finished.bin")
+    return ["job", "a/run/events.jsonl", "a/saved", "a/samples/2.pt", "finished.bin"]
+
+
+def main(kind, archive):
+    with tempfile.TemporaryDirectory() as root:
+        names = {"slime": write_slime, "lora": write_lora}[kind](Path(root))
+        with tarfile.open(archive, "w:xz") as tar:
+            for name in names:
+                tar.add(Path(root, name), name)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
