@@ -103,8 +103,8 @@ class FrameworkRank(StatefulRank):
         survive_peer_failures()
         outwait_other_cells(args, place.timeouts)
         type(self).install(self)
-        # Over NCCL this is opt-in, as it has not run on GPUs.
-        self.offloading.defers = not place.over_nccl or os.environ.get("MEGATRON_ROLLOUT_DEFER_OFFLOAD") == "1"
+        # This is opt-in, as it has not run on GPUs.
+        self.offloading.defers = os.environ.get("MEGATRON_ROLLOUT_DEFER_OFFLOAD") == "1"
         self.awaits_heal = place.is_replacement
         start = super().init(args, role, **options)  # type: ignore[misc]
         self.awaits_heal = False
