@@ -4,8 +4,8 @@ The supervision code runs with the options of the README's command. A step takes
 about 30 s. tests/fast/support/simulation/stalls.py has the hangs, and the slow schedules in which nothing may be killed.
 
 `worst_detection_min` is the longest time from a hang after the first rollout until its kill, and `save_detection_min`
-the same for a save. `long_limit` lists the hangs that deliberately keep a long limit. A server's own watchdog is modeled
-by its default timeout. Each part updates only its own keys of --output, and --slow continues where that file ends.
+the same for a hang in a save. `long_limit` lists the hangs that deliberately keep a long limit. A server's own watchdog is
+modeled by its default timeout. Each part updates only its own keys of --output, and --slow continues where that file ends.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ def measure_hangs(count: int, quick: bool) -> dict[str, Any]:
     seeds = range(FIRST_SEED, FIRST_SEED + count)
     table = minutes_of(HANGS, seeds, SLOWER_HEARTBEATS if quick else {})
     return {
-        "worst_detection_min": max(row["detection_min"] for name, row in table.items() if name != "save"),
-        "save_detection_min": table["save"]["detection_min"],
+        "worst_detection_min": max(row["detection_min"] for name, row in table.items() if "save" not in name),
+        "save_detection_min": max(row["detection_min"] for name, row in table.items() if "save" in name),
         "hangs": table,
         "long_limit": minutes_of(LONG_HANGS, seeds[:1], SLOWER_HEARTBEATS),
         "false_alarm": minutes_of({"five minutes in an unknown compiler": FALSE_ALARM}, seeds[:1], SLOWER_HEARTBEATS),

@@ -43,10 +43,8 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests/fast/support"))
 #: The results are written after this many schedules.
 PIECE = 100
 PLANTED_SCHEDULES = 300
-#: Of the schedules with a spare, this share may end with a healthy place named as faulty.
-MAX_FALSE_VERDICTS = 0.01
-#: Of the nodes that crash every half hour, this share must be named within a day.
-MIN_NAMED = 0.9
+#: Of the nodes that crash every half hour, this share must head the closing message.
+MIN_LISTED_FIRST = 0.9
 
 
 def run(seeds: Sequence[int], default_timeouts: bool) -> dict[str, Any]:
@@ -78,8 +76,6 @@ def run(seeds: Sequence[int], default_timeouts: bool) -> dict[str, Any]:
 
 def total(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Add up summaries."""
-    from simulation import recovery_rules as rules
-
     counts: Counter[str] = Counter()
     by_cells: Counter[int] = Counter()
     failing = {}
@@ -89,19 +85,12 @@ def total(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
         failing |= part["failing_seeds"]
     throughputs = [part["lowest_throughput"] for part in parts if part["lowest_throughput"] is not None]
     cpu_ms = sum(part["cpu_ms_per_schedule"] * part["schedules"] for part in parts)
-
-    def share(part: str, whole: str) -> float:
-        return round(counts[part] / max(1, counts[whole]), 4)
-
     return {
         "schedules": by_cells.total(),
         "violations": len(failing),
         "default_timeouts": parts[0]["default_timeouts"],
         "first_seed": parts[0]["first_seed"],
         "failing_seeds": failing,
-        "false_verdict_share": share(rules.FALSE_VERDICTS, rules.WITHOUT_FAULTY_PLACE),
-        "late_false_verdict_share": share(rules.LATE_FALSE_VERDICTS, rules.WITH_SPARE),
-        "late_false_verdict_share_of_following_faults": share(rules.FALSE_VERDICTS, rules.FOLLOWING_WITH_SPARE),
         "lowest_throughput": round(min(throughputs), 3) if throughputs else None,
         "schedules_by_cells": dict(sorted(by_cells.items())),
         "virtual_hours": round(sum(part["virtual_hours"] for part in parts), 1),
@@ -112,7 +101,7 @@ def total(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 def report(summary: dict[str, Any]) -> bool:
     print(json.dumps(summary, indent=1))
-    return not summary["violations"] and summary["late_false_verdict_share"] <= MAX_FALSE_VERDICTS
+    return not summary["violations"]
 
 
 def update(path: Path | None, results: dict[str, Any]) -> None:
@@ -160,18 +149,18 @@ def merge(args: argparse.Namespace) -> bool:
 
 def crashing_node(args: argparse.Namespace) -> bool:
     from simulation.plan import with_crashing_node
-    from simulation.recovery_rules import NAMED_IN_A_DAY
+    from simulation.recovery_rules import LISTED_FIRST
     from simulation.world import simulate
 
     seeds = range(args.first_seed, args.first_seed + args.crashing_node)
     outcomes = [simulate(seed, plan=with_crashing_node(seed)) for seed in seeds]
     failing = {str(outcome.seed): outcome.violation for outcome in outcomes if outcome.violation}
-    share = sum(outcome.counts[NAMED_IN_A_DAY] for outcome in outcomes) / len(seeds)
+    share = sum(outcome.counts[LISTED_FIRST] for outcome in outcomes) / len(seeds)
     details = {"schedules": len(seeds), "first_seed": seeds[0], "failing_seeds": failing}
-    results = {"crashing_node_named_share": round(share, 3), "crashing_node": details}
+    results = {"crashing_node_listed_first_share": round(share, 3), "crashing_node": details}
     update(args.output, results)
     print(json.dumps(results, indent=1))
-    return share >= MIN_NAMED and not failing
+    return share >= MIN_LISTED_FIRST and not failing
 
 
 def lasting(args: argparse.Namespace) -> bool:
@@ -186,6 +175,17 @@ def lasting(args: argparse.Namespace) -> bool:
         )
     update(args.output, {"lasting_throughput": {name: round(one.throughput or 0, 3) for name, one in outcomes.items()}})
     return not any(outcome.violation for outcome in outcomes.values())
+
+
+def gains(args: argparse.Namespace) -> bool:
+    from simulation.gains import LAYOUTS, RULES, gain_of
+
+    seeds = range(args.first_seed, args.first_seed + args.gains)
+    found = {rule: {layout: round(gain_of(rule, layout, seeds), 4) for layout in LAYOUTS} for rule in RULES}
+    results = {"gain_at_a_failure_an_hour": found, "gain_runs": {"first_seed": seeds[0], "days": len(seeds)}}
+    update(args.output, results)
+    print(json.dumps(results, indent=1))
+    return True
 
 
 def planted(args: argparse.Namespace) -> bool:
@@ -218,6 +218,7 @@ def main() -> int:
     mode.add_argument("--lasting", nargs="*", metavar="CASE", help="Run these faults of twelve hours, or all")
     mode.add_argument("--planted", action="store_true", help="Plant one bug at a time, and find it")
     mode.add_argument("--crashing-node", type=int, metavar="N", help="Let a node crash every half hour in N schedules")
+    mode.add_argument("--gains", type=int, metavar="DAYS", help="Run with a failure an hour, with and without a rule")
     mode.add_argument("--merge", nargs="+", type=Path, metavar="FILE", help="Add up these slices")
     mode.add_argument("--resume", action="store_true", help="Add to the schedules in --output")
     parser.add_argument("--schedules", type=int, default=20_000)
@@ -242,6 +243,8 @@ def main() -> int:
         chosen = lasting
     elif args.crashing_node:
         chosen = crashing_node
+    elif args.gains:
+        chosen = gains
     else:
         chosen = schedules
     with simulated(verbose=args.replay is not None):

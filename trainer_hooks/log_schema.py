@@ -131,7 +131,7 @@ KINDS: dict[str, Kind] = {
     ),
     "gpus_excluded": Kind(
         "The run no longer uses these GPUs. places: [[Ray's node ID, GPU index], …], which a restart avoids too. "
-        "chance: without a proof, how likely their failures are a coincidence.",
+        "chance: in earlier releases, marks a guess instead of a proof.",
         {**_CELL, "gpus": str, "cause": str},
         {**_ROLE, "places": list, "chance": float},
         durable=True,

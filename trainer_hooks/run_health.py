@@ -110,7 +110,7 @@ class RunHealth:
     def report_exclusions(self) -> None:
         """Say at the end of a run which hardware needs attention."""
         if lines := self.ledger.describe():
-            logger.warning("The cells and servers that have failed used these GPUs:\n%s", "\n".join(lines))
+            logger.warning("Failures by place, with the most first:\n%s", "\n".join(lines))
         if lines := self.describe_exclusions():
             logger.warning("The run has taken out this hardware:\n%s", "\n".join(lines))
 

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from megatron_rollout.ray_utils import send_signal
 
-#: Seconds that one compilation may take. Five minutes are safe, and a hang in a compiler is noticed within six.
-COMPILE_S = 330.0
+#: Seconds that one compilation may take. A replacement would need the same time, so a false alarm would repeat.
+COMPILE_S = 1200.0
 #: Parts of the paths of the code that compiles or tunes kernels.
 _COMPILERS = (
     "/triton/compiler/",

@@ -27,7 +27,7 @@ def test_a_server_that_hangs_in_an_update_is_stopped_and_costs_no_cell(dense, tm
     if FRAMEWORK == "miles":
         monkeypatch.setattr("trainer_hooks.frameworks.miles.rollout_manager.cells.wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
-    monkeypatch.setattr(timeouts, "_PROGRESS_MARGIN", 0.1)
+    monkeypatch.setattr(timeouts, "MARGIN_S", 12.0)
     engines = [HangingEngine(tmp_path / str(number)) for number in range(2)]
     manager = ManagerWithoutSpares([(engine, 1, number) for number, engine in enumerate(engines)])
     with cells.cells_of(dense, tmp_path, manager=manager, actor=BroadcastingActor) as (group,):

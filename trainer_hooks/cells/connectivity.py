@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.cells.supervision.health import HELD_UP, PROBE
+from trainer_hooks.cells.supervision.health import HELD_UP, Phase
 
 
 @dataclass(eq=False)
@@ -25,7 +25,7 @@ class StallWatch:
     def check(self, now: float, limit_s: float) -> None:
         """Call this after each round of heartbeats. A probe moves next to no data, and gets a shorter limit."""
         beats = [cell.heartbeat.beat if cell.heartbeat else None for cell in self.cells]
-        if all(beat and beat[2] == PROBE for beat in beats):
+        if all(beat and beat[2] == Phase.PROBE for beat in beats):
             limit_s = probe_limit_s(limit_s)
         if beats != self._beats or not all(beat and beat[1] == "waiting" for beat in beats):
             self._beats = beats

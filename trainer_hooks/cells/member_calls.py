@@ -82,7 +82,7 @@ class MemberCalls:
         collect(
             [cell],
             ping,
-            self._fleet.timeouts.attempt_s,
+            self._fleet.timeouts.outage_s,
             failed=lambda *_: None,
             died=self._fleet.mark_dead,
             repeat=True,

@@ -27,6 +27,7 @@ from trainer_hooks.cells.supervision.health import (
     is_interrupted,
     is_link_error,
 )
+from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.pace import Pace
 from trainer_hooks.cells.supervision.writes import Saves
 
@@ -61,7 +62,7 @@ class Membership(Fleet):
         version: The weight version.
         members: The cells of the current quorum.
         quorum_id: Grows whenever the membership changes, also across restarts of the driver.
-        pace: Finds the cells that hang, sooner than `timeouts.progress_s` does.
+        pace: Learns limits on a standstill that are shorter than `timeouts.progress_s`.
         on_heal: Called with (cell, source) before each state transfer.
         on_up: Called when a cell has received the run's state.
         on_down: Called with (cell, reason) before a cell is killed.
@@ -96,6 +97,7 @@ class Membership(Fleet):
         self._deadlock = DeadlockWatch(self._abort)
         self._awaited: Sequence[Cell] = ()
         self._watches: list[StallWatch] = []
+        self._stopwatch = Stopwatch(fleet["timeouts"].heartbeat_s)
         self.pace = Pace(fleet["timeouts"])
         self._saves = Saves(self, fleet["timeouts"])
         self._heals = itertools.count(1)
@@ -133,6 +135,8 @@ class Membership(Fleet):
     def leaving(self, cell: Cell, why: str) -> None:
         if cell.cause is not None and cell.cause.kind in OF_LINKS and cell.cause.may_be_gpu:
             self._cannot_link[cell.index] = self._cannot_link.pop(cell.index, set()) | {self._nodes_of(cell)}
+        if cell.cause is not None and cell.cause.kind is DeathKind.HANG:
+            self.pace.note_alarm(cell)
         if cell.ready_at and cell.cause is not None:
             self._calls.last_loss = cell
         if cell in self.members:
@@ -151,14 +155,14 @@ class Membership(Fleet):
         return () if len(responsive) > 1 else responsive or live
 
     def inspect(self) -> None:
-        """Kill a cell that hangs, and abort the exchanges that have stalled."""
-        if hung := self.pace.check(self.live):
-            self.mark_dead(*hung)
+        """Revise the cells' limits, and abort the exchanges that have stalled."""
+        self.pace.update(self.live)
         for cell in self._awaited:
             self._charge(cell, self.timeouts.heartbeat_s)
+        now = self._stopwatch.read()
         for watch in list(self._watches):
-            watch.check(self._clock(), self.timeouts.collective_s)
-        self._deadlock.check(self.members, self._clock(), self.timeouts.progress_s)
+            watch.check(now, self.timeouts.collective_s)
+        self._deadlock.check(self.members, now, self.timeouts.progress_s)
 
     @contextmanager
     def _waiting_for(self, cells: Sequence[Cell]) -> Iterator[None]:
@@ -204,7 +208,9 @@ class Membership(Fleet):
             return (actor.receive_heal if receives else actor.send_heal).remote(self.store, number)
 
         assert cell.heartbeat is not None
-        cell.heartbeat.patience_s = self.pace.heals.seconds()  # The source holds the run's state, so `pace` judges it.
+        cell.heartbeat.patience_s = (
+            self.pace.heals.seconds()
+        )  # The source holds the run's state, so `pace` sets its own.
         moved, errors = self._in_pair([source, cell], transfer)
         cell.heartbeat.patience_s = math.inf
         if not errors:
@@ -304,8 +310,8 @@ class Membership(Fleet):
                 self.quorum_id += changed
                 self._link += 1
                 self.members, self._linked = live, True
-            if changed:
-                self._log_quorum()
+                if changed:  # Under the lock, so that no member's death is logged first.
+                    self._log_quorum()
             if not (errors := self._form_link()):
                 return
             failures += 1
@@ -372,7 +378,7 @@ class Membership(Fleet):
         it only through a checkpoint. An outage looks the same, so this names no GPU, and waits twice as long each time.
         """
         live = self.live
-        wait_s = self.timeouts.attempt_s if self._is_outage else self.timeouts.start_s
+        wait_s = self.timeouts.outage_s if self._is_outage else self.timeouts.start_s
         since = self._clock() - wait_s * 2 ** len(self._relocation.ledger.unreachable)
         lost = [cell for cell in tuple(self.cells.values()) if len(self._cannot_link.get(cell.index, ())) > 1]
         if not any(cell.down_since < since for cell in lost) or len(set(map(self._nodes_of, live))) != 1:

@@ -147,7 +147,7 @@ class TrainGroup(Membership):
         self.form_quorum()
         shares = self.split(data)
         results = self.work(
-            self.members, lambda cell, actor: call(actor, shares[cell.index][1]), self.timeouts.attempt_s
+            self.members, lambda cell, actor: call(actor, shares[cell.index][1]), self.timeouts.outage_s
         )
         if len(results) < len(shares):
             return self.on_shares(data, call)
@@ -395,7 +395,7 @@ class TrainGroup(Membership):
         answers = collect(
             members,
             request,
-            self.timeouts.attempt_s,
+            self.timeouts.outage_s,
             failed=failed,
             died=self.mark_dead,
             objection=lambda vote: vote.objection(position),

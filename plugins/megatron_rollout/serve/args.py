@@ -37,7 +37,6 @@ from megatron_rollout.serve.rank_process import START_S
 from megatron_rollout.serve.sglang_variables import Variables, read_variables
 from megatron_rollout.serve.slowdowns import Server, slowdowns
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
-from megatron_rollout.stacks import COMPILE_S
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
@@ -45,7 +44,7 @@ logger = logging.getLogger(__name__)
 #: This is about SGLang's default for --mem-fraction-static.
 _SGLANG_FRACTION = 0.85
 #: The default of --watchdog-timeout also covers compilers that the server does not recognize, or on other nodes.
-WATCHDOG_S = COMPILE_S
+WATCHDOG_S = 330.0
 
 
 class _Parser(argparse.ArgumentParser):

@@ -63,7 +63,7 @@ def test_cells_that_pause_together_survive_and_the_last_cell_has_its_own_timeout
     with group_of(2, tmp_path / "log", timeouts=replace(QUICK, last_cell_s=1.5)) as (group, log):
         for cell in group.live:
             cell.actors[0].worker.stopped = True
-        wait_for(lambda: group.cells[0].heartbeat._pulse.silent_s > 2 * QUICK.detection_s or len(group.live) < 2)
+        wait_for(lambda: group.cells[0].heartbeat.pulse.silent_s > 2 * QUICK.detection_s or len(group.live) < 2)
         assert len(group.live) == 2
         wait_for(lambda: not group.live)
         with pytest.raises(NoLiveCells):

@@ -166,14 +166,18 @@ def test_a_cell_that_another_role_has_moved_does_not_move_again(four_nodes, relo
         assert nodes_of(table) == "zzzzzzzz" and actor.describe(0, [0]) == "GPU 0 of a"
 
 
-@pytest.mark.parametrize(("outcomes", "nodes"), [(["stopped"], "aa"), ([], "yy"), (["stopped", "proof"], "yy")])
-def test_a_place_that_was_left_is_a_spare_once_it_is_free_and_not_excluded(four_nodes, relocation, outcomes, nodes):
+@pytest.mark.parametrize(
+    ("outcomes", "nodes"), [(["stopped"], "aa"), ([], "yy"), (["stopped", "proof"], "yy"), (["failed"], "yy")]
+)
+def test_a_place_that_was_left_comes_before_new_gpus_if_it_is_free_and_has_had_no_failure(
+    four_nodes, relocation, outcomes, nodes
+):
     table = SlotTable(four_nodes, 2)
     left = table.of_cell(0)
     relocation.note({**CELL, "role": "critic"}, left, "serving")
     relocation.move(CELL, table, table.span(0), left)
-    if "stopped" in outcomes:
-        relocation.note({**CELL, "role": "critic"}, left, "stopped")
+    if outcomes:
+        relocation.note({**CELL, "role": "critic"}, left, outcomes[0])
     if "proof" in outcomes:
         relocation.exclude(CELL, place_of(left[:1]), "", "")
     relocation.move({**CELL, "cell": 1}, table, table.span(1), table.of_cell(1))
@@ -184,7 +188,8 @@ def test_a_place_that_was_left_is_a_spare_once_it_is_free_and_not_excluded(four_
 def test_a_cell_without_gpus_takes_a_part_of_a_suspect_place(four_nodes, relocation, monkeypatch, loss):
     table = SlotTable(four_nodes[:4], 4, relocation.ledger.proved, block_size=1)
     table.release(suspect := hardware._locate(four_nodes[4:], hardware.live_nodes()))
-    relocation.exclude(CELL, place_of(suspect), "", "", chance=0.0)
+    relocation.note(CELL, suspect, "failed")
+    relocation.note(CELL, suspect, "abandoned")
     monkeypatch.setattr(relocation_module, "PATIENCE_S", 0.0)
     nodes = dict(enumerate("aabbccdd"))
     monkeypatch.setattr(ray.util, "placement_group_table", lambda one: {"bundles_to_node_id": {} if one.id else nodes})

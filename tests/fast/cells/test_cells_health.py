@@ -62,7 +62,7 @@ def test_progress_idleness_and_a_change_of_phase_reset_the_progress_deadline() -
 
 def test_a_cell_does_not_hang_while_one_of_its_stages_waits_for_another_cell() -> None:
     pulse = Pulse(CellTimeouts(heartbeat_s=1.0, progress_s=3.0))
-    beat = health._of_cell([(7, "working", "train"), (7, "waiting", health.CROSS_CELL)])
+    beat = health._of_cell([(7, "working", "train"), (7, "waiting", health.Phase.CROSS_CELL)])
     assert [pulse.judge(beat, 1.0) for _ in range(10)] == [None] * 10
 
 

@@ -190,7 +190,7 @@ def test_a_death_is_announced_once(make: Make, caplog, colocated, restarts) -> N
     refit(generation, 1, [0, 1])
     generation.dispatcher.cell_died(generation.cells[0], "the cause")
     expected = ["rollout cell 0 is dead: exit: the cause", *["rollout cell 0 is given up."] * (not restarts)]
-    assert caplog.messages == ([] if colocated else expected)
+    assert [message.partition(" [")[0] for message in caplog.messages] == ([] if colocated else expected)
 
 
 def test_a_death_during_a_colocated_refit_is_not_announced_as_a_failed_refit_too() -> None:

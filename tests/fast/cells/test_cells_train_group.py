@@ -112,7 +112,8 @@ def test_a_cell_dies_between_its_last_step_and_its_answer(tmp_path: Path) -> Non
 
 
 def test_a_replacement_that_hangs_in_its_heal_gets_only_what_earlier_heals_suggest(tmp_path: Path) -> None:
-    with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, collective_s=1.0, progress_s=1200.0)) as (group, log):
+    timeouts = replace(PATIENT, progress_margin_s=1.0, progress_s=1200.0)
+    with group_of(2, tmp_path / "log", timeouts=timeouts) as (group, log):
         data = batches(2, 5)
         heals = itertools.count()
         group.on_heal = lambda cell, _: next(heals) == 1 and cell.actors[0].worker.arm("heal_destination", "hang")

@@ -1,13 +1,16 @@
 """The learned limits one by one. `test_stalls.py` has them in whole runs."""
 
+import math
 import os
 import signal
 import subprocess
 import sys
 import threading
+import time
 from argparse import Namespace
 from concurrent.futures import Future
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import ray
@@ -19,10 +22,10 @@ from megatron_rollout.ray_utils import own_host, process_stat
 from megatron_rollout.threads import wait_until
 from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.cells.supervision import writes
-from trainer_hooks.cells.supervision.calls import failed_calls
+from trainer_hooks.cells.supervision.calls import collect, failed_calls
 from trainer_hooks.cells.supervision.cell import Cell, State
-from trainer_hooks.cells.supervision.health import COMPILE, CellTimeouts, Pulse
-from trainer_hooks.cells.supervision.limits import MEMORY, LearnedLimit
+from trainer_hooks.cells.supervision.health import CellTimeouts, Phase, Pulse
+from trainer_hooks.cells.supervision.limits import MEMORY, LearnedLimit, Stopwatch
 from trainer_hooks.cells.supervision.pace import Pace
 from trainer_hooks.cells.supervision.stacks import stacks_of, summarize
 from trainer_hooks.frameworks.driver.manager_watch import ManagerWatch
@@ -43,11 +46,19 @@ def test_a_limit_is_long_until_a_case_is_known_and_forgets_old_ones():
     assert limit.seconds() == 120
 
 
+def test_a_stopwatch_leaves_out_the_pauses_of_its_own_process():
+    watch = Stopwatch(poll_s=5.0)
+    watch.restart(100.0)
+    assert [watch.read(now) for now in (105.0, 112.0, 4000.0, 4005.0)] == [5, 12, 22, 27]
+
+
 class Beats(Pulse):
     """A `Heartbeat` whose beats the test provides."""
 
     round_s = 0.0
+    patience_s = math.inf
     responsive = True
+    pulse = property(lambda self: self)
 
 
 class Cells:
@@ -63,14 +74,19 @@ class Cells:
         self.pace.end_batch(self.live)
 
     def stall(self, stuck, seconds=1199, phase="train"):
-        """Let the other cells wait, and return after how many seconds a cell is found to hang, and which."""
+        """Let the other cells wait, and return after how many seconds a cell is found to hang, and which ones are."""
         self._counter += 1
         for second in range(1, seconds + 1):
+            hung = []
             for cell in self.live:
-                cell.heartbeat.judge((self._counter, "working" if cell.index in stuck else "waiting", phase), 1.0)
-            if hung := self.pace.check(self.live):
-                self.live.remove(hung[0])
-                return second, hung[0].index
+                beat = self._counter, "working" if cell.index in stuck else "waiting", phase
+                if cell.heartbeat.judge(beat, 1.0, patience_s=cell.heartbeat.patience_s):
+                    self.pace.note_alarm(cell)
+                    hung.append(cell)
+            self.live = [cell for cell in self.live if cell not in hung]
+            self.pace.update(self.live)
+            if hung:
+                return second, *(cell.index for cell in hung)
         return None
 
 
@@ -81,7 +97,7 @@ def test_a_slowness_that_follows_the_samples_gets_more_time_in_each_cell_and_spa
 
 def test_cells_that_hang_together_are_found_together_if_another_one_is_healthy():
     cells = Cells(3)
-    assert cells.stall([0, 1]) == (211, 0) and cells.pace.check(cells.live)[0].index == 1
+    assert cells.stall([0, 1]) == (211, 0, 1)
     assert Cells(2).stall([0, 1]) is None
 
 
@@ -103,11 +119,41 @@ def test_a_new_process_keeps_the_long_limit():
     assert cells.stall([0]) is None
 
 
-def test_a_compilation_gets_as_much_time_as_those_of_the_same_batch_suggest():
-    cells = Cells(4)
-    assert cells.stall([0], 200, COMPILE) is None and cells.stall([1], phase=COMPILE) == (721, 1)
-    cells.pace.end_batch(cells.live)
-    assert cells.stall([0], phase=COMPILE) == (331, 0)
+def test_a_compiler_has_a_fixed_limit():
+    cells = Cells(2)
+    assert cells.stall([0], 10, "compile") is None and cells.stall([0], 2000, "compile") == (1201, 0)
+
+
+@pytest.mark.parametrize("last", [False, True])
+def test_neither_silence_nor_a_standstill_counts_while_the_files_are_the_judge(last):
+    pulse = Pulse(TIMES)
+    pulse.is_saving = True
+    beats = [(1, "working", "offload")] * 2000 + [None] * 2000
+    assert not any(pulse.judge(beat, 1.0, last=last, patience_s=1.0) for beat in beats)
+    pulse.is_saving = False
+    assert pulse.judge(None, 1.0, last=last) is None and any(pulse.judge(None, 1.0, last=last) for _ in range(600))
+
+
+@pytest.mark.parametrize("advances", [True, False])
+def test_a_call_runs_into_its_deadline_only_if_no_cell_advances(advances):
+    class Moving:
+        moved_at = property(lambda _: time.monotonic() if advances else 0.0)
+
+    waiting, working = (Cell(0, actors=[None], heartbeat=SimpleNamespace(moved_at=0.0)), Cell(1, actors=[None]))
+    working.heartbeat = Moving()
+    call = answered(0.3) if advances else Future()
+    failed = []
+
+    def abort(cell, cause):
+        failed.append(cause)
+        if not call.done():
+            call.set_result(None)
+
+    with Threads():
+        calls = {waiting: call, working: Future()}
+        call.add_done_callback(lambda _: calls[working].set_result(None))
+        collect([waiting, working], lambda cell: {0: calls[cell]}, 0.05, failed=abort, died=print)
+    assert failed[:1] == ([] if advances else ["it had not answered at the deadline"])
 
 
 def test_an_update_is_interrupted_before_its_cell_is_killed_and_teaches_nothing():
@@ -118,7 +164,7 @@ def test_an_update_is_interrupted_before_its_cell_is_killed_and_teaches_nothing(
     cells.pace.interrupt_update = lambda cell, why: interrupted.append(cell.heartbeat.still_s)
     assert cells.stall([0], 130, "refit") is None
     cells.pace.end_batch(cells.live)
-    assert cells.stall([0], phase="refit") == (181, 0) and interrupted == [121, 121]
+    assert cells.stall([0], phase="refit") == (182, 0) and interrupted == [121, 121]
 
 
 def test_a_rank_reports_a_compiler_on_any_of_its_threads():
@@ -134,7 +180,7 @@ def test_a_rank_reports_a_compiler_on_any_of_its_threads():
         during = rank.beat()
         done.set()
         backward.join()
-        assert (during, rank.beat()) == ((1, "working", COMPILE), (1, "working", "train"))
+        assert (during, rank.beat()) == ((1, "working", Phase.COMPILE), (1, "working", "train"))
 
 
 def answered(seconds=0.0):
@@ -204,7 +250,7 @@ def test_the_stacks_of_a_rank_that_holds_the_gil_are_recorded_and_a_stopped_one_
 
 
 @pytest.mark.e2e
-def test_a_silent_manager_is_killed_with_its_stacks_in_the_log(tmp_path):
+def test_a_silent_manager_is_reported_and_then_killed_with_its_stacks_in_the_log(tmp_path, caplog):
     class Manager:
         def pid(self):
             CellProcess().begin_process()
@@ -230,5 +276,7 @@ def test_a_silent_manager_is_killed_with_its_stacks_in_the_log(tmp_path):
             ray.get(generating, timeout=120)
         _, event = read_events(tmp_path / "log")
         assert event.kind == "manager_dead" and "in generate" in event["stacks"] and process_stat(pid) is None
+        warning, _ = [message for message in caplog.messages if "rollout manager" in message]
+        assert "will be killed after" in warning and "in generate" in warning
     finally:
         ray.shutdown()

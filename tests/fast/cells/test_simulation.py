@@ -16,9 +16,10 @@ from ray.exceptions import RayTaskError
 from simulation.lasting import CASES, COMMON, simulate_case
 from simulation.patching import simulated
 from simulation.plan import draw
+from simulation.recovery_rules import LISTED_FIRST
 from simulation.world import simulate
 
-from trainer_hooks import ledger, run_base
+from trainer_hooks import run_base
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.retries import Retries
 from trainer_hooks.cells.supervision import calls, health
@@ -31,6 +32,7 @@ from trainer_hooks.log import EventLog
 
 #: With the default timeouts, these have found rare faults. A change of the plans gives them other schedules.
 FOUND = 449, 1007, 2284, 314223, 635077, 3002778, 3007011, 3010140, 3014832, 3018047, 6000770, 6003221, 6009751
+FOUND += 9008148, 81000614
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -83,13 +85,13 @@ EXPECTED = {
     "crashes-twice-a-spare": {"death by exit": 2, "cell_given_up": 0},
     "storage-down-with-wait": {"death by exit": 1, "quorums without the same bits": 0},
     "storage-down-beyond-the-wait": {"death by exit": 1, "quorums without the same bits": 1},
-    "node-crashes": {"death by exit": 6, "gpus_excluded": 1},
+    "node-crashes": {"death by exit": 6, LISTED_FIRST: 1},
     "nan-in-turn": {"death by non_finite_gradients": 24},
     "storage-hangs": {"death by stalled_save": 1},
     "one-gpu-of-four-nodes": {"death by exit": 1, "gpus_excluded": 1},
     "bad-hours": {"death by exit": ANY},
-    "gpu-is-occupied": {"death by exception": 6, "gpus_excluded": 1},
-    "gpu-is-occupied-with-wait": {"death by exception": 6, "gpus_excluded": 1},
+    "gpu-is-occupied": {"death by exception": 6},
+    "gpu-is-occupied-with-wait": {"death by exception": 6},
     "message-varies": {"death by exception": 1},
     "all-cells-leak": {"restarts": 1},
     "ecc-in-the-last-cell": {"death by exception": 1, "gpus_excluded": 1, "restarts": 1},
@@ -126,12 +128,7 @@ def death_behind(error):
 
 #: By name: the safeguard that is replaced, the faults that need it, and the violation that follows without it.
 REVERTED = {
-    "blame only cells that hang": ((health, "CROSS_CELL", "unknown"), {"hang"}, "healthy cell . is killed: hang"),
-    "exclude only on evidence": (
-        (ledger, "_CHANCE", 1.0),
-        {"cell_crashes"},
-        "named as faulty although",
-    ),
+    "blame only cells that hang": ((health, "HELD_UP", "working"), {"hang"}, "healthy cell . is killed: hang"),
     "outlast a full disk": ((run, "EventLog", lambda path, **_: EventLog(path)), {"log_full", "kill"}, "No space left"),
     "repeat a change that the router has lost": (
         (routing, "_REPEAT_S", 1e9),

@@ -1,17 +1,19 @@
 """With the README's command, a hang is found within minutes, and nothing that is merely slow is killed."""
 
 import math
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from simulation import stalls
+from simulation import healthy, stalls
 from simulation.defaults import DIFFERENCES, launcher_defaults
 from simulation.patching import simulated
 from simulation.plan import draw
 from simulation.stalls import FALSE_ALARM, HANGS, LONG_HANGS, SLOWER_HEARTBEATS
 
 from trainer_hooks.cells.supervision import pace, writes
+from trainer_hooks.cells.supervision.health import Pulse
 from trainer_hooks.frameworks.timeouts import cell_timeouts, command_limit
 
 
@@ -21,8 +23,8 @@ def simulation():
         yield
 
 
-def stall_of(hang, heartbeats=SLOWER_HEARTBEATS, **options):
-    stall = stalls.simulate_hang(hang, 1, **heartbeats, **options)
+def stall_of(hang, **options):
+    stall = stalls.simulate_hang(hang, 1, **SLOWER_HEARTBEATS, **options)
     assert stall.violation == ""
     return stall
 
@@ -49,9 +51,8 @@ def test_the_schedules_differ_from_the_readmes_command_only_as_listed():
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", HANGS)
 def test_a_hang_costs_minutes_and_one_kill(name):
-    is_close = "compiler" in name  # Rare heartbeats would add the seconds that it has to spare.
-    stall = stall_of(HANGS[name], {} if is_close else SLOWER_HEARTBEATS)
-    assert stall.detection_s <= 60 * (15 if name == "save" else 6) and not stall.ends_run
+    stall = stall_of(HANGS[name])
+    assert stall.detection_s <= 60 * (16 if "save" in name else 6) and not stall.ends_run
     kills = kills_in(stall.events)
     assert len(kills) == (name != "stopped router")
     assert all(event["stacks"] for event in kills if event.get("side") == "trainer")
@@ -60,7 +61,7 @@ def test_a_hang_costs_minutes_and_one_kill(name):
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", LONG_HANGS)
 def test_a_hang_that_may_be_slowness_keeps_the_long_limit(name):
-    long_s = 1200 if "trainer" in name else 3600
+    long_s = 1200 if "trainer" in name else 1500 if "manager" in name else 3600
     assert long_s <= stall_of(LONG_HANGS[name]).detection_s <= long_s + 120
 
 
@@ -77,7 +78,7 @@ def test_a_hang_that_may_be_slowness_keeps_the_long_limit(name):
 )
 def test_an_explicit_option_wins(name, option, seconds, monkeypatch):
     monkeypatch.setattr(stalls.Rank, "_is_warm", True)  # Its first compilation would outlast the shorter limit.
-    assert seconds - 20 <= stall_of(HANGS[name], **{option: seconds}).detection_s <= seconds + 90
+    assert seconds - 20 <= stall_of((HANGS | LONG_HANGS)[name], **{option: seconds}).detection_s <= seconds + 90
 
 
 @pytest.mark.e2e
@@ -95,9 +96,23 @@ def test_what_nothing_would_replace_keeps_the_long_limit():
     assert command_limit(SimpleNamespace(**launcher_defaults(), rollout_external=True)).margin_s == math.inf
 
 
+def test_no_margin_follows_the_cross_cell_timeout():
+    usual, halved = (SimpleNamespace(**launcher_defaults() | {"cross_cell_timeout": seconds}) for seconds in (120, 60))
+    assert replace(cell_timeouts(halved), collective_s=120) == cell_timeouts(usual)
+    assert command_limit(halved).margin_s == command_limit(usual).margin_s
+
+
 @pytest.mark.e2e
-def test_a_manager_keeps_the_long_limit_if_its_death_would_end_the_run():
-    assert stall_of(HANGS["stopped rollout manager"], max_run_restarts=0).detection_s >= 3600
+@pytest.mark.parametrize("name", healthy.CASES)
+def test_a_healthy_run_that_is_slow_in_an_odd_way_loses_nothing(name):
+    alarms, violation, counts = healthy.simulate_case(case := healthy.CASES[name])
+    assert (alarms, violation, counts["compilations"]) == ([], "", len(case.compilations))
+
+
+@pytest.mark.e2e
+def test_a_save_that_shows_nothing_for_far_longer_than_the_earlier_ones_costs_one_cell():
+    alarms, violation, _ = healthy.simulate_case(healthy.LATE_SLOW_SAVE)
+    assert ([alarm["cause"] for alarm in alarms], violation) == (["stalled_save"], "")
 
 
 def alarms_in(seeds):
@@ -116,6 +131,7 @@ def test_nothing_slow_is_killed_or_repeated():
 REVERTED = {
     "a compiler runs late": (stalls.Rank, "_is_compiling", lambda rank: rank._compiles and not rank._is_warm),
     "all cells are slow": (pace.Pace, "_is_healthy", lambda *_: True),
+    "a save keeps the GIL": (Pulse, "is_saving", property(lambda _: False, lambda *_: None)),
     "the storage stalls": (writes, "_storage_answers", lambda directories: True),
 }
 

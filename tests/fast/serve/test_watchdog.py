@@ -25,11 +25,13 @@ def seconds_until_kill(watchdog, *activities, most=HOUR, turn=1):
     return None
 
 
-@pytest.mark.parametrize(
-    "activities", [(STEP, STEP), (IDLE, IDLE), (COMPILING, STEP), (COMMAND, IDLE), (COMMAND, STEP)]
-)
+@pytest.mark.parametrize("activities", [(STEP, STEP), (IDLE, IDLE), (COMMAND, IDLE), (COMMAND, STEP)])
 def test_by_default_five_minutes_are_safe_and_a_hang_is_noticed_within_six(activities):
     assert 310 < seconds_until_kill(Watchdog(range(2), WATCHDOG_S), *activities) <= 355
+
+
+def test_a_compiler_gets_twenty_minutes():
+    assert seconds_until_kill(Watchdog(range(2), WATCHDOG_S), COMPILING, STEP) == 1201
 
 
 def test_a_rank_that_has_never_reported_is_noticed():

@@ -17,6 +17,10 @@ from pathlib import Path
 _OPTIONS = """--num-trainer-cells 2 --disable-rollout-global-dataset --cross-cell-timeout 5 --max-cell-restarts 1
     --custom-megatron-init-path broken_nodes.on_init
     --custom-megatron-before-train-step-hook-path broken_nodes.before_step"""
+#: The launcher, with a margin at which a start that hangs is given up before the run ends.
+_LAUNCHER = """import runpy, trainer_hooks.frameworks.timeouts as timeouts
+timeouts.MARGIN_S = 5.0
+runpy.run_module("trainer_hooks.slime", run_name="__main__", alter_sys=True)"""
 
 
 def _has(args, fault):
@@ -74,7 +78,7 @@ def main(job, checkout, output, fault, rollouts):
     os.environ["TESTBED_GPUS_BY_NODE"] = "1"
     with local_nodes(gpus=1) as nodes:
         broken = nodes.add()
-        command = [sys.executable, "-m", "trainer_hooks.slime", f"{checkout}/train.py", *given]
+        command = [sys.executable, "-c", _LAUNCHER, f"{checkout}/train.py", *given]
         with subprocess.Popen(command, env=nodes.environment) as driver:
             await_events(lambda events: any(event.kind == "committed" for event in events))
             nodes.add()

@@ -30,7 +30,7 @@ from trainer_hooks.cells.ranks.relay import CellVotes, Relay
 from trainer_hooks.cells.ranks.state import replicated_weights
 from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
 from trainer_hooks.cells.supervision.diagnosis import diagnose
-from trainer_hooks.cells.supervision.health import COMPILE, CROSS_CELL, PROBE, CellTimeouts, first_line
+from trainer_hooks.cells.supervision.health import CellTimeouts, Phase, first_line
 from trainer_hooks.faults import sketch
 
 #: The Ray concurrency groups of a rank's actor. Heartbeats, aborts and votes are served while it trains.
@@ -248,8 +248,8 @@ class CellRank(CellProcess):
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Mark this rank as working. The driver may apply a separate deadline to each phase."""
-        self._phases.append(name)
+        """Mark this rank as working. See `limits_by_phase` for how long it may then stand still."""
+        self._phases.append(str(name))
         self.moved()
         try:
             yield
@@ -306,10 +306,11 @@ class CellRank(CellProcess):
         if self.cells is None or not phases:
             return 0 if self.cells is None else self.progress, "idle", ""
         if self.cells.waiting:
-            return self.progress, "waiting", CROSS_CELL
+            return self.progress, "waiting", Phase.CROSS_CELL.value
         if self._deciding or self._healing.waiting:
             return self.progress, "waiting", phases[0]
-        return self.progress, "working", COMPILE if phases == ["train"] and self._is_compiling() else phases[0]
+        compiles = phases == [Phase.TRAIN] and self._is_compiling()
+        return self.progress, "working", Phase.COMPILE.value if compiles else phases[0]
 
     def _is_compiling(self) -> bool:
         return any(map(is_compiling, sys._current_frames()))  # A backward pass has its own thread.
@@ -376,7 +377,7 @@ class CellRank(CellProcess):
         """Run `transfer` in a separate group of two, so that its failure does not affect the quorum."""
 
         def work() -> int:
-            with closing(self._healing), self.phase("heal"):
+            with closing(self._healing), self.phase(Phase.HEAL):
                 synchronize()  # An offloaded optimizer writes the weights on its own stream.
                 self._prove_link(store, number, rank)
                 fault_point("heal_source" if rank == 0 else "heal_destination")
@@ -385,7 +386,7 @@ class CellRank(CellProcess):
         return self.in_order(work)
 
     def _prove_link(self, store: str, number: int, rank: int) -> None:
-        with self.phase(PROBE):
+        with self.phase(Phase.PROBE):
             self._healing.configure(store, number, rank, 2)
             self._healing.all_reduce([torch.zeros(_PROBE_ELEMENTS)])
 

@@ -36,6 +36,6 @@ class BrokenWeights:
         again = ", also after a restart" if has_retried else ""
         return (
             f"every server computes NaN or infinity with weight version {version}{again}, so the "
-            "trainer's weights are not finite or overflow in generation; resume from an earlier checkpoint, and check "
-            "the learning rate and the gradient norms"
+            "trainer's weights are not finite or overflow in generation; resume from an earlier checkpoint (in slime and "
+            "Miles, with --ckpt-step N), and check the learning rate and the gradient norms"
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from megatron_rollout.ray_utils import get, ray
@@ -21,7 +21,7 @@ from trainer_hooks.cells.supervision.health import (
     is_interrupted,
     is_link_error,
 )
-from trainer_hooks.cells.supervision.limits import LearnedLimit
+from trainer_hooks.cells.supervision.limits import LearnedLimit, Stopwatch
 
 #: Seconds after a rank's exception at which the unfinished ranks of its cell count as blocked.
 _GRACE_S = 10.0
@@ -56,6 +56,7 @@ def collect(
     """Start `request(cell)` for all cells, and return each rank's result or exception.
 
     Args:
+        timeout_s: Counts from the call, or from the latest progress of any of the cells.
         failed: Called as soon as the first rank of a cell fails, or at the timeout, to unblock the other ranks.
         died: Called if a rank has died, or stays blocked after another one failed. It runs on its own thread, because
             killing a cell takes time, and has finished when this function returns.
@@ -79,6 +80,9 @@ def collect(
                 else:
                     one.receive(rank, reply)
             for one in waiting:
+                if now >= one.until and not one.in_grace:
+                    moves = [cell.heartbeat.moved_at for cell in cells if cell.heartbeat is not None]
+                    one.until = max(one.until, max(moves, default=-math.inf) + timeout_s)
                 if one.missing and not one.pending:
                     one.pending.update(request_rest(one.cell))
                 elif one.missing and now >= one.until:
@@ -98,7 +102,10 @@ def blame(kind: DeathKind, detail: str, answers: Mapping[int, Any]) -> DeathCaus
     # Once a rank has run out of memory, its peers may fail in any way.
     gravity = {rank: (one.proves_gpu_faulty, not one.may_be_gpu, one.needs_new_process) for rank, one in found.items()}
     rank = max(gravity, key=gravity.__getitem__, default=0)
-    return DeathCause(kind, detail, found[rank], rank) if any(gravity.get(rank, ())) else DeathCause(kind, detail)
+    if any(gravity.get(rank, ())):
+        return DeathCause(kind, detail, found[rank], rank, seen_in=rank)
+    failed = (rank for rank in found if isinstance(answers[rank], Exception) or answers[rank].cause)
+    return DeathCause(kind, detail, seen_in=next(failed, None))
 
 
 def finished_calls(calls: list[Any], timeout_s: float) -> list[Any]:
@@ -118,17 +125,14 @@ def failed_calls[K](calls: Mapping[K, Any], limit: LearnedLimit) -> Iterator[tup
     limit_s = limit.seconds() if len(calls) == 1 else limit.longest_s
     is_measured = limit.slowest_s < math.inf
     poll_s = min(limit.margin_s, limit.longest_s) / _POLLS
-    waited_s = 0.0
-    while pending and waited_s < limit_s:
-        began = time.monotonic()
-        done = finished_calls(list(pending), poll_s)
-        waited_s += min(time.monotonic() - began, 2 * poll_s)  # A longer time is this process's own pause.
-        for call in done:
+    waited = Stopwatch(poll_s)
+    while pending and waited.read() < limit_s:
+        for call in finished_calls(list(pending), poll_s):
             key = pending.pop(call)
             if isinstance(answer := outcome(call), Exception):
                 yield key, answer
                 continue
-            limit.observe(waited_s)
+            limit.observe(waited.read())
             if is_measured:
                 limit_s = limit.seconds()
     for key in pending.values():
@@ -164,8 +168,8 @@ class _Replies:
     def receive(self, rank: int | None, reply: Any) -> None:
         if rank is not None:
             reply = {rank: reply}
-        elif isinstance(reply, Exception):
-            reply = dict.fromkeys(self.missing, reply)
+        elif isinstance(reply, Exception):  # The first rank has taken the call, so a death is its own.
+            reply = dict.fromkeys([0, *self.missing] if death_of(reply) else self.missing, reply)
         for number, answer in reply.items():
             self._record(number, answer)
 
@@ -197,6 +201,7 @@ class _Replies:
             self._fail(rank, cause, strands_peers=_strands_peers(answer))
         if death is not None and self.death is None:
             is_stranded = death.kind is DeathKind.HANG
+            death = replace(death, seen_in=rank)
             self.death = blame(DeathKind.EXCEPTION, self.cause, self.answers) if is_stranded else death
             self.answers.update(dict.fromkeys(self.missing, answer))
 

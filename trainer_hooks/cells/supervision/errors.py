@@ -33,4 +33,4 @@ def death_by(kind: DeathKind, error: BaseException, detail: str = "") -> DeathCa
     """Return the cause of a death that an error has brought about. `detail` defaults to the error's first line."""
     diagnosis = diagnose(error)
     rank = rank_of(error) if diagnosis.needs_new_process else None  # Other errors may be any rank's.
-    return DeathCause(kind, detail or first_line(error), diagnosis, rank)
+    return DeathCause(kind, detail or first_line(error), diagnosis, rank, seen_in=rank_of(error))

@@ -237,6 +237,7 @@ class Fleet:
         logger.warning("%s cell %d %s", self._name, cell.index, news)
 
     def _report_death(self, cell: Cell, cause: DeathCause, stacks: str = "") -> None:
+        cell.cause = cause = self._places.locate(cell, cause)
         self._announce(cell, f"is dead: {cause}")
         recorded = {"stacks": stacks} if stacks else {}
         self._note("cell_dead", cell, cause=cause.kind.value, detail=cause.detail, **recorded)

@@ -1,19 +1,25 @@
-"""Failure detection for cells: timeouts, causes of death, heartbeats and the progress watchdog."""
+"""Failure detection for cells: timeouts, causes of death, and the judge of heartbeats and progress.
+
+Each phase has one judge. During a save it is the files (`writes.py`), during other work the progress counter, and
+otherwise the heartbeats. No deadline ends work that advances.
+"""
 
 from __future__ import annotations
 
 import math
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
-from enum import Enum
+from dataclasses import dataclass, replace
+from enum import Enum, StrEnum
 from typing import Any
 
 from megatron_rollout.patches import require
 from megatron_rollout.ray_utils import local_pids, process_stat, ray
 from megatron_rollout.stacks import COMPILE_S
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis
+from trainer_hooks.cells.supervision.exits import VANISHED, describe_exit, how_it_ended
 from trainer_hooks.cells.supervision.hardware import live_nodes
+from trainer_hooks.cells.supervision.limits import LearnedLimit, without_pause
 
 #: The timeout in seconds for fetching a finished heartbeat.
 _BEAT_S = 1.0
@@ -32,7 +38,7 @@ class CellTimeouts:
         progress_s: How long a working cell's progress counter may stand still.
         configure_s: Forming a cross-cell process group, including the wait for late members.
         collective_s: One bucket of a cross-cell all-reduce that all cells have entered.
-        attempt_s: A whole step, or other work on a whole batch. Hangs are caught earlier, by `progress_s`.
+        attempt_s: A rank's own waits within a step. The driver ends them after a hang, so this only outlasts any step.
         heal_s: Transferring a cell's whole state.
         transfer_stall_s: The longest silence of the peer during that transfer.
         refit_s: Refitting the rollout cells of one trainer cell.
@@ -40,9 +46,9 @@ class CellTimeouts:
         kill_s: From SIGKILL until the process is gone.
         last_cell_s: How long a cell may be silent or stalled when no responsive cell could take over its state.
         save_stall_s: How long a save may write nothing before another cell takes it over.
-        progress_margin_s: The margin of a `LearnedLimit` below `progress_s`. Infinity turns that limit off.
+        outage_s: How long an outage of the storage or the network is waited out, and a step in which no cell advances.
+        progress_margin_s: The margin of the learned limits below `progress_s`. Infinity turns them off.
         save_margin_s: The same for `save_stall_s`.
-        compile_s: How long a compilation may take, if that is longer than `progress_s`.
     """
 
     start_s: float = 300.0
@@ -51,7 +57,7 @@ class CellTimeouts:
     progress_s: float = 120.0
     configure_s: float = 30.0
     collective_s: float = 60.0
-    attempt_s: float = 14400.0
+    attempt_s: float = 7 * 24 * 3600.0
     heal_s: float = 600.0
     transfer_stall_s: float = 20.0
     refit_s: float = 120.0
@@ -59,14 +65,46 @@ class CellTimeouts:
     kill_s: float = 20.0
     last_cell_s: float = 600.0
     save_stall_s: float = 600.0
+    outage_s: float = 14400.0
     progress_margin_s: float = math.inf
     save_margin_s: float = math.inf
-    compile_s: float = COMPILE_S
 
     @property
     def detection_s(self) -> float:
         """Longest time until a silent process is declared dead."""
         return self.heartbeat_s * (self.heartbeat_misses + 1)
+
+
+class Phase(StrEnum):
+    """What a rank works on. A trainer may name further phases, which get `progress_s`."""
+
+    START = "start"
+    TRAIN = "train"
+    COMPILE = "compile"  # If one rank compiles a kernel, its whole cell is in this phase.
+    OFFLOAD = "offload"  # It moves its model between the GPU and the host, or frees memory.
+    REFIT = "refit"  # It sends its weights to servers.
+    HEAL = "heal"
+    PROBE = "probe"  # It tests its link to another cell with a small all-reduce.
+    CROSS_CELL = "cross-cell"  # It waits in a cross-cell operation.
+    CHECKPOINT = "checkpoint"  # It loads or snapshots its whole state.
+    SAVE = "save"
+
+
+def limits_by_phase(timeouts: CellTimeouts) -> dict[str, LearnedLimit]:
+    """Return new limits on how long each phase may stand still. Those with an infinite margin are fixed."""
+    progress_s = timeouts.progress_s
+    margin_s = timeouts.progress_margin_s
+    return {
+        Phase.START: LearnedLimit(math.inf, timeouts.start_s),
+        Phase.TRAIN: LearnedLimit(margin_s, progress_s),
+        Phase.COMPILE: LearnedLimit(math.inf, max(COMPILE_S, progress_s)),
+        Phase.OFFLOAD: LearnedLimit(margin_s, progress_s),
+        # The update's own timeout comes first, because it gives a better error.
+        Phase.REFIT: LearnedLimit(margin_s, timeouts.refit_s + progress_s),
+        Phase.HEAL: LearnedLimit(margin_s, progress_s),
+        Phase.CHECKPOINT: LearnedLimit(math.inf, timeouts.checkpoint_s),
+        Phase.SAVE: LearnedLimit(timeouts.save_margin_s, timeouts.save_stall_s),
+    }
 
 
 class DeathKind(Enum):
@@ -89,12 +127,18 @@ class DeathKind(Enum):
 
 @dataclass(frozen=True)
 class DeathCause:
-    """The kind of a cell's death, with details for the operator. After an error, `rank` has reported it, if known."""
+    """The kind of a cell's death, with details for the operator.
+
+    Attributes:
+        rank: The rank whose error points to its own GPU, if any.
+        seen_in: The rank that was first seen to fail, if known. It may only be a victim of another.
+    """
 
     kind: DeathKind
     detail: str = ""
     diagnosis: Diagnosis = Diagnosis()  # noqa: RUF009
     rank: int | None = None
+    seen_in: int | None = None
 
     @property
     def may_be_gpu(self) -> bool:
@@ -129,6 +173,8 @@ def death_of(error: BaseException) -> DeathCause | None:
         return None
     exited = isinstance(error, ray.exceptions.RayActorError) and not is_interrupted(error)
     why = str(error).lower() if exited else ""
+    if exited and describe_exit(str(error)):  # `Places.locate` names the process.
+        text = f"it {how_it_ended(str(error))}"
     # Only Ray's memory monitor uses this phrase. Other messages merely list OOM as a possible cause.
     if isinstance(error, ray.exceptions.OutOfMemoryError) or "running low on memory" in why:
         return DeathCause(DeathKind.OUT_OF_MEMORY, text)
@@ -161,20 +207,14 @@ def first_line(error: BaseException) -> str:
     lines = str(error).strip().splitlines()
     if "Last error:" in lines[1:-1]:  # NCCL names the cause only there.
         lines[0] += f" ({lines[lines.index('Last error:') + 1]})"
+    elif type(error).__name__ == "ActorDiedError" and (exited := describe_exit(str(error))):
+        return exited
     return f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
 
 
 #: A heartbeat is (progress counter, activity, phase). The counter grows with every micro-batch or bucket.
 #: The activity is "idle", "working" or "waiting" for other cells. Some phases have their own timeout.
 Beat = tuple[int, str, str]
-#: The phase of a rank that waits in a cross-cell operation.
-CROSS_CELL = "cross-cell"
-#: The phase in which two cells test their link with a small all-reduce.
-PROBE = "probe"
-#: The phase of a rank that moves its model between the GPU and the host, or frees memory.
-OFFLOAD = "offload"
-#: The phase of a rank, and of its cell, while it compiles a kernel.
-COMPILE = "compile"
 #: The activity of a cell in which some ranks wait for another cell, and the others probably wait for those.
 HELD_UP = "held up"
 
@@ -188,14 +228,14 @@ class Pulse:
     Attributes:
         still_s: For how long the cell has worked without progress.
         has_moved: Whether the latest heartbeat has started that count anew.
+        is_saving: Set while the driver watches the files that the cell writes. A writer may keep the GIL meanwhile.
     """
+
+    is_saving = False
 
     def __init__(self, timeouts: CellTimeouts) -> None:
         self._timeouts = timeouts
-        refit_s = timeouts.refit_s + timeouts.progress_s  # The refit's own timeout gives a better error.
-        self._limits = {"start": timeouts.start_s, "checkpoint": timeouts.checkpoint_s, "refit": refit_s}
-        self._limits["save"] = math.inf  # The driver watches the files instead.
-        self._limits[COMPILE] = max(timeouts.compile_s, timeouts.progress_s)
+        self._limits = {phase: limit.longest_s for phase, limit in limits_by_phase(timeouts).items()}
         self._last: Beat = (0, "idle", "")
         self._misses = 0
         self.silent_s = 0.0
@@ -221,15 +261,19 @@ class Pulse:
 
         Args:
             beat: The heartbeat that arrived since the previous call, if any.
-            elapsed_s: Seconds since that call. It is capped at two intervals, because a longer gap is the driver's
-                own pause.
+            elapsed_s: Seconds since that call. The driver's own pauses do not count.
             last: No responsive cell could take over from this one, so `last_cell_s` applies.
             patience_s: A shorter limit for work without progress, where earlier work has shown how long it takes.
         """
-        elapsed_s = min(elapsed_s, 2 * self._timeouts.heartbeat_s)
+        elapsed_s = without_pause(elapsed_s, self._timeouts.heartbeat_s)
         self.has_moved = beat is not None and (beat != self._last or beat[1] != "working")
         if self.has_moved:
             self.still_s = 0.0
+        if self.is_saving:
+            self._misses = 0
+            self.silent_s = elapsed_s if beat is None else 0.0
+            self._last = beat or self._last
+            return None
         if beat is None:
             # Cells often pause together. The first one to wake up must not turn the others' pause into a death.
             self._misses += not last
@@ -238,13 +282,13 @@ class Pulse:
             self._misses, self.silent_s = 0, 0.0
             self._last = beat
         counter, activity, phase = self._last
-        if activity == "working":
+        if activity == "working" and phase != Phase.SAVE:
             self.still_s += elapsed_s
             limit = min(self._limits.get(phase, self._timeouts.progress_s), patience_s)
             if last:
                 limit = max(limit, self._timeouts.last_cell_s)
             if self.still_s > limit:
-                return DeathCause(DeathKind.HANG, f"no progress in phase {phase!r} beyond {counter} within {limit:g} s")
+                return DeathCause(DeathKind.HANG, f"no progress in phase {phase!r} beyond {counter} for {limit:.0f} s")
         if self._misses >= self._timeouts.heartbeat_misses:
             return DeathCause(DeathKind.NO_HEARTBEAT, f"{self._misses} heartbeats in a row were missed")
         if last and self.silent_s > max(self._timeouts.last_cell_s, self._timeouts.detection_s):
@@ -256,8 +300,9 @@ class Heartbeat:
     """Polls the ranks of a started cell in turn, so that the cost per interval does not depend on the cell's size.
 
     Attributes:
-        patience_s: See `Pulse.judge`.
+        pulse: Judges the heartbeats, with `patience_s`.
         round_s: The time in which each rank is polled once, and so the error of what is measured.
+        moved_at: When the progress counter of a rank has last changed.
     """
 
     def __init__(self, actors: Sequence[Any], identities: Sequence[Identity], timeouts: CellTimeouts) -> None:
@@ -266,36 +311,21 @@ class Heartbeat:
         self._actors = actors
         #: The processes that the driver can watch directly, by rank.
         self._pids = {rank: one[1] for rank, one in enumerate(identities) if local_pids([one]) and process_stat(one[1])}
-        self._pulse = Pulse(timeouts)
+        self.pulse = Pulse(timeouts)
         self._beats: list[Beat] = [(0, "idle", "")] * len(actors)
         self._turn = 0
         self._asked = actors[0].beat.remote()
-        self._checked = time.monotonic()
+        self._checked = self.moved_at = time.monotonic()
 
     @property
     def responsive(self) -> bool:
         """Whether the cell answered the latest heartbeat."""
-        return not self._pulse.silent_s
+        return not self.pulse.silent_s
 
     @property
     def activity(self) -> str:
         """What the cell did at its latest heartbeats: "idle", "working", "waiting" or "held up"."""
-        return self._pulse.activity
-
-    @property
-    def phase(self) -> str:
-        """The cell's phase at its latest heartbeats."""
-        return self._pulse.phase
-
-    @property
-    def still_s(self) -> float:
-        """For how long the cell has worked without progress."""
-        return self._pulse.still_s
-
-    @property
-    def has_moved(self) -> bool:
-        """Whether the latest check has started that count anew."""
-        return self._pulse.has_moved
+        return self.pulse.activity
 
     @property
     def beat(self) -> Beat | None:
@@ -309,7 +339,8 @@ class Heartbeat:
         """
         gone = [rank for rank, pid in self._pids.items() if process_stat(pid) is None]
         if gone:  # Ask Ray for the cause, which may be its memory monitor.
-            self._asked = self._actors[gone[0]].beat.remote()
+            self._turn = gone[0]
+            self._asked = self._actors[self._turn].beat.remote()
         done, _ = ray.wait([self._asked], timeout=0.2 if gone else 0)
         try:
             beat: Beat | None = ray.get(done[0], timeout=_BEAT_S) if done else None
@@ -318,16 +349,19 @@ class Heartbeat:
         except ray.exceptions.ActorUnavailableError:  # A broken connection counts as a missed heartbeat.
             beat, self._asked = None, self._actors[self._turn].beat.remote()
         except Exception as error:  # The cell can no longer be monitored.
-            return death_of(error) or DeathCause(DeathKind.EXCEPTION, first_line(error))
+            return replace(death_of(error) or DeathCause(DeathKind.EXCEPTION, first_line(error)), seen_in=self._turn)
         if gone:
-            return DeathCause(DeathKind.EXIT, f"process {self._pids[gone[0]]} is gone")
+            return DeathCause(DeathKind.EXIT, f"it {VANISHED}", seen_in=self._turn)
         elapsed_s, self._checked = time.monotonic() - self._checked, time.monotonic()
         if beat is not None:
+            if beat[0] != self._beats[self._turn][0]:
+                self.moved_at = self._checked
             self._beats[self._turn] = beat
             self._turn = (self._turn + 1) % len(self._actors)
             self._asked = self._actors[self._turn].beat.remote()
             beat = _of_cell(self._beats)
-        return self._pulse.judge(beat, elapsed_s, last=last, patience_s=self.patience_s)
+        cause = self.pulse.judge(beat, elapsed_s, last=last, patience_s=self.patience_s)
+        return replace(cause, seen_in=self._turn) if cause is not None and beat is None else cause
 
 
 def _of_cell(beats: Sequence[Beat]) -> Beat:
@@ -339,6 +373,6 @@ def _of_cell(beats: Sequence[Beat]) -> Beat:
     counters, activities, phases = zip(*beats, strict=True)
     if "working" not in activities:
         return sum(counters), "waiting" if "waiting" in activities else "idle", phases[0]
-    activity = HELD_UP if CROSS_CELL in phases else "working"
-    phase = COMPILE if COMPILE in phases else phases[activities.index("working")]
+    activity = HELD_UP if Phase.CROSS_CELL in phases else "working"
+    phase = Phase.COMPILE.value if Phase.COMPILE in phases else phases[activities.index("working")]
     return sum(counters), activity, phase

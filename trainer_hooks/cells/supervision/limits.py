@@ -1,22 +1,46 @@
-"""The one rule by which a run's time limits follow what it has measured."""
+"""How a run measures a standstill, and the one rule by which its time limits follow what it has measured."""
 
 from __future__ import annotations
 
 import math
+import time
 from collections import deque
 
 #: Work may last this many times as long as the slowest earlier work of its kind.
 SLOWEST = 3.0
 #: The calls of `LearnedLimit.age` after which a duration is forgotten.
 MEMORY = 20
-#: The limit in seconds on work without progress that the run has not measured yet.
-LONG_PROGRESS_S = 1200.0
-#: The same for a save that writes nothing.
-LONG_SAVE_S = 3600.0
+
+
+def without_pause(elapsed_s: float, poll_s: float) -> float:
+    """Return what counts of the time between two polls. The rest is a pause of this process, or of its whole job."""
+    return min(elapsed_s, 2 * poll_s)
+
+
+class Stopwatch:
+    """Measures a wait without the pauses of this process. It must be read every `poll_s` seconds."""
+
+    def __init__(self, poll_s: float) -> None:
+        self._poll_s = poll_s
+        self.restart()
+
+    def restart(self, now: float | None = None) -> None:
+        """Begin at zero. A caller that has its own clock passes `now`, here and to `read`."""
+        self._seconds = 0.0
+        self._read_at = time.monotonic() if now is None else now
+
+    def read(self, now: float | None = None) -> float:
+        """Return the seconds since the start."""
+        now = time.monotonic() if now is None else now
+        self._seconds += without_pause(now - self._read_at, self._poll_s)
+        self._read_at = now
+        return self._seconds
 
 
 class LearnedLimit:
     """`SLOWEST` times the slowest earlier case, plus a margin.
+
+    It suits only work in which a false alarm is cheap, which is that of one cell or server among several.
 
     Args:
         margin_s: Seconds that every case gets on top. With `math.inf`, the limit is always `longest_s`.

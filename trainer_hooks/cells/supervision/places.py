@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from trainer_hooks.cells.supervision.cell import Cell
+from trainer_hooks.cells.supervision.exits import VANISHED, describe_process, last_signal
 from trainer_hooks.cells.supervision.hardware import Hardware, Slot, has_lost_node, place_of
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.supervision.relocation import Named, Relocation
@@ -42,6 +44,22 @@ class Places:
         hosts = sorted({host for rank, (host, _) in enumerate(cell.identities) if not ranks or rank in ranks})
         owner = f"rank {', '.join(map(str, ranks))}" if ranks else "all ranks"
         return f"the devices of {owner}" + (f" on {', '.join(hosts)}" if hosts else "")
+
+    def locate(self, cell: Cell, cause: DeathCause) -> DeathCause:
+        """Add to a cause its rank, process, node and log, and the signal of a crash. Without a rank, add the cell's GPUs."""
+        rank = 0 if len(cell.identities) == 1 else cause.seen_in
+        if rank is None:
+            return replace(cause, detail=f"{cause.detail} [{self.describe(cell)}]".lstrip())
+        if not cell.identities:  # Its start has failed.
+            return replace(cause, detail=f"{cause.detail} [rank {rank}, {self.describe(cell, [rank])}]")
+        host, pid = identity = cell.identities[rank]
+        slots = self._hardware.slots_of(cell.index)
+        detail = cause.detail
+        if cause.kind is DeathKind.EXIT and VANISHED in detail:
+            signal = last_signal(identity, slots[rank].node if slots else "")
+            detail = f"it has crashed with {signal}" if signal else f"{detail}, as after SIGKILL"
+        process = describe_process(pid, slots[rank].address if slots else host)
+        return replace(cause, detail=f"{detail} [rank {rank}, {process}]".lstrip())
 
     def note_end(self, cell: Cell, cause: DeathCause | None) -> None:
         """Record what a death says about the cell's GPUs, in the cell and in the ledger. A suspension has no cause."""

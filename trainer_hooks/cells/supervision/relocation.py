@@ -1,4 +1,4 @@
-"""Move cells and servers that keep failing to other GPUs, and report the ledger's verdicts."""
+"""Move cells and servers that keep failing to other GPUs, in the order that the ledger gives them."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, describe_gpus, has_lost_node, is_placed, place_of
-from trainer_hooks.ledger import Gpu, Ledger, Owner, Place, owner_of
+from trainer_hooks.ledger import Ledger, Owner, Place, owner_of
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 
-#: How many other places a cell tries while none of them is better.
+#: How many other places a cell tries within a day.
 _OTHER_PLACES = 2
-#: Seconds for which a request for new GPUs is preferred to idle ones on which a start or a link has failed.
+#: Seconds for which a request for new GPUs is preferred to idle ones that have had failures.
 PATIENCE_S = 30.0
 
 #: The fields that name a cell or server in the event log.
@@ -45,7 +45,6 @@ class Relocation:
         self._lock = threading.RLock()
         self._requests: dict[Owner, _Request] = {}
         self._stuck: set[Owner] = set()
-        self._slots: dict[Gpu, Slot] = {}
         #: Since when a bundle has had no node although there are idle places, by its group, its index and its last node.
         self._lost_at: dict[tuple[object, int, str], float] = {}
         self._movers: dict[tuple[SlotTable, range], set[Owner]] = {}  # Those who share slots share their tries.
@@ -57,19 +56,18 @@ class Relocation:
     def note(self, named: Named, slots: Sequence[Slot], outcome: str) -> None:
         """Record what has happened to a cell on these GPUs, if they are known. See the event `place`."""
         if place := place_of(slots):
-            self._slots.update({gpu: slot for slot in slots for gpu in place_of([slot])})
             self._append("place", named, place, gpus=_name(slots), outcome=outcome)
 
-    def exclude(self, named: Named, place: Place, gpus: str, evidence: str, **chance: float) -> None:
-        """Name faulty GPUs to the operator. Without a `chance`, the evidence is a proof."""
+    def exclude(self, named: Named, place: Place, gpus: str, evidence: str) -> None:
+        """Take out GPUs that `evidence` proves faulty, and name them to the operator."""
         side, cell = named["side"], named["cell"]
         logger.warning("%s cell %d no longer uses %s (%s). Check this hardware.", side, cell, gpus, evidence)
-        self._append("gpus_excluded", named, place, gpus=gpus, cause=evidence, **chance)
+        self._append("gpus_excluded", named, place, gpus=gpus, cause=evidence)
 
     def readmit(self, named: Named, slots: Sequence[Slot]) -> None:
         """Log that a cell is resumed on these GPUs, and lift their exclusion."""
         self._withdraw(owner_of(named))
-        self._append("cell_resumed", named, place_of(slots) & self.ledger.excluded)
+        self._append("cell_resumed", named, place_of(slots) & self.ledger.proved)
 
     def avoids(self, slots: Sequence[Slot]) -> bool:
         """See `Ledger.avoids`."""
@@ -78,25 +76,11 @@ class Relocation:
             return self.ledger.avoids(place_of(slots))
 
     def note_useful_work(self, named: Named, *, still_wants_spare: bool) -> None:
-        """Revise the verdicts on a cell's places, because their control has grown."""
-        with self._lock:
-            if not still_wants_spare:
+        """Withdraw a cell's request for other GPUs, unless it still wants them."""
+        if not still_wants_spare:
+            with self._lock:
                 self._stuck.discard(owner_of(named))
                 self._withdraw(owner_of(named))
-            self.ledger.now = time.time()
-            verdicts, cleared = self.ledger.revisions(owner_of(named))
-            for gpus, chance, evidence in verdicts:
-                if new := gpus - self.ledger.excluded:  # Places may overlap.
-                    self.exclude(named, new, self._describe(new), evidence, chance=chance)
-            if cleared:
-                name = self._describe(cleared)
-                logger.warning("The failures on %s no longer stand out, so the run may use it again.", name)
-                self._append("place", named, cleared, gpus=name, outcome="cleared")
-
-    def _describe(self, gpus: Place) -> str:
-        if gpus <= self._slots.keys():
-            return _name([self._slots[gpu] for gpu in sorted(gpus, key=str)])
-        return self.ledger.name_of(gpus)  # Only an earlier driver has used them.
 
     def move(
         self, named: Named, table: SlotTable, span: range, failed_on: Sequence[Slot], ranks: Sequence[int] | None = None
@@ -120,7 +104,7 @@ class Relocation:
             ledger.now = time.time()
             movers = self._movers.setdefault((table, span), set())
             movers.add(owner)
-            tried = [other for one in movers for other in ledger.tried_in_vain(one) if other != place_of(failed_on)]
+            tried = [other for one in movers for other in ledger.left_lately(one) if other != place_of(failed_on)]
             may_request = len(tried) < _OTHER_PLACES
             if not (may_request or must_leave or owner in self._stuck):
                 logger.warning(
@@ -137,7 +121,7 @@ class Relocation:
             def may_use(other: Place) -> bool:
                 if must_leave:
                     return True
-                if may_request and not (other & ledger.excluded or any(other & one for one in tried)):
+                if may_request and not any(other & one for one in tried):
                     return True
                 return ledger.may_return(owner, place_of(failed_on), other)
 
@@ -174,15 +158,15 @@ class Relocation:
     def _next_place(
         self, owner: Owner, table: SlotTable, like: list[Slot], may_use: Callable[[Place], bool], may_request: bool
     ) -> list[Slot] | None:
-        """Prefer an idle place without doubts, then new GPUs from Ray, and then any other idle place."""
+        """Prefer an idle place without failures, then new GPUs from Ray, and then the best other idle place."""
         ranked = []
         for slots in table.idle:
             if len(slots) == len(like) and is_placed(slots):
                 place = frozenset() if has_lost_node(slots) else place_of(slots)  # Ray has given it other GPUs.
                 if self.ledger.is_free(place) and may_use(place):
                     ranked.append((self.ledger.sort_key(place), slots))
-        (is_doubtful, _), best = min(ranked, key=lambda entry: entry[0], default=((True, 0.0), None))
-        if is_doubtful and may_request:
+        (is_doubtful, failure_rate), best = min(ranked, key=lambda entry: entry[0], default=((True, 0.0), None))
+        if (is_doubtful or failure_rate) and may_request:
             request = next((one for one in self._requests.values() if one.instead_of == like), None)
             if request is None or request is not self._requests.get(owner):
                 self._withdraw(owner)

@@ -15,8 +15,15 @@ from megatron_rollout.threads import in_daemon_thread
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.calls import Call, finished_calls, outcome
 from trainer_hooks.cells.supervision.cell import Cell
-from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, is_interrupted
-from trainer_hooks.cells.supervision.limits import LearnedLimit
+from trainer_hooks.cells.supervision.health import (
+    CellTimeouts,
+    DeathCause,
+    DeathKind,
+    Phase,
+    is_interrupted,
+    limits_by_phase,
+)
+from trainer_hooks.cells.supervision.limits import Stopwatch
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -30,15 +37,15 @@ _POLL_S = 10.0
 class Saves:
     """Lets one cell of a group write at a time, and another take over if it dies or hangs.
 
-    A save may take any time while its files grow. If they do not, the cell may hang. A second stall would show that the
-    storage is at fault, so a save is taken over at most once within `attempt_s`. That is also how long the last cell may
-    write nothing.
+    The files are the only judge, so a save may take any time while they grow. If they do not, the cell may hang. A second
+    stall would show that the storage is at fault, so a save is taken over at most once within `outage_s`. That is also
+    how long the last cell may write nothing.
     """
 
     def __init__(self, cells: Membership, timeouts: CellTimeouts) -> None:
         self._cells = cells
         self._timeouts = timeouts
-        self._limit = LearnedLimit(timeouts.save_margin_s, timeouts.save_stall_s)
+        self._limit = limits_by_phase(timeouts)[Phase.SAVE]
         self._stalled_at = -math.inf
 
     def on_one(
@@ -51,7 +58,13 @@ class Saves:
             cell = prefer if prefer is not None and prefer in live else live[0]
             started = [settle(cell, actor) for actor in cell.actors] if cell is interrupted else begin(cell)
             calls = dict(zip(cell.actors, started, strict=True))
-            if stall := self._await(cell, started, directories):
+            assert cell.heartbeat is not None
+            cell.heartbeat.pulse.is_saving = True
+            try:
+                stall = self._await(cell, started, directories)
+            finally:
+                cell.heartbeat.pulse.is_saving = False
+            if stall:
                 cells.mark_dead(cell, DeathCause(DeathKind.STALLED_SAVE, stall))
                 self._stalled_at = time.monotonic()
             elif any(is_interrupted(outcome(call)) for call in finished_calls(list(started), 0.0)):
@@ -69,25 +82,23 @@ class Saves:
         learned_s = self._limit.seconds()
         is_learned = learned_s < self._limit.longest_s
         poll_s = min(_POLL_S, learned_s / 4, timeouts.save_stall_s / 4)
-        changed_at = time.monotonic()
-        own_s = 0.0  # The silence that the storage does not explain. Counting looks leaves out the driver's pauses.
+        silent = Stopwatch(poll_s)
+        own = Stopwatch(poll_s)  # The part of the silence that the storage does not explain.
         slowest_s = 0.0
         for has_grown in _looks(calls, directories, poll_s):
-            own_s += poll_s
-            slowest_s = max(slowest_s, own_s)
+            slowest_s = max(slowest_s, own.read())
             if has_grown:
-                changed_at = time.monotonic()
-                own_s = 0.0
+                silent.restart()
+                own.restart()
                 continue
-            if is_learned and own_s > learned_s / 2 and not _storage_answers(directories):
-                own_s = 0.0
-            silent_s = time.monotonic() - changed_at
-            if time.monotonic() - self._stalled_at < timeouts.attempt_s or cell in self._cells.irreplaceable():
-                is_stalled = silent_s > max(timeouts.save_stall_s, timeouts.attempt_s)
+            if is_learned and own.read() > learned_s / 2 and not _storage_answers(directories):
+                own.restart()
+            if time.monotonic() - self._stalled_at < timeouts.outage_s or cell in self._cells.irreplaceable():
+                is_stalled = silent.read() > max(timeouts.save_stall_s, timeouts.outage_s)
             else:
-                is_stalled = silent_s > timeouts.save_stall_s or (is_learned and own_s > learned_s)
+                is_stalled = silent.read() > timeouts.save_stall_s or (is_learned and own.read() > learned_s)
             if is_stalled:
-                return f"it wrote nothing for {silent_s:.0f} s"
+                return f"it wrote nothing for {silent.read():.0f} s"
         if cell.alive:
             self._limit.observe(slowest_s)
         return ""
@@ -99,11 +110,12 @@ def await_writes(calls: Iterable[ObjectRef], directories: Sequence[str], limit_s
     Returns:
         False if the size of `directories` has not changed for `limit_s()` seconds before that.
     """
-    changed_at = time.monotonic()
-    for has_grown in _looks(calls, directories, min(_POLL_S, limit_s() / 4)):
+    poll_s = min(_POLL_S, limit_s() / 4)
+    silent = Stopwatch(poll_s)
+    for has_grown in _looks(calls, directories, poll_s):
         if has_grown:
-            changed_at = time.monotonic()
-        elif time.monotonic() - changed_at > limit_s():
+            silent.restart()
+        elif silent.read() > limit_s():
             return False
     return True
 

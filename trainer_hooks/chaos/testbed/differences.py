@@ -31,6 +31,8 @@ DIFFERENCES = (
     Difference("wait_for_miles_router", _TIMING, "A busy machine needs more than the 30 s of miles-rl."),
     Difference("shorten_times", _TIMING, "A hang would take five minutes. Limits without an option stay as they are."),
     Difference("shorten_retries", _TIMING, "The clients must run out of attempts sooner by the same factor."),
+    Difference("shorten_limits", _TIMING, "The margins shrink alike. A silent manager would still take five minutes."),
+    Difference("--cell-save-timeout", ("testbed/random_trial.py",), "A rank that stops in a first save gets an hour."),
     Difference("outlast_restarts", _TIMING, "A real rollout takes longer than a restart, and a tiny one does not."),
     Difference("--restart-gpu-wait", ("testbed/scenarios.py",), "The lost node is known not to come back."),
     Difference("--on-cell-failure", ("trials.py",), "The trials cover both policies."),

@@ -251,6 +251,8 @@ def main() -> int:
     schedule = draw(args.schedule)
     # The nodes share one address, so the framework must allocate ports as if they were one node.
     ours = [*GATED, "--num-gpus-per-node", str(schedule.nodes * CELL_SIZE), "--output-dir", str(args.output_dir)]
+    if schedule.point == "checkpoint":
+        ours += ["--cell-save-timeout", "150"]
     given = [*live_options(args.job), *schedule.options, *ours, *more]
     command = [sys.executable, "-m", "trainer_hooks.slime", str(args.checkout / "train.py")]
     command += options(args.job, *given, gpus=CELLS * CELL_SIZE, generates=True)

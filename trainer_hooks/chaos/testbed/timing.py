@@ -60,7 +60,7 @@ def wait_for_miles_router(module: ModuleType) -> None:
 @wrapt.when_imported("miles.utils.arguments")
 @wrapt.when_imported("slime.utils.arguments")
 def shorten_times(arguments: ModuleType) -> None:
-    """Divide the values of `TIMES` by the common factor. One that is unset follows the others."""
+    """Divide the values of `TIMES` by the common factor. `shorten_limits` has those that are unset."""
 
     @wrapper_of(arguments, "parse_args")
     def parse_args(original: Original, *given: object, **named: object) -> Any:
@@ -71,6 +71,14 @@ def shorten_times(arguments: ModuleType) -> None:
             if _factor() != 1 and (value := getattr(args, name, None)):
                 setattr(args, name, type(value)(value / _factor()))
         return parsed
+
+
+@wrapt.when_imported("trainer_hooks.frameworks.timeouts")
+def shorten_limits(timeouts: Any) -> None:
+    """Divide the margin of the learned limits by the common factor, and give the manager twice that margin."""
+    if _factor() != 1:
+        timeouts.MARGIN_S /= _factor()
+        timeouts.MANAGER_S = 2 * timeouts.MARGIN_S
 
 
 @wrapt.when_imported("miles.utils.http_utils")

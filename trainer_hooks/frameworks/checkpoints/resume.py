@@ -65,7 +65,7 @@ class History:
         self.version = 0
         self.has_checkpoint = False
         self.ledger = ledger or Ledger()
-        self.excluded_gpus = self.ledger.excluded
+        self.excluded_gpus = self.ledger.proved
         self.excluded_gpus.update(excluded_gpus)
         self._uncommitted: Counter[int] = Counter()  # Samples of the last rollout, once for each role.
         #: The identity of each driver, and of the one that has trained each rollout. Up to 24cfd57, it is "".

@@ -162,7 +162,7 @@ class Saver:
         """Wait for storage that is away. A complete checkpoint on it would otherwise be taken for a missing one."""
         if self._had_directory and not Path(self._args.save).is_dir():
             logger.warning("--save %s has disappeared. The save is repeated when it is back.", self._args.save)
-            wait_until(Path(self._args.save).is_dir, self._cells.timeouts.attempt_s, 5.0)
+            wait_until(Path(self._args.save).is_dir, self._cells.timeouts.outage_s, 5.0)
 
     def _await_log(self) -> None:
         log = self._cells.log

@@ -32,7 +32,6 @@ from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, Hung
 from trainer_hooks.cells.supervision.remote_exits import StartingRanks
-from trainer_hooks.cells.supervision.restarts import StartLimit
 from trainer_hooks.cells.supervision.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
@@ -44,7 +43,7 @@ from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
-from trainer_hooks.frameworks.timeouts import cell_timeouts
+from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
 
@@ -71,7 +70,7 @@ class FrameworkCells:
         self._config: dict[str, int] = {}
         self.timeouts = cell_timeouts(args)
         RayWithThreads.limit_s = self.timeouts.start_s
-        self._start_limit = StartLimit(self.timeouts.collective_s, self.timeouts.start_s)
+        self._start_limit = start_limit(args)
         self._first_rollouts: dict[int, list[int]] = {}
         self._started_before: set[int] = set()
         self._places: dict[int, list[Slot]] = {}

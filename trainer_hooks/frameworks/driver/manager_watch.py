@@ -1,4 +1,4 @@
-"""Kill a rollout manager that has stopped answering, so that the launcher restarts the run from its last checkpoint."""
+"""Kill a rollout manager that has stopped answering, so that the launcher restarts the run."""
 
 from __future__ import annotations
 
@@ -13,32 +13,29 @@ from ray.actor import ActorHandle
 
 from megatron_rollout.patches import require
 from trainer_hooks.cells.supervision.health import Identity
+from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.stacks import stacks_of
-from trainer_hooks.frameworks.checkpoints.restart import restarts_so_far
-from trainer_hooks.frameworks.timeouts import manager_limit
+from trainer_hooks.frameworks import timeouts
+from trainer_hooks.frameworks.settings import option
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 
-#: How often the watch wakes up within the margin of its limit.
-_POLLS = 24
+#: How often the watch wakes up within its limit, and the part of the limit after which it warns.
+_POLLS = 100
+_WARNS_AFTER = 0.2
 _KILL_S = 30.0
 
 
 class ManagerWatch:
     """Times the driver's questions to the manager. A thread of the manager answers them, also during a rollout.
 
-    A false alarm must not end the run. So the learned limit applies only while the launcher could restart it, and doubles
-    with each restart from the same checkpoint.
-
-    Attributes:
-        has_generated: Whether the manager has finished a rollout. Until then it has the long limit.
+    A false alarm would restart the whole run, so the limit is fixed and generous.
     """
 
     def __init__(self, args: Namespace, manager: ActorHandle, log: EventLog) -> None:
-        self.has_generated = False
-        self._args = args
+        self._limit_s = option(args, "rollout_manager_timeout") or timeouts.MANAGER_S
         self._manager = manager
         self._log = log
         self._question: object = None
@@ -54,39 +51,22 @@ class ManagerWatch:
 
     def run(self, closed: threading.Event) -> None:
         """Watch until `closed` is set or the manager has been killed."""
-        limit = manager_limit(self._args)
-        limit.observe(0.0)
-        poll_s = min(limit.margin_s, limit.longest_s) / _POLLS
-        awaited = None
-        silent_s = 0.0  # Counting polls leaves out the driver's own pauses.
-        limit_s = None
+        poll_s = self._limit_s / _POLLS
+        silent = Stopwatch(poll_s)
+        awaited = warned_of = None
         while not closed.wait(poll_s):
             if self._question is None or self._question is not awaited:
-                limit.observe(silent_s)
                 awaited = self._question
-                silent_s = 0.0
-                limit_s = None
-                continue
-            silent_s += poll_s
-            if limit_s is None and silent_s > limit.seconds():
-                restarts = self._restarts()
-                limit_s = limit.longest_s if restarts is None else limit.seconds(timeouts=restarts)
-                if silent_s <= limit_s:
-                    logger.warning(
-                        "The rollout manager has not answered for %.0f s. It will be killed after %.0f s. Its stacks:\n%s",
-                        silent_s, limit_s, self._stacks(),
-                    )  # fmt: skip
-            if limit_s is not None and silent_s > limit_s:
-                self._kill(f"it has not answered for {silent_s:.0f} s")
+                silent.restart()
+            elif silent.read() > self._limit_s:
+                self._kill(f"it has not answered for {silent.read():.0f} s")
                 return
-
-    def _restarts(self) -> int | None:
-        """Return the restarts from the last checkpoint, or None if the manager has to get the long limit."""
-        try:
-            restarts = restarts_so_far(self._args) if self.has_generated else None
-        except OSError:  # The manager may be waiting for the same storage.
-            return None
-        return restarts if restarts is not None and restarts < self._args.max_run_restarts else None
+            elif silent.read() > _WARNS_AFTER * self._limit_s and warned_of is not awaited:
+                warned_of = awaited
+                logger.warning(
+                    "The rollout manager has not answered for %.0f s. It will be killed after %.0f s "
+                    "(--rollout-manager-timeout). Its stacks:\n%s", silent.read(), self._limit_s, self._stacks(),
+                )  # fmt: skip
 
     def _stacks(self) -> str:
         identity, node = _process_of(self._manager)

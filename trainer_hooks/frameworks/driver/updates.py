@@ -66,7 +66,6 @@ class UpdatingCells(FrameworkCells):
     def async_train(self, *arguments: Any, **options: Any) -> list[Any]:
         with self.run.trainers:
             if self.run.pool:
-                self.run.pool.manager_watch.has_generated = True
                 self.run.pool.log_events()  # The check of a rollout's weight versions comes before its samples.
             self._has_trained = True
             return super().async_train(*arguments, **options)

@@ -28,7 +28,7 @@ from trainer_hooks.cells.ranks.state import (
     raw_tensor,
 )
 from trainer_hooks.cells.ranks.state_transfer import round_trip
-from trainer_hooks.cells.supervision.health import OFFLOAD, first_line
+from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.rank.offloading import Offloading
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups
 
@@ -117,7 +117,7 @@ class StatefulRank(CellRank):
 
     def _moving_memory(self) -> contextlib.AbstractContextManager[None]:
         """Let the driver watch an offload. The first one is part of the start."""
-        return contextlib.nullcontext() if self.cells is None else self.phase(OFFLOAD)
+        return contextlib.nullcontext() if self.cells is None else self.phase(Phase.OFFLOAD)
 
     def in_order[T](self, work: Callable[[], T]) -> T:
         """Onload the model before cross-cell communication. Ray already runs the actor's methods in order."""

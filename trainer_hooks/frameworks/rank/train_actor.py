@@ -27,6 +27,7 @@ from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.fault_injection import fault_point
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.ranks.collectives import GroupError
+from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.rank.padding import Padding
@@ -132,7 +133,7 @@ class FrameworkRank(StatefulRank):
         """
 
         def work() -> None:
-            with self.phase("train"):
+            with self.phase(Phase.TRAIN):
                 self.data = ray.get(data[0], timeout=self.timeouts.progress_s)
                 if self._unfinished:
                     self.forget_attempt()
@@ -155,7 +156,7 @@ class FrameworkRank(StatefulRank):
     @ray.method(concurrency_group="health")
     def abort_update(self, reason: str) -> None:
         """Stop waiting for the engines in the current weight update, if there is one. Each subclass has an `EngineGuard`."""
-        if "refit" in self._phases:
+        if Phase.REFIT in self._phases:
             self._guard.fail(TimeoutError(reason))  # type: ignore[attr-defined]
 
     def _get_rollout_data(self, *arguments: object) -> Batch:

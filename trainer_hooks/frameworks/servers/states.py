@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from trainer_hooks.cells.supervision.hardware import Slot
+from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.restarts import RestartBudget
 
 #: The parts of a server's GPU memory, by SGLang's tags.
@@ -21,8 +22,8 @@ type Place = Sequence[Slot] | None
 EXIT_S = 10.0
 #: The default of --rollout-silence-timeout.
 SILENCE_S = 120.0
-#: A longer gap between two observations is a pause of the observer, and counts only this much.
-_LONGEST_GAP_S = 10.0
+#: A server is observed at least this often, unless the observer itself pauses.
+_OBSERVED_S = 5.0
 #: The event of a replacement that was stopped before it had joined. Only the ledger records it.
 START_FAILED = "start_failed"
 ALL_MEMORY: Memory = frozenset({"weights", "kv_cache", "cuda_graph"})
@@ -50,19 +51,17 @@ class Probe(NamedTuple):
 class Silence:
     """How long a server has owed a reply without a break."""
 
-    seconds: float = 0.0
-    _seen_at: float | None = None
+    _owed: Stopwatch | None = None
 
     def check(self, owes_reply: bool, now: float, limit_s: float) -> str:
         """Take an observation, and return why the server must be stopped, or ""."""
         if not owes_reply:
-            self.seconds = 0.0
-            self._seen_at = None
+            self._owed = None
             return ""
-        if self._seen_at is not None:
-            self.seconds += min(now - self._seen_at, _LONGEST_GAP_S)
-        self._seen_at = now
-        if self.seconds < limit_s:
+        if self._owed is None:
+            self._owed = Stopwatch(_OBSERVED_S)
+            self._owed.restart(now)
+        if self._owed.read(now) < limit_s:
             return ""
         return f"it has answered no request for {limit_s:g} s (--rollout-silence-timeout)"
 

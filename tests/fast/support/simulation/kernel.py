@@ -51,6 +51,8 @@ class Kernel:
         current = self
         self.rng = rng
         self.now = 0.0
+        #: How far the wall clock is ahead of the monotonic one.
+        self.jump_s = 0.0
         self.task = None
         self.stopped = False
         #: The first exception that ended a thread.
@@ -374,7 +376,7 @@ def sleep(seconds):
 
 #: What replaces these standard modules in the product.
 MODULES = {
-    "time": SimpleNamespace(monotonic=now, time=now, sleep=sleep),
+    "time": SimpleNamespace(monotonic=now, time=lambda: current.now + current.jump_s, sleep=sleep),
     "queue": SimpleNamespace(Queue=Queue, Empty=queue.Empty),
     "threading": SimpleNamespace(
         Thread=Thread,

@@ -18,7 +18,7 @@ from simulation import cluster, kernel, ranks, servers
 from trainer_hooks import log, run_base
 from trainer_hooks.cells import membership
 from trainer_hooks.cells.ranks import rank
-from trainer_hooks.cells.supervision import health, remote_exits, stacks, writes
+from trainer_hooks.cells.supervision import exits, health, remote_exits, stacks, writes
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.frameworks import actor_start
 from trainer_hooks.frameworks.checkpoints import restart
@@ -82,6 +82,7 @@ def simulated(verbose=False):
         replace(ray.util, get_node_ip_address=lambda: "driver", **{name: _of_cluster(name) for name in groups})
         replace(ray_utils, forbid_automatic_start=lambda: None, local_pids=lambda _: [])
         stack.enter_context(mock.patch.object(type(ray_utils.ray), "__getattr__", ray.__getattribute__))  # For speed.
+        replace(exits, _log_of=lambda pid: "")
         replace(health, local_pids=lambda _: [])
         replace(remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_actors, local_pids=lambda _: []))
         replace(stacks, _dump_here=lambda pids: dict.fromkeys(pids, '  File "ranks.py", line 1 in work'))

@@ -11,7 +11,7 @@ from simulation.ranks import INITIAL_WEIGHTS, gradient_of, stepped
 #: With these short timeouts, a schedule takes less time, and more of its faults outlast a timeout.
 HEARTBEAT_S = 5.0
 PROGRESS_S = 60.0
-ATTEMPT_S = 900.0
+OUTAGE_S = 900.0
 
 #: Each kind of fault that ends, and its weight.
 FAULTS = {
@@ -126,8 +126,12 @@ class Plan:
         return next((fault.kind for fault in self.faults if self.watched_s and fault.kind in _WITH_DEFAULTS), "")
 
     @property
-    def attempt_s(self):
-        return 14400.0 if "cell_progress_timeout" in self.options else ATTEMPT_S
+    def margin_s(self):
+        return self.options.get("cross_cell_timeout", 30.0)
+
+    @property
+    def outage_s(self):
+        return 14400.0 if "cell_progress_timeout" in self.options else OUTAGE_S
 
     def weights_after(self, rollout):
         """Return the weights of a run without faults."""

@@ -63,12 +63,6 @@ BUGS = {
         "self._has_trained = True",
         "pass",
     ),
-    "a place is named although the failures have followed the cell": (
-        "ledger.py",
-        "if at in self._followed(list(records.values()), tries=tries):",
-        "if False:",
-        "cell_crashes",
-    ),
     "the smallest connected part goes on": (
         "cells/connectivity.py",
         "return max(parts.values(), key=len)",
@@ -116,12 +110,6 @@ BUGS = {
         "self._connections.update(dict.fromkeys(failed))",
         "pass",
         "server_pushes_fail",
-    ),
-    "a verdict by chance counts as a proof": (
-        "ledger.py",
-        'if "chance" not in event.fields:',
-        "if True:",
-        "spare_lost",
     ),
     "GPUs that a cell has left are never used again": (
         "cells/supervision/relocation.py",

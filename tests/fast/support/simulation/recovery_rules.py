@@ -1,26 +1,21 @@
-"""What must hold of restarts, moves and verdicts. These rules count for themselves, and do not read the product's ledger."""
+"""What must hold of restarts, moves and exclusions. These rules count the failures for themselves."""
 
 import math
+import re
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 
 from simulation import kernel
 from simulation.plan import FOLLOWING, SHARED
+from trainer_hooks.ledger import Ledger
 
 #: After a fault, the run is at full size within this time or two rollouts. After a try that has failed, the next one is due
 #: within ten times its cost, and that replacement joins with the first step after its start.
 RETURN_S = 1800.0
 #: The causes by which a replacement can fail in its first step, which is then the cost of its try.
 _FAILING_IN_STEPS = "cell_crashes", "cell_hangs", "occupied"
-#: The counts from which `benchmarks/simulate.py` takes the share of false verdicts.
-WITHOUT_FAULTY_PLACE = "schedules whose fault follows a cell"
-FALSE_VERDICTS = "of those, ended with a healthy place named"
-#: The same for the schedules with a spare node, because no other can name a place by chance.
-WITH_SPARE = "schedules with a spare"
-LATE_FALSE_VERDICTS = "schedules with a spare that name a healthy place after the calm day"
-FOLLOWING_WITH_SPARE = "schedules with a spare whose fault follows a cell"
-#: The count of the nodes that crash and are named within a day of their fault's beginning.
-NAMED_IN_A_DAY = "nodes that crash now and then, named within a day"
+#: The count of the runs whose closing message begins with the node that keeps crashing.
+LISTED_FIRST = "nodes that crash now and then, listed first"
 
 
 @dataclass
@@ -28,7 +23,6 @@ class _Stay:
     """The time that a cell or a server has spent on the same GPUs."""
 
     places: list
-    since: float
     failures: int = 0
     #: Its failures since its last useful work.
     in_a_row: int = 0
@@ -46,7 +40,6 @@ class RecoveryRules:
         self._try_s = 0.0
         self._probes_at = []
         self._trained_at = None
-        self._fault_began = math.inf
         self.note_operator()
         self.note_driver(resumes=False)
 
@@ -81,7 +74,7 @@ class RecoveryRules:
         stays = self._stays[owner]
         self._started_at[owner] = kernel.now()
         if not stays or stays[-1].places != places:
-            stays.append(_Stay(places, kernel.now()))
+            stays.append(_Stay(places))
         elif self.plan.watched_s and stays[-1].failures > self.plan.options["max_cell_restarts"]:
             self._violate_if(self._could_leave(owner), f"{owner} restarts on a failing node, although a spare is free")
         held = {place for stay in stays for place in stay.places}
@@ -132,8 +125,6 @@ class RecoveryRules:
         elif event.kind == "refit":
             self._violate_if(event["version"] <= self._earlier_versions, "a restart reuses a weight version")
             self._versions_sent = event["version"] if is_written() else self._versions_sent
-        elif event.kind == "gpus_excluded" and self.plan.cause in FOLLOWING:
-            self._check_control(owner, set(map(tuple, event["places"])))
 
     def _check_probes(self):
         """Each failed round of probes has stopped the run for 30 s. A cell that starts late may add one to a try."""
@@ -153,57 +144,18 @@ class RecoveryRules:
             ]  # One that fails again stays out of the batch.
             self._violate_if(early, f"a step does not wait for the cells {early} for the documented time")
 
-    def _check_control(self, owner, places):
-        """Some later place must have failed less than half as often as the one that is named.
-
-        And the failures must not have followed the owner to the next place, whatever has happened since.
-        """
-        stays = self._stays[owner]
-        ends = [stay.since for stay in stays[1:]] + [kernel.now()]
-        rates = [stay.failures / max(1.0, end - stay.since) for stay, end in zip(stays, ends, strict=True)]
-        named = [at for at, stay in enumerate(stays) if not places.isdisjoint(stay.places)]
-        has_control = any(2 * rate < rates[at] for at in named for rate in rates[at + 1 :])
-        self._violate_if(named and not has_control, "GPUs are named as faulty although the spare fails as often")
-        has_followed = sum(stay.failures > 2 for stay in stays) > 1
-        self._violate_if(
-            named and has_followed, "GPUs are named as faulty although the failures have followed the cell"
-        )
-
-    def count_verdicts(self, events):
-        """Count what the log names as faulty at the end of the calm day."""
-        named_at = {}
-        for event in events:
-            places = set(map(tuple, event.get("places", ())))
-            if event.kind == "gpus_excluded":
-                named_at |= dict.fromkeys(places, event)
-            elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
-                named_at = {gpu: why for gpu, why in named_at.items() if gpu not in places}
-        counts = self.world.counts
-        if self.plan.spare_nodes:
-            counts[WITH_SPARE] += 1
-            counts[FOLLOWING_WITH_SPARE] += self.plan.cause in FOLLOWING
-            counts[LATE_FALSE_VERDICTS] += any(map(self._is_healthy, named_at.values()))
-        if self.plan.cause in FOLLOWING:
-            counts[WITHOUT_FAULTY_PLACE] += 1
-            counts[FALSE_VERDICTS] += bool(named_at)
-        elif self.plan.cause == "node_crashes":
-            counts["nodes that crash now and then, named"] += bool(named_at)
-            in_time = [event for event in named_at.values() if event.time <= self._fault_began + 24 * 3600.0]
-            counts[NAMED_IN_A_DAY] += not all(map(self._is_healthy, in_time))
-        self._violate_if(
-            self.plan.cause in SHARED and named_at, "GPUs are named as faulty after a fault that all share"
-        )
-
-    def _is_healthy(self, exclusion):
-        """Return whether no fault has ever belonged to the GPUs that an event names, or to their nodes."""
-        nodes = {node.id: node for node in self.world.cluster.machines}
-        has_fault = any(nodes[node].was_faulty(gpu) or nodes[node].past_faults for node, gpu in exclusion["places"])
-        return self.plan.cause in SHARED or not has_fault
+    def check_report(self, events):
+        """Count whether an operator who reads the closing message is sent to the node that keeps crashing."""
+        if self.plan.cause == "node_crashes":
+            lines = Ledger(events).describe()
+            crashing = [node.address for node in self.world.cluster.machines if "crashes" in node.past_faults]
+            self.world.counts[LISTED_FIRST] += any(
+                re.search(rf"{node}\b", line) for node in crashing for line in lines[:1]
+            )
 
     # The run returns to its full size.
 
     def watch(self, fault):
-        self._fault_began = kernel.now() + fault.delay_s
         if fault.kind in (*SHARED, "cell_cannot_start", "occupied"):
             self._fault_ends = kernel.now() + fault.delay_s + fault.duration_s
 

@@ -1,7 +1,5 @@
 """What must hold in every schedule. The rules judge by what the faults have done, not by what the product concludes."""
 
-from collections import Counter
-
 from simulation import kernel
 from simulation.ranks import LINK_FAULTS
 from trainer_hooks.cells.train_group import NoCellCanGoOn
@@ -26,7 +24,6 @@ class Rules:
         self.plan = world.plan
         self.throughput = None
         self._link_memory_s = self.plan.stretch * _LINK_MEMORY_S
-        self._harms = Counter()
         #: A process that takes longer to exit may outlast --cell-start-timeout.
         self._stuck_s = 100.0 * self.plan.stretch
         self._kills_in_save = 0
@@ -66,9 +63,8 @@ class Rules:
         self._state_checks.add(self.world.phase)
 
     def harm(self, state):
-        """Record a fault that makes a cell unfit, and that could be its GPUs' own."""
+        """Record a fault that makes a cell unfit."""
         state.harmed = True
-        self._harms.update(state.places)
 
     def may_diverge(self, rank):
         """Return whether the votes could expose this rank's cell. Of two cells, the younger one loses."""
@@ -144,7 +140,6 @@ class Rules:
     def check_server_stop(self, server):
         world = self.world
         world.recovery.note_failure(("rollout", server.number))
-        self._harms[server.node.id, server.gpu] += server.joined
         supervised = world.supervisor.servers[server.number]
         if supervised.started_on != supervised.place:
             return
@@ -207,12 +202,7 @@ class Rules:
         world = self.world
         nodes = {node.id: node for node in world.cluster.machines}
         faulty = [nodes[node].was_faulty(gpu) for node, gpu in places]
-        if "chance" in event.fields:
-            is_broken = any(
-                nodes[node].was_faulty(gpu) or nodes[node].past_faults or self._harms[node, gpu] for node, gpu in places
-            )
-            self._violate_if(not is_broken, f"sound GPUs are excluded: {event['cause']}")
-        elif event["cause"].startswith("non finite") and (world.bad_row is not None or world.counts["nan_once"]):
+        if event["cause"].startswith("non finite") and (world.bad_row is not None or world.counts["nan_once"]):
             # That can implicate another rank of a cell that does have a faulty GPU.
             self._violate_if(not any(faulty), "a sound GPU is blamed for NaN")
         else:
@@ -299,7 +289,10 @@ class Rules:
         used = {slot.node for slot in table.slots}
         spares = [node for node in nodes.values() if node.is_up and node.id not in used and not node.past_faults]
         sound = [node for node in spares if not any(map(node.was_faulty, range(node.gpus)))]
-        return len(sound) < self.plan.nodes_per_cell
+        # The GPUs that a server has left are not joined with the free ones of their node.
+        needed = min(self.plan.cell_size, self.plan.gpus_per_node)
+        whole = [node for node in sound if max(len(node.reserved), node.gpus - len(node.reserved)) >= needed]
+        return len(whole) < self.plan.nodes_per_cell
 
     def watch(self, fault):
         """Compare the rollouts of the next hours with the ones before, slowed down by the hardware that is missing."""

@@ -22,7 +22,7 @@ from simulation.plan import Plan
 from simulation.world import World
 from trainer_hooks import log
 from trainer_hooks.audit import audit
-from trainer_hooks.cells.supervision.health import OFFLOAD
+from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver import manager_watch, pool
 from trainer_hooks.frameworks.servers import service
@@ -64,15 +64,16 @@ HANGS = {
     "server in a weight update": Hang("server update", "request"),
     "server that resumes after an update": Hang("server resume", "request"),
     "trainer rank in a micro-batch": Hang("micro-batch", "micro-batch"),
-    "trainer rank in a compiler": Hang("compiler", "micro-batch"),
     "stopped trainer rank": Hang("stopped rank", "micro-batch"),
     "trainer rank in an offload": Hang("offload", "micro-batch", colocate=True),
     "trainer rank in a weight update": Hang("update", "request"),
-    "stopped rollout manager": Hang("manager", "request"),
     "save": Hang("save", "request"),
+    "stopped trainer rank in a save": Hang("stopped save", "request"),
 }
 #: Those in which a false alarm could not be told from a first occurrence, or would cost the run. They keep the long limit.
 LONG_HANGS = {
+    "trainer rank in a compiler": Hang("compiler", "micro-batch"),
+    "stopped rollout manager": Hang("manager", "request"),
     "trainer rank in the first rollout": Hang("micro-batch", "micro-batch", rollout=0),
     "all trainer cells at once": Hang("all cells", "micro-batch"),
     "the only trainer cell": Hang("micro-batch", "micro-batch", cells=1),
@@ -117,7 +118,7 @@ class Rank(ranks.Rank):
 
     def _offload(self):
         if self.args.colocate:
-            with self.phase(OFFLOAD):
+            with self.phase(Phase.OFFLOAD):
                 self._spend("offload", self.world.rng.uniform(5, 20))
 
     def _compute(self, rollout, rows):
@@ -255,8 +256,8 @@ class TimedWorld(World):
         group._end()
         self.finished = True
 
-    def play(self):
-        """Run the schedule, and return the first violation or "", and the events."""
+    def play(self, hours=24):
+        """Run the schedule for at most so many hours, and return the first violation or "", and the events."""
         link = lambda service, *_: SimpleNamespace(link=_ManagerLink(self, service))  # noqa: E731
         patches = (
             mock.patch.object(ranks, "Rank", Rank),
@@ -271,7 +272,7 @@ class TimedWorld(World):
                 for patch in patches:
                     stack.enter_context(patch)
                 self.launch()
-                self.kernel.run(24 * 3600.0)
+                self.kernel.run(hours * 3600.0)
             error = self.kernel.error
             events = log.read_events(self.storage.output_dir / "events.jsonl")
         finally:
@@ -293,8 +294,10 @@ class HangingWorld(TimedWorld):
         self._hang = hang
         self._is_due = False
         self._is_armed = False
-        self._victim = self.rng.randrange(plan.cells) if hang.where not in ("save", "update") else 0
-        self._calls_left = self.rng.randrange({"offload": 1, "save": 1, "update": 4}.get(hang.where, 30))
+        self._victim = self.rng.randrange(plan.cells) if hang.where not in ("save", "stopped save", "update") else 0
+        self._calls_left = self.rng.randrange(
+            {"offload": 1, "save": 1, "stopped save": 1, "update": 4}.get(hang.where, 30)
+        )
         self._stalled_cells = set()
         self.cluster._on_kill = self._note_kill
 
@@ -374,7 +377,7 @@ class HangingWorld(TimedWorld):
             self._harm(rank)
             rank.hangs = True
         in_micro_batch = where in ("compiler", "unknown compiler", "stopped rank")
-        if not self._is_due or kind != ("micro-batch" if in_micro_batch else where):
+        if not self._is_due or kind != ("micro-batch" if in_micro_batch else where.removeprefix("stopped ")):
             return
         if rank.cell != self._victim or rank.rank != self.plan.cell_size - 1:
             return
@@ -383,7 +386,7 @@ class HangingWorld(TimedWorld):
             return
         self._is_due = False
         self._harm(rank)
-        if where == "stopped rank":
+        if where in ("stopped rank", "stopped save"):
             rank.worker.paused_until = math.inf
         rank._compiles = where == "compiler"
         kernel.sleep(300.0 if where == "unknown compiler" else None)
@@ -403,7 +406,11 @@ class SlowWorld(TimedWorld):
         self._has_long_samples = rng.random() < 0.7
         self._sigma = rng.uniform(0.4, 1.0) if self._has_long_samples else rng.uniform(0.2, 0.4)
         self._growth = rng.choice((1.0, 1.0, 1.2, 1.5))
+        #: Whether the first step takes over four hours.
+        self._has_long_step = rng.random() < 0.02
+        self.counts["steps of over four hours"] += self._has_long_step
         self._compiles = {}
+        self._gil_s = 0.0
         write_shard = self.storage.write_shard
         self.storage.write_shard = lambda *shard: write_shard(*shard[:-1], self._save_s)
         self._save_s = plan.save_s
@@ -418,18 +425,22 @@ class SlowWorld(TimedWorld):
         else:
             size = 1.0
             seconds = MICRO_BATCH_S * rng.lognormvariate(0, self._sigma)
+        if self._has_long_step and not rollout:
+            seconds += 4.2 * 3600 / MICRO_BATCHES
         seconds = min(seconds, _LONGEST_MICRO_BATCH_S)
         self.counts["micro-batches"] += 1
         self.counts["micro-batches of over two minutes"] += seconds > 120
         return max(1, int(size * _TOKENS)), seconds
 
     def before(self, kind, rank):
+        if kind == "save" and rank.rank == 0:
+            rank.worker.paused_until = kernel.now() + self._gil_s
         if kind != "micro-batch" or (rank.cell, rank.rank) not in self._compiles:
             return
         self._compiles[rank.cell, rank.rank] -= 1
         if self._compiles[rank.cell, rank.rank] == 0 and self.rng.random() < 0.8:
-            self.counts["late compilations"] += 1
-            rank.compile(self.rng.choice((300.0, self.rng.uniform(10, 300))))
+            self.counts["late compilations, of up to 15 minutes"] += 1
+            rank.compile(self.rng.choice((900.0, self.rng.uniform(10, 900))))
         elif self._compiles[rank.cell, rank.rank] == 0:
             self.counts["compilations in native code, of up to 90 s"] += 1
             kernel.sleep(self.rng.uniform(10, 90))
@@ -446,8 +457,11 @@ class SlowWorld(TimedWorld):
         elif phase == "save":
             self._slow_storage()
         elif phase == "generate" and rng.random() < 0.2:
-            self.counts["silences of the manager, of up to 3 minutes"] += 1
-            self.manager_silent_until = kernel.now() + rng.uniform(10, 180)
+            self.counts["silences of the manager, of up to 15 minutes"] += 1
+            self.manager_silent_until = kernel.now() + rng.choice((900.0, rng.uniform(10, 900)))
+        if rng.random() < 0.02:
+            self.counts["jumps of the wall clock, of up to a day"] += 1
+            self.kernel.later(rng.uniform(0, 300), lambda: setattr(self.kernel, "jump_s", rng.uniform(0, 86400)))
         if phase != "start" and rng.random() < 0.1:
             self.counts["pauses of the driver, of up to 30 minutes"] += 1
             delay_s = rng.uniform(0, {"train": 1200, "generate": self.plan.generate_s, "save": 100}.get(phase, 20))
@@ -459,15 +473,19 @@ class SlowWorld(TimedWorld):
     def _slow_storage(self):
         rng = self.rng
         self._save_s = self.plan.save_s
+        self._gil_s = 0.0
         if rng.random() < 0.25:
             self.counts["saves that write nothing for up to 9 minutes"] += 1
             self._save_s = rng.uniform(120, 540)
         elif rng.random() < 0.3:
             self.counts["stalls of the storage, of up to 45 minutes"] += 1
             self.kernel.later(rng.uniform(0, 40), lambda: self.storage.fail("stalled", rng.uniform(60, 2700)))
+        elif rng.random() < 0.4:
+            self.counts["saves that keep the GIL for up to 7 minutes"] += 1
+            self._gil_s = rng.uniform(60, 420)
 
 
-def _plan(seed, *, rollouts, colocate, cells=0, generate_s=GENERATE_S, **options):
+def timed_plan(seed, *, rollouts, colocate, cells=0, generate_s=GENERATE_S, **options):
     rng = random.Random(f"layout {seed}")
     cells = cells or rng.choice((2, 2, 2, 3, 4))
     size = rng.choice((1, 2, 2))
@@ -500,7 +518,7 @@ def _directory():
 def simulate_hang(hang, seed, **options):
     """Return the `Stall` of one hang. `options` replace the defaults."""
     layout = dict(rollouts=hang.rollout + 1, colocate=hang.colocate, cells=hang.cells)
-    plan = _plan(seed, **layout, save_interval=hang.save_interval, **options)
+    plan = timed_plan(seed, **layout, save_interval=hang.save_interval, **options)
     if hang.where == "replacement":  # Like SGLang's, it is still without weights when the rollout ends.
         plan = replace(plan, servers_copy=False)
     with _directory() as root:
@@ -514,14 +532,23 @@ def simulate_hang(hang, seed, **options):
 
 def simulate_slowness(seed, **options):
     """Return what a schedule without faults has killed or repeated, its violation or "", and what was slow in it."""
-    plan = _plan(seed, rollouts=3, colocate=seed % 4 == 0, generate_s=_SHORT_GENERATE_S, **options)
+    plan = timed_plan(seed, rollouts=3, colocate=seed % 4 == 0, generate_s=_SHORT_GENERATE_S, **options)
+    return alarms_of(*play_healthy(SlowWorld, seed, plan))
+
+
+def play_healthy(make_world, seed, plan):
+    """Run a schedule in which no server fails. Return the world, its violation or "", and its events."""
     with (
         _directory() as root,
         mock.patch.object(service, "_ROUND_S", _RARE_ROUND_S),
         mock.patch.object(pool, "_POLL_S", _RARE_ROUND_S / 2),
     ):
-        world = SlowWorld(seed, root, plan)
-        violation, events = world.play()
+        world = make_world(seed, root, plan)
+        return world, *world.play(hours=96)
+
+
+def alarms_of(world, violation, events):
+    """See `simulate_slowness`."""
     kills = "cell_dead", "manager_dead"
     alarms = [one for one in events if one.kind in kills or one.get("ok") is False or one.get("decision") == "discard"]
     if world.counts["drivers"] > 1:  # A run that starts over has a new log.

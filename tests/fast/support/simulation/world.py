@@ -23,6 +23,7 @@ from trainer_hooks import log
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import StepFailed
+from trainer_hooks.frameworks import timeouts
 from trainer_hooks.frameworks.checkpoints import restart, resume
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
 from trainer_hooks.frameworks.driver import run
@@ -379,8 +380,8 @@ class World:
         self.launch()
         limit_s = 0.0
         recovery_s = LASTING_RECOVERY_S if self._has_lasting_fault else RECOVERY_S
-        if self.plan.stretch > 1:  # By default, the last cell may hang in a save for `attempt_s`.
-            recovery_s = self.plan.stretch * recovery_s + self.plan.attempt_s
+        if self.plan.stretch > 1:  # By default, the last cell may hang in a save for `outage_s`.
+            recovery_s = self.plan.stretch * recovery_s + self.plan.outage_s
         while not self.finished and self.kernel.error is None and limit_s < self.calm_at + recovery_s:
             limit_s = self.calm_at + recovery_s
             self.kernel.run(limit_s)
@@ -400,14 +401,17 @@ def simulate(seed, show=None, plan=None):
         world = World(seed, root, plan)
         patching.world = world
         try:
-            with mock.patch.object(CellTimeouts, "attempt_s", world.plan.attempt_s):
+            with (
+                mock.patch.object(CellTimeouts, "outage_s", world.plan.outage_s),
+                mock.patch.object(timeouts, "MARGIN_S", world.plan.margin_s),
+            ):
                 violation = world.run()
             path = world.storage.output_dir / "events.jsonl"
             events = log.read_events(path) if path.exists() else []
         finally:
             world.kernel.close()
             world.storage.close_all()
-    world.recovery.count_verdicts(events)
+    world.recovery.check_report(events)
     world.counts["quorums without the same bits"] += sum(event.get("inexact", False) for event in events)
     if not violation:
         violation = str(world.kernel.error or "") or "; ".join(audit(events, unfinished=world.group is None).problems)
