@@ -157,8 +157,10 @@ KINDS: dict[str, Kind] = {
     "loaded": Kind(
         "The cells of a role have started in slime or Miles, from the training checkpoint of `rollout_id` (null: from "
         'none). identity: the one that it carries ("": none; null: unreadable). saves_as: the identity that this driver '
-        "gives its own checkpoints.",
+        "gives its own checkpoints. load_options: those that the user has given for this role. retains: its "
+        "[--save-retain-interval, --save-interval], if it deletes old checkpoints.",
         {"role": str, "rollout_id": (int, None), "identity": (str, None), "saves_as": str},
+        {"load_options": dict, "retains": list},
         durable=True,
     ),
     "checkpoint": Kind(

@@ -20,6 +20,12 @@ def roles(args: object) -> tuple[str, ...]:
     return ("actor", "critic") if option(args, "use_critic") else ("actor",)
 
 
+def roles_in(args: object, rollout: int) -> tuple[str, ...]:
+    """Return the roles that train a rollout, and so save its checkpoint."""
+    is_critic_only = option(args, "use_critic") and rollout < option(args, "num_critic_only_steps")
+    return ("critic",) if is_critic_only else roles(args)
+
+
 class Settings:
     """A view of the values that travel with `args` to other processes.
 
@@ -41,6 +47,8 @@ class Settings:
     checkpoint_identity = ""
     dashboard_samples_dir = ""
     gpus_to_grow = 0
+    #: What the user has given for each role, as in `checkpoints/load_options.py`.
+    load_options: dict[str, Any] | None = None
     resumes_run = False
     samples_are_current = False
     server_awaits_weights = False

@@ -4,115 +4,17 @@ import os
 import random
 import shutil
 from argparse import Namespace
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-import ray
 import torch
+from experiments import Experiment, no_ray, run_baseline, write_checkpoint  # noqa: F401
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks import run_base
-from trainer_hooks.audit import audit
-from trainer_hooks.cells.quorum import Step
 from trainer_hooks.frameworks.checkpoints import resume
-from trainer_hooks.frameworks.checkpoints.directories import path_of, track, tracked
+from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
-from trainer_hooks.frameworks.checkpoints.saves import Saver
-from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.log import read_events
-
-
-@pytest.fixture(autouse=True)
-def no_ray(monkeypatch):
-    monkeypatch.setattr(run_base, "StoreServer", lambda host: None)
-    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
-    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
-
-
-def write_checkpoint(args, rollout, weights):
-    path = path_of(args.save, rollout)
-    path.mkdir(parents=True, exist_ok=True)
-    torch.save({"args": Namespace(**vars(args)), "weights": weights}, path / "common.pt")
-    (path / "metadata.json").write_text("{}")
-    track(args.save, rollout)
-    for file in (path / "metadata.json", Path(args.save, "latest_checkpointed_iteration.txt")):
-        os.utime(file, (4e9, 4e9))  # The file system's clock is too coarse.
-
-
-def run_baseline(directory, rollouts):
-    """Save as the framework does without cells."""
-    for rollout in range(rollouts):
-        write_checkpoint(Namespace(save=str(directory)), rollout, ["baseline"])
-
-
-class Killed(Exception):
-    pass
-
-
-class Experiment:
-    """`weights` has what the run should hold after each rollout. -1 is the initial model."""
-
-    def __init__(self, root, name, *, in_place=False):
-        self.name, self.in_place = name, in_place
-        self.output, self.save = root / name, root / "save"
-        self.weights = {}
-
-    def options(self):
-        loads = self.in_place and tracked(self.save) is not None
-        return SimpleNamespace(
-            output_dir=str(self.output), save=str(self.save), save_interval=1, no_save_optim=False, no_save_rng=False,
-            load=str(self.save) if loads else "initial", finetune=not loads,
-        )  # fmt: skip
-
-    def launch(self, rollouts, killed="", after_check=lambda: None):
-        """Train further rollouts, and return the first one's number. The last can be `killed` around its save."""
-        resume._resumed.clear()
-        args = self.options()
-        resume.prepare_resume(args)
-        after_check()
-        run = Run(args.output_dir, 1, False, ())
-        last = -1 if args.finetune else tracked(args.load)
-        weights = [] if last < 0 else torch.load(path_of(args.load, last) / "common.pt", weights_only=False)["weights"]
-        if not run.history.accepted:
-            self.weights = {last: weights}
-        self.is_right = weights == self.weights.get(last)
-
-        def save_on_one(*_, **__):
-            if killed != "before" or rollout < last + rollouts:
-                write_checkpoint(args, rollout, weights)
-            if killed and rollout == last + rollouts:
-                raise Killed
-            return None, []
-
-        with run.log as log:
-            cells = SimpleNamespace(role="actor", log=log, version=0, arbiter=run.arbiter, save_on_one=save_on_one)
-            saver = Saver(args, cells)
-            run.roll_back(last + 1)
-            quorum = run.arbiter.quorum_ids.get("actor", 0) + 1
-            log.append("heal", cell=0, incarnation=1, source=None, version=0)
-            log.append("quorum", role="actor", quorum_id=quorum, members=[[0, 1]])
-            for rollout in range(last + 1, last + 1 + rollouts):
-                self._train(run, rollout, quorum)
-                weights = self.weights[rollout] = [*weights, (self.name, log.path.stat().st_size)]
-                try:
-                    saver.save(rollout, force_sync=True)
-                except Killed:
-                    break
-        return last + 1
-
-    def _train(self, run, rollout, quorum):
-        samples = [f"{rollout}.0"]
-        run.log.append("accepted", rollout_id=rollout, samples=samples, roles=["actor"])
-        attempt = run.arbiter.begin(Step("actor", rollout, 0), quorum, [0])
-        run.log.append("trained", **attempt.to_dict(), cell=0, samples=samples)
-        run.arbiter.decide(attempt, {0: ""})
-        run.log.append("committed", **attempt.to_dict(), samples=samples)
-        run.arbiter.committed["actor"] = (rollout, 0)
-
-    def problems(self):
-        return audit(read_events(self.output / "events.jsonl"), unfinished=True).problems
 
 
 @pytest.mark.parametrize("killed", ["", "before", "after"])
@@ -121,7 +23,7 @@ def test_a_checkpoint_that_another_run_has_overwritten_is_refused(tmp_path, othe
     first = Experiment(tmp_path, "a")
     first.launch(2, killed)
     Experiment(tmp_path, "b").launch(2) if other == "cells" else run_baseline(first.save, 2)
-    with pytest.raises(ConfigError, match="of rollout 1, belongs to another run. None of this run's is left"):
+    with pytest.raises(ConfigError, match="of rollout 1, belongs to another run, .* None of this run's is left"):
         first.launch(1)
 
 
@@ -140,11 +42,11 @@ def test_a_copy_with_other_file_times_is_loaded(tmp_path, caplog):
     assert run.launch(1) == 2 and run.is_right and run.problems() == [] and "another" not in caplog.text.lower()
 
 
-def test_the_error_names_a_checkpoint_that_is_left_and_how_to_use_it(tmp_path):
+def test_the_error_names_a_checkpoint_that_is_left(tmp_path):
     run = Experiment(tmp_path, "a")
     run.launch(3)
     Experiment(tmp_path, "b").launch(1)
-    with pytest.raises(ConfigError, match="checkpoint of rollout 2, write that number into latest_checkpointed"):
+    with pytest.raises(ConfigError, match="last one there is of rollout 2. To continue from a checkpoint"):
         run.launch(1)
     track(run.save, 2)
     assert run.launch(1) == 3 and run.is_right

@@ -37,6 +37,8 @@ class AsyncManager(Manager):
         ({}, (1, 3, 4)),
         ({"num_rollout": None}, (1, 2, 3)),
         ({"save_trigger_sentinel": "save-now"}, range(5)),
+        ({"data_source_path": "slime.rollout.data_source.RolloutDataSourceWithBuffer"}, range(5)),
+        ({"data_source_path": "own.Source"}, (1, 3, 4)),
         ({"save": None}, ()),
     ],
 )

@@ -182,7 +182,7 @@ def test_the_same_output_directory_loads_the_whole_checkpoint(args):
 def test_another_runs_checkpoint_is_not_loaded(args, rollout, mtime):
     before = (path := drive(args, (0, 1, 2))).read_bytes()
     save(args, rollout, mtime)
-    with pytest.raises(ConfigError, match="no checkpoint of this run.*name a new directory"):
+    with pytest.raises(ConfigError, match="no checkpoint of this run.*To start over, pass a new --output-dir"):
         prepare_resume(args)
     assert path.read_bytes() == before
 
@@ -386,3 +386,19 @@ def test_options_that_weaken_a_restart_get_a_warning(args, caplog, given, named)
     vars(args).update({"dist_ckpt_optim_fully_reshardable": True, "optimizer_cpu_offload": False} | given)
     prepare_resume(args)
     assert [message.partition(":")[0] for message in caplog.messages] == named
+
+
+@pytest.mark.parametrize(
+    ("given", "warns"),
+    [
+        ({"num_trainer_cells": 1, "save": None, "save_interval": None}, True),
+        ({"num_trainer_cells": 1, "save_interval": None}, True),
+        ({"num_trainer_cells": 1, "save_interval": None, "save_trigger_sentinel": "now"}, False),
+        ({"num_trainer_cells": 1}, False),
+        ({"num_trainer_cells": 2, "save": None, "save_interval": None}, False),
+    ],
+)
+def test_one_cell_without_saves_gets_a_warning(args, caplog, given, warns):
+    vars(args).update(given)
+    prepare_resume(args)
+    assert ("one trainer cell and saves no checkpoints" in caplog.text) == warns

@@ -64,7 +64,7 @@ def test_an_asynchronous_save_survives_its_cell(dense, tmp_path):
         group.save_model(0)
         while directories.tracked(saves) is None:
             time.sleep(0.2)
-            group._saver.finalize()
+            group.saver.finalize()
         train(group, 1)
         group.save_model(1)
         group.cells.cells[0].actors[0].end()

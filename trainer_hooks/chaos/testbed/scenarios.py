@@ -181,7 +181,7 @@ class Scenarios(GatedRun):
         expect("cells and engines", self._in_service(), (2, 2))
 
     def manager_stopped(self) -> None:
-        self._lose_everything(lambda: [self._manager], signal.SIGSTOP)
+        self._lose_manager(signal.SIGSTOP)
 
     def node_lost(self) -> None:
         self._nodes.kill(self._worker)
@@ -241,7 +241,7 @@ class Scenarios(GatedRun):
         expect("the health of the router's workers", answers, [httpx.codes.OK] * 2)
 
     def manager_killed(self) -> None:
-        self._lose_everything(lambda: [self._manager])
+        self._lose_manager(signal.SIGKILL)
 
     def driver_killed(self) -> None:
         self._lose_everything(lambda: [self.driver.pid])
@@ -263,12 +263,24 @@ class Scenarios(GatedRun):
         expect("cells and engines", self._in_service(), (2, 2))
         expect("rolled back", [event["lost_rollouts"] for event in self._events("restored")], [[]])
 
-    def _lose_everything(self, victims: Callable[[], list[int]], how: signal.Signals = signal.SIGKILL) -> None:
-        """Kill or stop processes one rollout after a checkpoint, so that this rollout has to be trained again."""
+    def _lose_manager(self, how: signal.Signals) -> None:
+        """Kill or stop the manager after a rollout without a checkpoint. The cells save it before the restart."""
+        self._advance()
+        due, processes = self.rollout, self._nodes.job_processes()
+        send_signal(self._manager, how)
+        self._gate.unlink()
+        self._expect_gone(processes)
+        self._arrive()
+        expect("the first rollout after the restart", self.rollout, due)
+        expect("rolled back", [event["lost_rollouts"] for event in self._events("restored")], [[]])
+        self._advance()
+
+    def _lose_everything(self, victims: Callable[[], list[int]]) -> None:
+        """Kill processes one rollout after a checkpoint, so that this rollout has to be trained again."""
         self._advance(3)
         lost, processes, pids = self.rollout - 1, self._nodes.job_processes(), victims()
         for pid in pids:
-            send_signal(pid, how)
+            send_signal(pid, signal.SIGKILL)
         self._gate.unlink()
         self._expect_gone(processes)
         if self.driver.pid in pids:

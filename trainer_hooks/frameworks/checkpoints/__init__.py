@@ -1,4 +1,4 @@
 """Saves, restarts and resumes, which the launcher and the driver decide.
 
-`record.py` runs in the train actors, and `data_position.py` and `open_samples.py` in the rollout manager.
+`record.py` and `background.py` run in the train actors, and `data_position.py` and `open_samples.py` in the rollout manager.
 """

@@ -2,28 +2,38 @@
 
 The frameworks save the position after the model. A failure in between leaves a checkpoint without one, and in
 `train_async.py` the next rollout has already drawn its prompts by then, so that a resume would skip them.
+
+The cells may also save before a restart, when the manager is gone. So the framework's own data sources, whose position is a
+small file, save it after every rollout. A custom one may write much more, and is not asked more often than without cells.
 """
 
 from __future__ import annotations
 
 import functools
 import inspect
+from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
+from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples, has_stock_data_source
 from trainer_hooks.frameworks.rollouts.staleness import flattened
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import PromptManager
 
 
+def saves_every_position(args: Namespace) -> bool:
+    """Return whether a run that saves has the dataset position of every rollout."""
+    # With this option, Miles saves on request, after any rollout.
+    return has_stock_data_source(args) or bool(option(args, "save_trigger_sentinel"))
+
+
 def _may_checkpoint(manager: PromptManager, rollout_id: int) -> bool:
-    """Return whether the training script may save a checkpoint after this rollout."""
+    """Return whether a checkpoint may be saved after this rollout."""
     args = manager.args
     done = rollout_id + 1
     if not (args.save and args.rollout_global_dataset):
         return False
-    if option(args, "save_trigger_sentinel"):  # Miles then saves on request, after any rollout.
+    if saves_every_position(args):
         return True
     if not args.save_interval:
         return False

@@ -23,6 +23,10 @@ def path_of(directory: str, rollout: int) -> Path:
     return Path(directory, f"iter_{rollout:07d}")
 
 
+def is_same_directory(one: str | None, other: str | None) -> bool:
+    return one is not None and other is not None and Path(one).resolve() == Path(other).resolve()
+
+
 def tracker_of(directory: str) -> Path:
     """Return the file that names the latest checkpoint."""
     if Path(directory, _ADAPTER_TRACKER).exists() and not Path(directory, TRACKER).exists():
@@ -64,6 +68,14 @@ def finish_times(directory: str) -> dict[int, float]:
             if number.isdigit() and (mark.is_dir() or mark.stat().st_size):
                 times[int(number)] = mark.stat().st_mtime
     return times
+
+
+def written_at(directory: str, rollout: int) -> float | None:
+    """Return when the shards of a distributed checkpoint were last written to, if it has any."""
+    try:
+        return max((shard.stat().st_mtime for shard in path_of(directory, rollout).glob("*.distcp")), default=None)
+    except OSError:
+        return None
 
 
 def is_complete(directory: str, rollout: int) -> bool:

@@ -31,11 +31,14 @@ _FILE = "rollout/open_samples_{}.pickle"
 _WRITE_S = 600.0
 
 
+def has_stock_data_source(args: Namespace) -> bool:
+    """Return whether the script uses one of the framework's own data sources."""
+    return ".rollout.data_source." in str(Settings(args).given_data_source_path or option(args, "data_source_path"))
+
+
 def keep_open_samples(args: Namespace) -> None:
     """Extend the data source if samples can outlive a rollout in this run, or could in the run that it resumes."""
-    is_stock = ".rollout.data_source." in str(
-        option(args, "data_source_path")
-    )  # Another one may save its buffer itself.
+    is_stock = has_stock_data_source(args)  # Another one may save its buffer itself.
     # Only the rollout manager of trainer cells tells the data source what the framework's function has returned.
     is_async = args.num_trainer_cells and "fully_async" in str(option(args, "rollout_function_path"))
     folders = filter(None, (option(args, "load"), option(args, "save")))
@@ -122,13 +125,13 @@ class KeepsOpenSamples:
                 logger.warning("The open samples were not written within %g s, and the run goes on.", _WRITE_S)
 
     def _write_and_prune(self, path: Path, state: dict[str, Any], rollout_id: int) -> None:
-        """Also delete the files whose checkpoints are gone. That of the previous rollout may be yet to come."""
+        """Also delete the files whose checkpoints are gone. The trainer may yet save the two previous rollouts."""
         args = self._options
         with optional_file(path):
             for old in path.parent.glob("open_samples_*.pickle") if any(Path(args.save).glob("iter_*")) else ():
                 number = int(old.stem.rpartition("_")[2])
                 checkpoint = path_of(args.save, number + (args.train_backend == "fsdp"))  # FSDP counts from 1.
-                if args.num_critic_only_steps <= number < rollout_id - 1 and not checkpoint.exists():
+                if args.num_critic_only_steps <= number < rollout_id - 2 and not checkpoint.exists():
                     old.unlink()
             _write(path, state)
 

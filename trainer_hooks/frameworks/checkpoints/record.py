@@ -1,4 +1,4 @@
-"""Record checksums of the weights and the schedule's position in each checkpoint, and compare them after a load.
+"""Record checksums of the weights and the optimizer, and the schedule's position, in each checkpoint. A load compares them.
 
 The record is a dictionary among the options that Megatron saves, so it is written atomically and needs no plugin to read.
 """
@@ -8,19 +8,22 @@ from __future__ import annotations
 import logging
 import zlib
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from types import ModuleType
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import torch.distributed as dist
 from megatron.core import parallel_state as mpu
+from megatron.core.dist_checkpointing.mapping import is_main_replica
 from torch import Tensor
 from torch.nn import Module
 
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
-from trainer_hooks.cells.ranks.state import raw_tensor
+from trainer_hooks.cells.ranks.state import named_tensors, raw_tensor
+from trainer_hooks.frameworks.checkpoints.background import shards_of
+from trainer_hooks.frameworks.checkpoints.load_options import choices
 from trainer_hooks.frameworks.settings import Settings
 
 if TYPE_CHECKING:
@@ -30,9 +33,13 @@ logger = logging.getLogger(__name__)
 
 
 class _Record(TypedDict):
-    """`weights` has a checksum for each part of the model, and `schedule` is the number of samples that were trained."""
+    """`weights` and `optimizer` have a checksum for each part, and `schedule` is the number of samples that were trained.
+
+    Only distributed checkpoints have `optimizer`, and those of releases up to 373a6b7 do not.
+    """
 
     weights: dict[int, int]
+    optimizer: NotRequired[dict[int, int]]
     schedule: int
 
 
@@ -63,6 +70,29 @@ class CheckpointRecord:
             )
             original(rollout, chunks, optimizer, scheduler, **options)
 
+        # The optimizer is compared as it is stored, because some optimizers convert their state when they load it.
+        @wrapper_of("megatron.core.dist_checkpointing", "save")
+        def save_with_optimizer_record(
+            original: Original, sharded_state_dict: dict[str, Any], *arguments: object, **options: object
+        ) -> object:
+            """Record what a checkpoint holds of the optimizer."""
+            if (record := getattr(sharded_state_dict.get("args"), "trainer_cell_record", None)) is not None:
+                parts = [(0, 0)] * dist.get_world_size()
+                dist.all_gather_object(parts, _optimizer_part(_optimizer_shards(sharded_state_dict)))
+                record["optimizer"] = dict(parts)
+            return original(sharded_state_dict, *arguments, **options)
+
+        @wrapper_of("megatron.core.dist_checkpointing", "load")
+        def load_and_verify_optimizer(
+            original: Original, sharded_state_dict: dict[str, Any], *arguments: object, **options: object
+        ) -> object:
+            """Compare the optimizer's state with what was saved."""
+            paths = list(_optimizer_shards(sharded_state_dict))
+            state = original(sharded_state_dict, *arguments, **options)
+            if paths:
+                _verify_optimizer(model.get_args(), state, paths)
+            return state
+
         @wrapper_of("megatron.training.checkpointing", "check_checkpoint_args")
         def read_record(original: Original, saved: Namespace, *arguments: object, **options: object) -> None:
             """Read a checkpoint's record."""
@@ -85,10 +115,7 @@ class CheckpointRecord:
             return
         part, checksum = _own_part(chunks)
         if self._loaded["weights"].get(part, checksum) != checksum:  # Another layout has other parts.
-            raise CheckpointDamaged(
-                f"rank {dist.get_rank()} has loaded other weights from {args.load} than were saved there. Restore that "
-                "checkpoint, or load an earlier one with --ckpt-step and a new --output-dir"
-            )
+            raise _damage("other weights", args)
         if Settings(args).resumes_run and position != self._loaded["schedule"]:
             self._position = self._loaded["schedule"]
             logger.warning(
@@ -102,20 +129,52 @@ class CheckpointRecord:
             scheduler.step(increment=self._position)
 
 
-def _own_part(chunks: Sequence[Module]) -> tuple[int, int]:
-    """Return a number that identifies this rank's part of the model, and a checksum of that part."""
-    place = (
+def _damage(what: str, args: Namespace) -> CheckpointDamaged:
+    return CheckpointDamaged(
+        f"rank {dist.get_rank()} has loaded {what} from {args.load} than were saved there. Restore that checkpoint, or "
+        f"use an earlier one. {choices(args.load)}"
+    )
+
+
+def _optimizer_shards(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return the tensors of the optimizer that this rank stores, by their path in a sharded state dict."""
+    return {path: shard.data for path, shard in shards_of(state.get("optimizer")) if is_main_replica(shard.replica_id)}
+
+
+def _optimizer_part(tensors: Mapping[str, Tensor]) -> tuple[int, int]:
+    """Return a number that identifies this rank's part of the optimizer, and a checksum of that part."""
+    paths = sorted(tensors)
+    shapes = [(path, tensors[path].shape, tensors[path].dtype) for path in paths]
+    place = dist.get_rank(), dist.get_world_size(), _model_place()
+    return zlib.crc32(repr((place, shapes)).encode()), fingerprint(tensors[path] for path in paths)
+
+
+def _verify_optimizer(args: Namespace, state: Mapping[str, Any], paths: Collection[str]) -> None:
+    saved = getattr(state.get("args"), "trainer_cell_record", {}).get("optimizer")
+    if saved:
+        loaded = dict(named_tensors(state.get("optimizer")))
+        part, checksum = _optimizer_part({path: loaded[path] for path in paths if path in loaded})
+        if saved.get(part, checksum) != checksum:  # Another layout has other parts.
+            raise _damage("other moments or master weights", args)
+
+
+def _model_place() -> tuple[tuple[int, int], ...]:
+    return (
         (mpu.get_tensor_model_parallel_rank(), mpu.get_tensor_model_parallel_world_size()),
         (mpu.get_pipeline_model_parallel_rank(), mpu.get_pipeline_model_parallel_world_size()),
         (mpu.get_expert_model_parallel_rank(), mpu.get_expert_model_parallel_world_size()),
         (mpu.get_expert_tensor_parallel_rank(), mpu.get_expert_tensor_parallel_world_size()),
     )
+
+
+def _own_part(chunks: Sequence[Module]) -> tuple[int, int]:
+    """Return a number that identifies this rank's part of the model, and a checksum of that part."""
     layers = [getattr(module, "layer_number", None) for chunk in chunks for module in chunk.modules()]
     named = [pair for chunk in chunks for pair in chunk.named_parameters()]
     named += [pair for chunk in chunks for pair in chunk.named_buffers() if pair[0].endswith("expert_bias")]
     weights = [(name, weight) for name, weight in named if _is_saved_exactly(weight)]
     shapes = [(name, weight.shape, weight.dtype) for name, weight in weights]
-    return zlib.crc32(repr((place, layers, shapes)).encode()), fingerprint(weight for _, weight in weights)
+    return zlib.crc32(repr((_model_place(), layers, shapes)).encode()), fingerprint(weight for _, weight in weights)
 
 
 def _is_saved_exactly(weight: Tensor) -> bool:

@@ -52,6 +52,14 @@ def fatal_loss(error: BaseException | None) -> str:
     return ""
 
 
+def spares_trainers(error: BaseException | None) -> bool:
+    """Return whether the `fatal_loss` behind `error` has neither hit the trainer cells nor come from their weights."""
+    loss = fatal_loss(error)
+    while error is not None and not isinstance(error, NoLiveCells):
+        error = getattr(error, "cause", None) or error.__cause__
+    return bool(loss) and error is None and "weights are not finite" not in loss
+
+
 def restart(args: Namespace, error: Exception) -> NoReturn:
     """Run this process's command again, so that it resumes from the last checkpoint.
 

@@ -11,8 +11,9 @@ import os
 import uuid
 from argparse import Namespace
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.directories import set_aside, write_atomically
@@ -20,12 +21,15 @@ from trainer_hooks.cells.quorum import Position
 from trainer_hooks.frameworks.checkpoints.directories import (
     finish_times,
     is_complete,
+    is_same_directory,
     is_torn,
     track,
     tracked,
     tracker_of,
 )
 from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
+from trainer_hooks.frameworks.checkpoints.load_options import NAMES, Unfitting, choices, left_out, wanted_rollout
+from trainer_hooks.frameworks.checkpoints.pruning import is_retained
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.settings import roles as role_names
 from trainer_hooks.ledger import Ledger
@@ -37,8 +41,6 @@ _SHARED_SAVE = (
     "The critic overwrites the actor's checkpoints, because both save to the same directory. Give the critic its own "
     "`save` in --megatron-config-path, or --critic-save in Miles."
 )
-#: The options that select the checkpoint of a role.
-_LOAD_OPTIONS = ("load", "ckpt_step", "start_rollout_id", "finetune", "no_load_optim", "no_load_rng")
 #: The options of each role of the run that this process resumes, by output directory and role.
 _resumed: dict[tuple[Path, str], Namespace] = {}
 
@@ -52,6 +54,8 @@ class History:
         accepted: The rollouts whose samples were accepted for training.
         version: The highest weight version that was sent to an engine.
         has_checkpoint: Whether a checkpoint was ever complete.
+        drivers: The identity of each driver. Up to 24cfd57, it is "".
+        temporary: The rollouts whose checkpoints --save-retain-interval does not keep.
         ledger: What has happened on each place.
         excluded_gpus: The GPUs that the run must not use, as (Ray's node ID, GPU index).
     """
@@ -68,9 +72,13 @@ class History:
         self.excluded_gpus = self.ledger.proved
         self.excluded_gpus.update(excluded_gpus)
         self._uncommitted: Counter[int] = Counter()  # Samples of the last rollout, once for each role.
-        #: The identity of each driver, and of the one that has trained each rollout. Up to 24cfd57, it is "".
-        self._drivers: set[str] = set()
+        self.drivers: set[str] = set()
+        self.temporary: set[int] = set()
+        #: The identity of the driver that has trained each rollout.
         self._trained_by: dict[int, str] = {}
+        #: The load options that were given, by driver and role. Releases up to 373a6b7 have not logged them.
+        self._load_options: dict[tuple[str, str], Mapping[str, Any] | None] = {}
+        retains: dict[str, list[int] | None] = {}
         #: The rollout and the identity of the checkpoint that each role began with.
         self._origins: dict[str, tuple[int | None, str | None]] = {}
         self._identity_of = functools.cache(identity_of)
@@ -83,13 +91,18 @@ class History:
                 driver = ""
             elif event.kind == "loaded":
                 driver = event["saves_as"]
-                self._drivers.add(driver)
+                self.drivers.add(driver)
+                self._load_options[driver, event["role"]] = event.get("load_options")
+                retains[event["role"]] = event.get("retains")
                 if not self.accepted:
                     self._origins[event["role"]] = event["rollout_id"], event["identity"]
             elif event.kind == "accepted":
                 self.accepted.add(event["rollout_id"])
-                self._drivers.add(driver)
+                self.drivers.add(driver)
                 self._trained_by[event["rollout_id"]] = driver
+                self.temporary.discard(event["rollout_id"])
+                if retains and all(rule and not is_retained(event["rollout_id"], *rule) for rule in retains.values()):
+                    self.temporary.add(event["rollout_id"])
                 self._uncommitted = Counter({event["rollout_id"]: len(event["samples"]) * len(event["roles"])})
             elif event.kind == "committed":
                 self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
@@ -151,7 +164,7 @@ class History:
             return {loaded}
         origin = min(self.accepted) - 1
         # A run that saves in place has since moved the tracker.
-        in_place = _same_directory(args.load, option(args, "save")) and self.saved(args.load)
+        in_place = is_same_directory(args.load, option(args, "save")) and self.saved(args.load)
         is_there = origin in (finish_times(args.load) if in_place else [loaded])
         return {origin} if is_there and self._began_with(args.load, origin) else set()
 
@@ -165,12 +178,16 @@ class History:
     def _foreign_latest(self, directory: str | None) -> int | None:
         """Return the rollout of the latest checkpoint in `directory`, if its identity shows that another run wrote it."""
         latest = tracked(directory)
-        if directory is None or latest is None or self._identity_of(directory, latest) in (None, *self._drivers):
+        if directory is None or latest is None or self._identity_of(directory, latest) in (None, *self.drivers):
             return None
         return latest
 
     def resume_point(self, args: Namespace) -> int | None:
-        """Return the latest rollout after which every role can be restored, or None if there is none.
+        """Return the latest rollout after which every role can be restored, or None if there is none."""
+        return max(self.resume_points(args), default=None)
+
+    def resume_points(self, args: Namespace) -> set[int]:
+        """Return the rollouts after which every role can be restored.
 
         The roles save one after the other, so a failure can leave one of them ahead. An actor needs no checkpoint while
         only the critic trains.
@@ -178,13 +195,18 @@ class History:
         roles = _roles(args)
         saved = {role: self.saved(option(own, "save")) for role, own in roles.items()}
         if _overwrite_each_other(roles) and saved["actor"]:
-            return None
+            return set()
         found = {role: saved[role] | self.started_from(own) for role, own in roles.items()}
         loaded = loaded_rollout(roles["actor"])
         has_initial_actor = loaded is None or saved["actor"] or self._began_with(roles["actor"].load, loaded)
         if "critic" in found and has_initial_actor:
             found["actor"] |= {rollout for rollout in found["critic"] if rollout < args.num_critic_only_steps}
-        return max(set.intersection(*found.values()), default=None)
+        return set.intersection(*found.values())
+
+    def load_options_behind(self, role: str, rollout: int) -> Mapping[str, Any] | None:
+        """Return the load options of the launch that has trained a rollout, or else the run's first. None is unknown."""
+        trained = rollout if rollout in self.accepted else min(self.accepted, default=None)
+        return None if trained is None else self._load_options.get((self._trained_by[trained], role))
 
     def _has_saved_to(self, directory: str | None) -> bool:
         """Return whether a checkpoint was finished there since the run began, even if the log lacks its steps."""
@@ -219,7 +241,7 @@ class History:
         if latest is not None and latest > max(self._covered, default=-1) and self._has_saved_to(args.save):
             return (
                 f"--save {args.save} has no checkpoint of this run that its event log covers, because the log ends "
-                f"before rollout {latest}. To continue from that one, pass --load {args.save} and a new --output-dir."
+                f"before rollout {latest}."
             )
         if option(args, "save") and option(args, "save_interval"):
             remedy = f"Lower --save-interval (now {args.save_interval}) to save earlier"
@@ -229,19 +251,15 @@ class History:
         )
 
     def _explain_foreign(self, directory: str, latest: int) -> str:
-        """Say that another run has saved the `latest` checkpoint in `directory`, and what can be done."""
+        """Say that another run has saved the `latest` checkpoint in `directory`, and what is left of this run."""
         times = finish_times(directory)
         complete = (rollout for rollout in times.keys() & self._covered if is_complete(directory, rollout))
         left = [rollout for rollout in complete if self._wrote(directory, rollout, times[rollout])]
-        problem = f"The latest checkpoint in --save {directory}, of rollout {latest}, belongs to another run"
-        if left:
-            tracker = tracker_of(directory).name
-            remedy = (
-                f"To go on from this run's checkpoint of rollout {max(left)}, write that number into {tracker} there"
-            )
-        else:
-            remedy = "None of this run's is left there. If you have a copy of them, pass that as --save"
-        return f"{problem}. {remedy}. Give each experiment its own --save."
+        own = f"This run's last one there is of rollout {max(left)}" if left else "None of this run's is left there"
+        return (
+            f"The latest checkpoint in --save {directory}, of rollout {latest}, belongs to another run, with cells or "
+            f"without. {own}."
+        )
 
 
 def ledger_of_earlier_logs(path: Path) -> Ledger:
@@ -266,20 +284,22 @@ def prepare_resume(args: Namespace) -> bool:
         Whether the run resumes from a checkpoint.
 
     Raises:
-        ConfigError: That run is still active, its log is damaged, or --save has only checkpoints that it cannot use.
+        ConfigError: That run is still active, its log is damaged, or --save has only checkpoints that it cannot use. Or
+            a load option is new, and does not fit that run.
     """
     path = Path(args.output_dir) / "events.jsonl"
     Settings(args).checkpoint_identity = uuid.uuid4().hex[:12]
     roles = _roles(args)
     for warning in {_weakness(own) for own in roles.values() if option(own, "save")} - {""}:
         logger.warning(warning)
+    _warn_if_unprotected(args)
     if not path.exists():
         if _overwrite_each_other(roles):
             logger.warning("This run will not be able to resume. %s", _SHARED_SAVE)
         _warn_about_other_runs(roles, History(()))
         return False
     prefix = f"--output-dir {args.output_dir} cannot be resumed"
-    remedy = "To start over, name a new directory, and a new --save."
+    remedy = choices(option(args, "save"))
     try:
         with EventLog(path) as log:
             history = History(log.recovered)
@@ -287,7 +307,7 @@ def prepare_resume(args: Namespace) -> bool:
         raise ConfigError([f"{prefix}: {error}. {remedy}"]) from None
     if history.first is not None and history.first.get("generates", True):
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
-    if (rollout := history.resume_point(args)) is None:
+    if not (points := history.resume_points(args)):
         directories = [option(own, "save") for own in roles.values()]
         if history.trained or any(map(history._has_saved_to, directories)):
             if history._expects_checkpoint(args) or any(map(_holds_checkpoints, directories)):
@@ -297,9 +317,13 @@ def prepare_resume(args: Namespace) -> bool:
             logger.warning("%s, so the run starts over in a new event log. %s", prefix, history.explain_loss(args))
         _warn_about_other_runs(roles, history)
         return False
+    try:
+        rollout = wanted_rollout(args, roles, history, points)
+    except Unfitting as error:
+        raise ConfigError([f"{prefix} with {error}. {remedy}"]) from None
     _warn_about_other_runs(roles, history)
     for role, own in roles.items():
-        _select_checkpoint(own, history, rollout)
+        _select_checkpoint(own, history, rollout, left_out(args, role, history, rollout))
         _resumed[path.parent.resolve(), role] = own
     if "critic" in roles and hasattr(args, "critic_load"):
         args.critic_load = roles["critic"].load  # Miles' ranks read this instead of the role's --load.
@@ -326,9 +350,18 @@ def _warn_about_other_runs(roles: dict[str, Namespace], history: History) -> Non
         if not _holds_checkpoints(directory) or history.saved(directory):
             continue
         warning = f"--save {directory} has the checkpoints of another run. {SHARED_DIRECTORY}"
-        if _same_directory(option(own, "load"), directory) and loaded_rollout(own) is not None:
+        if is_same_directory(option(own, "load"), directory) and loaded_rollout(own) is not None:
             warning += " This run also continues from them, because --load names that directory too."
         logger.warning(warning)
+
+
+def _warn_if_unprotected(args: Namespace) -> None:
+    saves = option(args, "save") and (option(args, "save_interval") or option(args, "save_trigger_sentinel"))
+    if option(args, "num_trainer_cells") == 1 and not saves:
+        logger.warning(
+            "This run has one trainer cell and saves no checkpoints, so the failure of any trainer GPU loses all its "
+            "training. Add --save DIRECTORY and --save-interval N, or use two cells."
+        )
 
 
 def _weakness(args: Namespace) -> str:
@@ -359,18 +392,18 @@ def keep_wandb_run(args: Namespace, resumes: bool) -> None:
 def load_own_checkpoint(args: Namespace, role: str) -> None:
     """Point a role's options at the checkpoint that `prepare_resume` has chosen for it, if any."""
     if own := _resumed.get((Path(args.output_dir).resolve(), role)):
-        vars(args).update({name: value for name, value in vars(own).items() if name in _LOAD_OPTIONS})
+        vars(args).update({name: value for name, value in vars(own).items() if name in NAMES})
         Settings(args).resumes_run = Settings(own).resumes_run
 
 
-def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
-    """Make one role load its state after `rollout`.
+def _select_checkpoint(args: Namespace, history: History, rollout: int, skipped: Collection[str]) -> None:
+    """Make one role load its state after `rollout`. `skipped` has the --no-load-* options that apply.
 
     If the role has saved since, its tracker file is moved back. --ckpt-step would also apply to the reference model, and
     would leave the tracker on a checkpoint that the resumed run overwrites.
     """
     saved = history.saved(option(args, "save"))
-    in_place = bool(saved) and _same_directory(args.load, args.save)
+    in_place = bool(saved) and is_same_directory(args.load, args.save)
     if rollout in saved or (in_place and rollout in history.started_from(args)):
         track(args.save, rollout)
         args.load = args.save
@@ -378,8 +411,8 @@ def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
         args.start_rollout_id = None
         args.finetune = False
         Settings(args).resumes_run = True
-        args.no_load_optim = args.no_save_optim
-        args.no_load_rng = args.no_save_rng
+        args.no_load_optim = args.no_save_optim or "no_load_optim" in skipped
+        args.no_load_rng = args.no_save_rng or "no_load_rng" in skipped
         return
     if saved:
         set_aside(tracker_of(args.save))
@@ -391,6 +424,8 @@ def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
         args.no_load_rng = True
     if rollout not in history.started_from(args):  # Only the critic has trained so far.
         args.start_rollout_id = rollout + 1
+        if option(args, "finetune"):  # A --ckpt-step has selected the critic's checkpoint.
+            args.ckpt_step = option(args, "ref_ckpt_step")
 
 
 def miles_critic_options(args: Namespace) -> Namespace:
@@ -415,8 +450,4 @@ def _holds_checkpoints(directory: str | None) -> bool:
 
 
 def _overwrite_each_other(roles: dict[str, Namespace]) -> bool:
-    return "critic" in roles and _same_directory(roles["actor"].save, roles["critic"].save)
-
-
-def _same_directory(one: str | None, other: str | None) -> bool:
-    return one is not None and other is not None and Path(one).resolve() == Path(other).resolve()
+    return "critic" in roles and is_same_directory(roles["actor"].save, roles["critic"].save)

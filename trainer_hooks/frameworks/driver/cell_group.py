@@ -26,7 +26,7 @@ from ray.actor import ActorHandle
 from megatron_rollout.compat._adapters import renamed_method
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
 from trainer_hooks.cells.memory import report_memory
-from trainer_hooks.cells.quorum import Step
+from trainer_hooks.cells.quorum import Position, Step
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
 from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Hardware, SharedHardware, Slot, SlotTable
@@ -36,12 +36,13 @@ from trainer_hooks.cells.supervision.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
+from trainer_hooks.frameworks.checkpoints.last_save import live_groups
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.saves import Saver
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.settings import option, roles_in
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
@@ -77,6 +78,9 @@ class FrameworkCells:
         self._ending = False
         self._is_first_rollout = True
         self.next_rollout = 0
+        #: The last rollout that these cells have finished, and its last step.
+        self.trained: int | None = None
+        self._last_step: Position | None = None
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
         """Start all cells, and return the first rollout ID of each rank."""
@@ -98,7 +102,7 @@ class FrameworkCells:
         )
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.add_group(self.cells)
-        self._saver = Saver(args, self.cells)
+        self.saver = Saver(args, self.cells, pruner=self.run.pruner, advisor=self.run.advisor)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
         self.cells.on_down = lambda cell, why: self._stop_if_state_is_lost()
         atexit.register(self._end)
@@ -113,6 +117,7 @@ class FrameworkCells:
         if self.role == "critic" or not option(args, "use_critic"):  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
             self.run.request_gpus(args)
+        live_groups[self.role] = self
         return starts
 
     def _check_state(self) -> None:
@@ -188,6 +193,7 @@ class FrameworkCells:
         args.actor_num_gpus_per_node = self.size
         args.world_size = self.size
         args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
+        args.save_retain_interval = None  # The driver prunes, because only it knows what the other role has saved.
         if option(args, "save_debug_train_data"):  # Each cell saves the data that it trained on.
             path = Path(args.save_debug_train_data)
             args.save_debug_train_data = str(path.with_stem(f"{path.stem}-cell{index}"))
@@ -214,7 +220,7 @@ class FrameworkCells:
             if self._lost_place(cell.index) and not self.cells.needed_for(cell.index):
                 self.cells.mark_dead(cell, DeathCause(DeathKind.NODE_LOST, "its GPUs were lost or excluded"))
         self.cells.gather()
-        self._saver.finalize()
+        self.saver.finalize()
         batch = self.store(self.fetch(rollout_data_ref))
         self.run.faults.point("convert")
         steps = plan_steps(self.args, _counted(batch))
@@ -228,6 +234,8 @@ class FrameworkCells:
             (rollout_id, batch),
             lambda actor, data, number: actor.train_cell.remote(number, rollout_id, data, external_data),
         )
+        self.trained = rollout_id
+        self._last_step = self.run.arbiter.committed.get(self.role)
         self.cells.pace.end_batch(self.cells.members)
         self.run.tracker.report(self.cells, rollout_id)
         self.next_rollout = rollout_id + 1
@@ -235,6 +243,8 @@ class FrameworkCells:
             self._is_first_rollout = False
             self._check_state()
         self._give_gpus_back()
+        if self.role == "actor":
+            self.run.advisor.note_rollout(self.args, len(self.run.groups))
         return publish_values(self.cells.results, *filler_rows(batch))
 
     def fetch(self, rollout_data_ref: Any) -> Batch:
@@ -257,9 +267,7 @@ class FrameworkCells:
                     self.run.may_start[self.role].clear()
 
     def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch) -> None:
-        roles = ["actor"]
-        if option(self.args, "use_critic"):
-            roles = ["critic"] if rollout_id < self.args.num_critic_only_steps else ["actor", "critic"]
+        roles = list(roles_in(self.args, rollout_id))
         columns = {"reward": batch.get("raw_reward", ()), "response_length": batch["response_lengths"]}
         # Custom rewards need not be numbers.
         numbers = {name: [x for x in column if isinstance(x, Real) and isfinite(x)] for name, column in columns.items()}
@@ -310,7 +318,25 @@ class FrameworkCells:
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
         with self.run.trainers, self.run.saving(self.args, self.role, rollout_id) as restarts:
-            return self._saver.save(rollout_id, force_sync or restarts)
+            return self.saver.save(rollout_id, force_sync or restarts)
+
+    @property
+    def is_within_rollout(self) -> bool:
+        """Whether the cells have committed steps since the end of `trained`."""
+        return self.run.arbiter.committed.get(self.role) != self._last_step
+
+    def has_finite_weights(self) -> bool:
+        """Ask a live cell. One that is still busy gets no more time than it would in a step."""
+        return all(self.cells.on_one(_remote_call("has_finite_weights"), self.timeouts.progress_s)[1])
+
+    def take_gpus_from_servers(self) -> None:
+        """Before a restart, end the rollout manager and with it the servers, if they hold the trainer's GPU memory."""
+        if self._manager is None or not option(self.args, "colocate") or option(self.args, "debug_train_only"):
+            return
+        if self.run.pool is not None:
+            self.run.pool.close()
+        ray.kill(self._manager, no_restart=True)
+        time.sleep(self.timeouts.kill_s)  # Only the manager knew the servers' processes.
 
     def export_hf(self, rollout_id: int, path: str) -> None:
         """Let one cell export the model in the Hugging Face format. Only Miles' actors have this method."""
@@ -352,6 +378,7 @@ class FrameworkCells:
     def _end(self) -> None:
         """Shut down at the end of the training script."""
         atexit.unregister(self._end)
+        live_groups.pop(self.role, None)
         self._spares.close()
         self.cells.close()
         self._ending = True
@@ -359,6 +386,7 @@ class FrameworkCells:
         if self.role == "actor":  # The actor's group ends the run.
             if self.next_rollout == self.args.num_rollout and self.cells.live:
                 self.run.log.append("run_finished", rollouts=self.args.num_rollout)
+                self.run.pruner.finish()  # A restart does not wait, because its next save resumes the deletions.
             self.run.close()
             self.run.tracker.report_exclusions()
         if ray.is_initialized():  # Otherwise the cells ended with Ray.

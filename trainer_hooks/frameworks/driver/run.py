@@ -16,6 +16,8 @@ from ray.actor import ActorHandle
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.frameworks.checkpoints.advice import Advisor
+from trainer_hooks.frameworks.checkpoints.pruning import Pruner
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.checkpoints.resume import History, ledger_of_earlier_logs
 from trainer_hooks.frameworks.driver.pool import ServerPool
@@ -35,6 +37,8 @@ class Run(RunBase[TrainGroup]):
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
         super().__init__(log, self.history.ledger, faults, resumed=self.history.first is not None, **started)
+        self.pruner = Pruner(self.history.temporary, self.history.drivers)
+        self.advisor = Advisor()
         self.slots: SlotTable | None = None
         self.accepted: set[tuple[int, str]] = set()
         # By role. Cleared while colocated engines or the other role hold the GPU memory that a starting cell needs.

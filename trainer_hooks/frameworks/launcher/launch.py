@@ -37,6 +37,8 @@ from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.compat._adapters import host_keyword
 from trainer_hooks.failures import needed_directory, reject, reject_usage, suggestion
 from trainer_hooks.frameworks.auth import choose_token
+from trainer_hooks.frameworks.checkpoints.last_save import save_live_state
+from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus, fit_to_cluster
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, restart
@@ -137,6 +139,7 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
             if isinstance(error, MoreGpus):
                 grow()
             if fatal_loss(error):
+                save_live_state(error)
                 restart(_cell_runs[-1], error)
         raise
 
@@ -218,6 +221,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     # Ray's actors may start elsewhere, so they need an absolute path.
     Settings(args).dashboard_samples_dir = os.path.abspath(f"{args.output_dir}/samples")
+    Settings(args).load_options = dict(given_load_options(sys.argv[1:], args))
     _cell_runs.append(copy.copy(args))
     try:
         with needed_directory("--output-dir", args.output_dir):

@@ -24,6 +24,7 @@ from torch.nn import Module
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
 from megatron_rollout.patches.process_groups import bind_groups_to_own_gpu
+from trainer_hooks.frameworks.checkpoints.background import isolate_writer
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
@@ -43,6 +44,7 @@ def install(rank: FrameworkRank, model: ModuleType) -> None:
     rank.padding = Padding()
     rank.record = CheckpointRecord()
     rank.record.install(model)
+    isolate_writer()
     _gradients(rank, model)
     _losses(rank, model)
     _steps(rank, model)
@@ -88,7 +90,7 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
     from megatron.core.utils import get_model_config
 
     def divides_by_all_tokens() -> bool:
-        """Miles does not tell a LoRA model about --calculate-per-token-loss, so Megatron averages its micro-batches."""
+        """miles-rl does not tell a bridge model about --calculate-per-token-loss, so Megatron averages micro-batches."""
         return bool(get_model_config(rank.model[0]).calculate_per_token_loss)
 
     @wrapper_of(model, "loss_function")

@@ -26,6 +26,7 @@ from trainer_hooks.cells.ranks.state import (
     model_state,
     random_states,
     raw_tensor,
+    replicated_weights,
 )
 from trainer_hooks.cells.ranks.state_transfer import round_trip
 from trainer_hooks.cells.supervision.health import Phase, first_line
@@ -77,6 +78,14 @@ class StatefulRank(CellRank):
             self.keeps_checkpoint = keep_checkpoint
             super().save_model(*arguments, **options)  # type: ignore[misc]
 
+    def has_finite_weights(self) -> bool:
+        """Return whether this rank's weights are free of NaN and infinity. Of quantized ones, the scales count."""
+        with self._onloaded("save"):
+            if self.role == "actor" and self._active_model_tag != "actor":  # An attempt has stopped in the reference.
+                self._switch_model("actor")
+            weights = [weight for chunk in self.model for weight in replicated_weights(chunk)]
+            return all(weight.isfinite().all() for weight in weights if weight.element_size() > 1)
+
     @contextlib.contextmanager
     def _onloaded(self, phase: str) -> Iterator[None]:
         """Work with the model on the GPU, and put it back where it was."""
@@ -94,6 +103,13 @@ class StatefulRank(CellRank):
         with self.phase("save"):
             self.wake_up()
             maybe_finalize_async_save(blocking=False)
+
+    def complete_save(self) -> None:
+        """Wait for the files of an asynchronous save, and finalize it."""
+        from megatron.training.async_utils import maybe_finalize_async_save
+
+        with self._onloaded("save"):
+            maybe_finalize_async_save(blocking=True)
 
     def sleep(self, *arguments: object) -> object:
         """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""

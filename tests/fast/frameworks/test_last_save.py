@@ -1,0 +1,107 @@
+"""When the live cells save before a restart, and when they must not."""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+import ray
+import torch
+
+from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
+from trainer_hooks.cells.train_group import NoCellCanGoOn, StepFailed
+from trainer_hooks.frameworks.checkpoints import last_save
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.rank.state import StatefulRank
+
+MANAGER_DIED = ray.exceptions.ActorDiedError()
+NAN = NoLiveEngines(BrokenWeights(shared=True).note_exit(0, 5, [0]))
+
+
+class Group:
+    """A role that has trained rollout 4 and saved rollout 1. It is its own saver."""
+
+    def __init__(self, role, args, calls):
+        self.role, self.args, self._calls, self.saver = role, args, calls, self
+        self.trained, self.latest, self.pending = 4, 1, None
+        self.is_within_rollout, self.is_finite, self.prunes = False, True, True
+        self.run = SimpleNamespace(trainers=threading.RLock())
+        self.timeouts = SimpleNamespace(progress_s=1.0)
+
+    def take_gpus_from_servers(self): ...
+
+    def has_finite_weights(self):
+        return self.is_finite
+
+    def stop_pruning(self):
+        self.prunes = False
+
+    def complete_pending(self):
+        if self.pending is not None:
+            self.save(self.pending, force_sync=True)
+
+    def save(self, rollout, force_sync):
+        assert force_sync and not self.prunes
+        self.latest = rollout
+        self._calls.append((self.role, rollout))
+
+
+def saves_after(monkeypatch, error, actor=(), critic=(), **options):
+    calls = []
+    stock = "slime.rollout.data_source.RolloutDataSource"
+    defaults = dict(use_critic=True, num_critic_only_steps=0, rollout_global_dataset=True, data_source_path=stock)
+    args = SimpleNamespace(**{"save": "saved"} | defaults | options)
+    groups = {role: Group(role, args, calls) for role in ("actor", "critic")}
+    vars(groups["actor"]).update(actor)
+    vars(groups["critic"]).update(critic)
+    monkeypatch.setattr(last_save, "live_groups", groups)
+    last_save.save_live_state(error)
+    return calls
+
+
+@pytest.mark.parametrize(
+    ("error", "saves"),
+    [
+        (MANAGER_DIED, True),
+        (ray.exceptions.RayTaskError("generate", "", NoLiveEngines("all rollout servers have died")), True),
+        (StepFailed("a step fails whenever it is tried: OwnerDiedError: gone"), True),
+        (NAN, False),
+        (ray.exceptions.RayTaskError("generate", "", NAN), False),
+        (NoLiveCells("no cell is left"), False),
+        (NoCellCanGoOn("every cell fails"), False),
+        (KeyError("label"), False),
+    ],
+)
+def test_only_the_loss_of_the_manager_or_the_servers_leads_to_a_save(monkeypatch, error, saves):
+    assert saves_after(monkeypatch, error) == [("actor", 4), ("critic", 4)] * saves
+
+
+@pytest.mark.parametrize(
+    ("changes", "saved", "reason"),
+    [
+        (dict(actor={"latest": 4}), [("critic", 4)], ""),
+        (dict(actor={"latest": 4}, critic={"pending": 4}), [("critic", 4)], ""),
+        (dict(actor={"trained": None}, num_critic_only_steps=5), [("critic", 4)], ""),
+        (dict(actor={"trained": None}, critic={"trained": None}), [], ""),
+        (dict(save=None), [], ""),
+        (dict(critic={"is_finite": False}, actor={"pending": 4}), [], "the critic's weights are not finite"),
+        (dict(critic={"trained": 5}), [], "only partly trained"),
+        (dict(actor={"is_within_rollout": True, "pending": 3}), [("actor", 3)], "only partly trained"),
+        (dict(data_source_path="own.Source"), [], "custom --data-source-path"),
+        (dict(data_source_path="own.Source", rollout_global_dataset=False), [("actor", 4), ("critic", 4)], ""),
+        (dict(actor={"save": lambda *_, **__: 1 / 0}), [], "ZeroDivisionError"),
+    ],
+)
+def test_what_is_saved(monkeypatch, caplog, changes, saved, reason):
+    assert saves_after(monkeypatch, MANAGER_DIED, **changes) == saved
+    assert reason in caplog.text and ("have not saved" in caplog.text) == bool(reason)
+
+
+@pytest.mark.parametrize("value", [1.0, torch.nan, torch.inf])
+def test_a_rank_checks_the_policy_and_not_the_reference(value):
+    model = torch.nn.Linear(2, 2)
+    rank = SimpleNamespace(
+        model=[model], role="actor", _active_model_tag="ref", _onloaded=lambda phase: torch.no_grad()
+    )
+    rank._switch_model = lambda tag: model.bias.fill_(value)
+    assert StatefulRank.has_finite_weights(rank) == (value == 1.0)

@@ -1,0 +1,149 @@
+"""A resume applies the load options that are new, or refuses them, and repeats none that it has outgrown."""
+
+import json
+import shutil
+from types import SimpleNamespace
+
+import pytest
+from experiments import Experiment, no_ray, run_baseline  # noqa: F401
+
+from megatron_rollout.config import ConfigError
+from trainer_hooks.frameworks.checkpoints import saves
+from trainer_hooks.frameworks.checkpoints.directories import path_of, tracked
+from trainer_hooks.frameworks.checkpoints.load_options import choices, given_load_options
+from trainer_hooks.log import read_events
+
+
+@pytest.fixture(params=[True, False], ids=["in-place", "from-initial"])
+def run(tmp_path, request):
+    """A run with the checkpoints 0 to 3."""
+    run = Experiment(tmp_path, "a", in_place=request.param)
+    run.launch(4)
+    return run
+
+
+def files(root):
+    return {path: path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("step", [0, 1])
+def test_a_rollback_holds_until_the_next_save_and_does_not_repeat_itself(run, caplog, step):
+    back = f"--ckpt-step {step}"
+    assert run.launch(1, "before", options=back) == step + 1 and run.is_right
+    assert f"{back} rolls the run back from rollout 3" in caplog.text
+    assert run.launch(2, options=back) == step + 1 and run.is_right and "resumes without" not in caplog.text
+    assert run.launch(1, options=back) == step + 3 and run.is_right and f"resumes without {back}," in caplog.text
+    assert run.problems() == []
+
+
+def test_the_same_step_rolls_back_again_after_a_save_without_it(run):
+    assert [run.launch(1, options=options) for options in ("--ckpt-step 1", "", "--ckpt-step=1")] == [2, 3, 2]
+    assert run.is_right and run.problems() == []
+
+
+@pytest.mark.parametrize("flag", ["--no-load-optim", "--no-load-rng"])
+def test_a_part_is_left_out_only_of_the_checkpoints_from_before_the_option(run, flag):
+    def left_out(killed):
+        run.launch(1, killed, options=flag)
+        return [f"--no-load-{part}" for part in ("optim", "rng") if getattr(run.args, f"no_load_{part}")]
+
+    assert [left_out("before"), left_out(""), left_out("")] == [[flag], [flag], []]
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ("--ckpt-step 7", "--ckpt-step 7: the run's complete checkpoints are those of the rollouts 0, 1, 2, 3"),
+        ("--finetune", "--finetune, which is new"),
+        ("--start-rollout-id 0", "--start-rollout-id 0, which is new; leave it out to resume after rollout 3"),
+        ("--load {other}", "which is new and has another run's checkpoint"),
+    ],
+)
+def test_a_refusal_is_one_line_with_the_two_choices_and_changes_no_file(run, tmp_path, options, reason):
+    run_baseline(tmp_path / "other", 2)
+    before = files(tmp_path)
+    with pytest.raises(ConfigError) as refused:
+        run.launch(1, options=options.format(other=tmp_path / "other"))
+    (line,) = refused.value.problems
+    assert reason in line and line.endswith(choices(str(run.save))) and "\n" not in line
+    assert files(tmp_path) == before and run.launch(1) == 4
+
+
+def test_both_choices_work_after_the_framework_alone_has_continued_and_destroy_nothing(run, tmp_path):
+    run_baseline(run.save, 7)
+    before = files(run.save)
+    with pytest.raises(ConfigError) as refused:
+        run.launch(1)
+    assert refused.value.problems[0].endswith(choices(str(run.save)))
+    for name, options, first in (
+        ("b", f"--load {run.save}", 7),
+        ("c", f"--load {run.save} --ckpt-step 3", 4),
+        ("d", "", 0),
+    ):
+        new = Experiment(tmp_path, name)
+        new.save = tmp_path / f"save-{name}"
+        starts = [new.launch(1, killed, options=options) for killed in ("", "before", "")]
+        assert starts == [first, first + 1, first + 1] and new.is_right and new.problems() == []
+    assert files(run.save) == before
+
+
+def test_a_branch_notes_the_step_that_it_began_with(tmp_path):
+    run_baseline(parent := tmp_path / "parent", 6)
+    run = Experiment(tmp_path, "a")
+    options = f"--load {parent} --ckpt-step 2"
+    assert [run.launch(1, "before", options=options), run.launch(3, options=options)] == [3, 3]
+    assert [event["rollout_id"] for event in read_events(run.output / "events.jsonl") if event.kind == "loaded"] == [
+        2,
+        2,
+    ]
+    with pytest.raises(ConfigError, match="--ckpt-step 4, which is new and names another run's checkpoint"):
+        run.launch(1, options=f"--load {parent} --ckpt-step 4")
+    moved = shutil.move(parent, tmp_path / "moved")
+    assert run.launch(0, options=f"--load {moved} --ckpt-step 2") == 6
+    assert run.launch(1, options=f"--load {run.save} --ckpt-step 4") == 5 and run.is_right
+
+
+def test_options_that_agree_with_the_resume_are_accepted(run, caplog):
+    assert run.launch(1, options=f"--load {run.save} --ckpt-step 3 --start-rollout-id 4") == 4
+    assert "resumes without" not in caplog.text and "rolls" not in caplog.text
+
+
+def test_a_new_initial_model_is_named_and_not_loaded(run, tmp_path, caplog):
+    assert run.launch(1, options=f"--load {tmp_path}/staged") == 4
+    assert f"resumes without --load {tmp_path}/staged" in caplog.text
+
+
+def test_a_pruned_checkpoint_is_not_offered(run):
+    shutil.rmtree(path_of(run.save, 1))
+    with pytest.raises(ConfigError, match="those of the rollouts 0, 2, 3"):
+        run.launch(1, options="--ckpt-step 1")
+    assert tracked(run.save) == 3
+
+
+def test_a_run_of_an_earlier_release_is_not_rolled_back_by_an_option_that_it_may_have_had(
+    tmp_path, monkeypatch, caplog
+):
+    run = Experiment(tmp_path, "a", in_place=True)
+    with monkeypatch.context() as patched:
+        real = saves.Settings
+        old = lambda args: SimpleNamespace(checkpoint_identity=real(args).checkpoint_identity, load_options=None)  # noqa: E731
+        patched.setattr(saves, "Settings", old)
+        run.launch(4)
+    assert [run.launch(1, options="--ckpt-step 1 --no-load-optim") for _ in range(2)] == [4, 5]
+    assert "without --ckpt-step 1, --no-load-optim, because an earlier release" in caplog.text
+    assert not run.args.no_load_optim
+
+
+def test_each_role_has_its_own_options(tmp_path):
+    words = ["--lr", "1", "--load", "/a", "--no-load-rng", "--load-debug-rollout-data", "x"]
+    common = {"load": "/a", "no_load_rng": True}
+    assert given_load_options([*words, "--critic-load", "/b"], None) == {
+        "actor": common,
+        "critic": common | {"load": "/b"},
+    }
+    overrides = {"load": "/c", "ckpt_step": 0, "no_load_rng": False, "lr": 2}
+    (config := tmp_path / "roles.yaml").write_text(
+        json.dumps({"megatron": [{"role": "critic", "overrides": overrides}]})
+    )
+    given = given_load_options(words, SimpleNamespace(megatron_config_path=config))
+    assert given == {"actor": common, "critic": {"load": "/c", "ckpt_step": 0}}

@@ -1,0 +1,122 @@
+"""Tell the user what the run's saves cost, and which --save-interval would lose least.
+
+With a step of T seconds and an interval of n, saves come every P = nT + S seconds, where S is the time for which a save
+holds the run up. In the background, a write of W seconds adds what exceeds nT to S. Saves thus take S / P of the time. A
+failure every M seconds costs half a period and the write that was under way, so it takes (P / 2 + W) / M. The restart
+itself is left out, because it is the same for every interval.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from argparse import Namespace
+from collections import defaultdict
+from dataclasses import dataclass
+from statistics import fmean
+
+from trainer_hooks.frameworks.settings import option
+
+logger = logging.getLogger(__name__)
+
+DAY_S = 86400.0
+#: The steps that are averaged at least. The first rollout of a launch is not among them, since it compiles kernels.
+_STEPS = 2
+
+
+@dataclass(frozen=True)
+class SaveCosts:
+    """`step_s` is a rollout with its training, `stall_s` is S without any wait, and `write_s` is 0 for synchronous saves."""
+
+    step_s: float
+    stall_s: float
+    write_s: float = 0.0
+
+    def loss(self, interval: int, between_failures_s: float) -> float:
+        """Return the share of the run's time that goes to saves and to repeated rollouts."""
+        work_s = interval * self.step_s
+        period_s = max(work_s, self.write_s) + self.stall_s
+        # The exact form of (P / 2 + W) / M, which also holds when failures are frequent.
+        periods = min(period_s / between_failures_s, 100.0)
+        return 1 - work_s / period_s * periods / math.expm1(periods) * math.exp(-self.write_s / between_failures_s)
+
+    def best_interval(self, between_failures_s: float) -> int:
+        """Return the interval with the least loss. The loss falls up to there, and then only rises."""
+        interval = 1
+        while self.loss(interval + 1, between_failures_s) < self.loss(interval, between_failures_s):
+            interval += 1
+        return interval
+
+
+class Advisor:
+    """Measures a driver's steps and saves, and prints the advice once.
+
+    Attributes:
+        costs: What was measured, once the advice has been printed.
+    """
+
+    def __init__(self) -> None:
+        self.costs: SaveCosts | None = None
+        self._trained_at: float | None = None
+        self._stalled_s = 0.0
+        self._steps: list[float] = []
+        #: By role, the shortest stall and the latest write. Longer stalls have waited for the previous write.
+        self._stalls: dict[str, float] = defaultdict(lambda: math.inf)
+        self._writes: dict[str, float] = {}
+
+    def note_stall(self, seconds: float) -> None:
+        """Leave this time out of the current step."""
+        self._stalled_s += seconds
+
+    def note_save(self, role: str, stall_s: float, write_s: float) -> None:
+        """Record a complete checkpoint."""
+        self._stalls[role] = min(self._stalls[role], stall_s)
+        self._writes[role] = write_s
+
+    def note_rollout(self, args: Namespace, roles: int) -> None:
+        """Record that the actor has trained a rollout. Print the advice if all `roles` have completed a save."""
+        if self.costs is not None:
+            return
+        now = time.monotonic()
+        if self._trained_at is not None:
+            self._steps.append(now - self._trained_at - self._stalled_s)
+        self._trained_at = now
+        self._stalled_s = 0.0
+        if len(self._steps) >= _STEPS and len(self._writes) == roles and option(args, "save_interval"):
+            step_s = max(fmean(self._steps), 1e-3)
+            self.costs = SaveCosts(step_s, sum(self._stalls.values()), max(self._writes.values()))
+            logger.warning(advice(self.costs, args))
+
+
+def advice(costs: SaveCosts, args: Namespace) -> str:
+    """Return the measured times, the best intervals and the options to add."""
+    current = args.save_interval
+    in_background = option(args, "async_save")
+    text = f"A rollout takes {costs.step_s:.0f} s, and a save holds the run up for {costs.stall_s:.0f} s"
+    text += f" and writes for {costs.write_s:.0f} s in the background." if in_background else "."
+    for name, between_s in (("day", DAY_S), ("week", 7 * DAY_S)):
+        best = costs.best_interval(between_s)
+        text += f" If the whole run restarts once a {name}, saves and repeated rollouts cost "
+        text += f"{100 * costs.loss(current, between_s):.1f} % of its time"
+        if best == current:
+            text += f", and --save-interval {current} is the best."
+        else:
+            text += f", and would cost {100 * costs.loss(best, between_s):.1f} % with {_options(best, args)}."
+    if not in_background and not option(args, "lora_rank") and option(args, "ckpt_format") in (None, "torch_dist"):
+        worker = "" if option(args, "use_persistent_ckpt_worker") else " --use-persistent-ckpt-worker"
+        text += f" With --async-save{worker}, training would go on during the write, and a shorter interval would pay."
+    if option(args, "optimizer_cpu_offload"):
+        text += (
+            " Asynchronous saves with --optimizer-cpu-offload are untested on a GPU, and can need as much host memory"
+        )
+        text += " again as the optimizer has."
+    return text
+
+
+def _options(interval: int, args: Namespace) -> str:
+    """Return the options for an interval, with which about as many checkpoints stay as before."""
+    kept_every = option(args, "save_retain_interval") or args.save_interval
+    retain = math.ceil(kept_every / interval) * interval  # Megatron demands a multiple.
+    needs_retain = retain > interval or option(args, "save_retain_interval")
+    return f"--save-interval {interval}" + (f" --save-retain-interval {retain}" if needs_retain else "")

@@ -1,0 +1,99 @@
+"""Delete old checkpoints for --save-retain-interval, but only once every role has completed a later one.
+
+Megatron would let each role delete its previous checkpoint as soon as it has saved, and the roles save one after the other.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from concurrent.futures import Future, wait
+from pathlib import Path
+
+from megatron_rollout.threads import in_daemon_thread
+from trainer_hooks.frameworks.checkpoints.directories import mark_incomplete, path_of
+from trainer_hooks.frameworks.checkpoints.identity import identity_of
+
+logger = logging.getLogger(__name__)
+
+#: How long the end of a run waits for deletions.
+_DELETE_S = 600.0
+
+
+def is_retained(rollout: int, retain_interval: int, save_interval: int) -> bool:
+    """Return whether a checkpoint is kept for good.
+
+    Megatron keeps the multiples of `retain_interval`. The frameworks count from 0 and save after rollouts 19, 39 and so
+    on, which are none, so with an interval above 1 the rollouts before the multiples are kept too.
+    """
+    return rollout % retain_interval == 0 or (save_interval > 1 and (rollout + 1) % retain_interval == 0)
+
+
+class Pruner:
+    """Knows which checkpoints of a run's roles are complete, and which may go.
+
+    Args:
+        temporary: The rollouts that earlier drivers have trained with a --save-retain-interval that does not keep them.
+        identities: Those of the earlier drivers. Another run's checkpoint is never deleted.
+    """
+
+    def __init__(self, temporary: Iterable[int] = (), identities: Iterable[str] = ()) -> None:
+        self._identities: set[str | None] = {None, *identities}  # An unfinished save may have none yet.
+        self._earlier = set(temporary)
+        self._directories: dict[str, str] = {}
+        self._temporary: dict[str, set[int]] = {}
+        self._complete: dict[int, set[str]] = defaultdict(set)
+        self._deletions: list[Future[None]] = []
+
+    def note_save(self, role: str, directory: str, rollout: int, identity: str, *, is_temporary: bool) -> None:
+        """Record that a role with --save-retain-interval begins a save."""
+        self._identities.add(identity)
+        self._directories[role] = directory
+        temporary = self._temporary.setdefault(role, set(self._earlier))
+        if is_temporary:
+            temporary.add(rollout)
+        else:
+            temporary.discard(rollout)
+
+    def note_complete(self, role: str, rollout: int, needed: Collection[str]) -> None:
+        """Record a checkpoint that a restart could load. If all `needed` roles have it, delete the older ones."""
+        self._complete[rollout].add(role)
+        if not self._complete[rollout].issuperset(needed):
+            return
+        paths = []
+        for owner, directory in self._directories.items():
+            older = {one for one in self._temporary[owner] if one < rollout}
+            self._temporary[owner] -= older
+            paths += [path_of(directory, one) for one in sorted(older) if self._release(directory, one)]
+        if paths:  # Deleting terabytes takes minutes.
+            self._deletions = [
+                *(one for one in self._deletions if not one.done()),
+                in_daemon_thread(lambda: _delete(paths)),
+            ]
+
+    def _release(self, directory: str, rollout: int) -> bool:
+        """Return whether a checkpoint may be deleted. It then stops counting as complete, before any other file goes."""
+        path = path_of(directory, rollout)
+        try:
+            if not path.is_dir() or path.is_symlink() or identity_of(directory, rollout) not in self._identities:
+                return False
+            mark_incomplete(directory, rollout)
+        except OSError as error:
+            logger.warning("The old checkpoint %s was not deleted: %s", path, error)
+            return False
+        return True
+
+    def finish(self) -> None:
+        """Wait for the deletions that are under way."""
+        if self._deletions:
+            wait(self._deletions, _DELETE_S)
+
+
+def _delete(paths: Iterable[Path]) -> None:
+    for path in paths:
+        try:
+            shutil.rmtree(path)
+        except OSError as error:
+            logger.warning("The old checkpoint %s was not deleted: %s", path, error)
