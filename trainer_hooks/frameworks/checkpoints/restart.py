@@ -86,12 +86,6 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
     _replace_process(command, {_RESTARTS: f"{rollout}:{restarts + 1}"})
 
 
-def restarts_so_far(args: Namespace) -> int | None:
-    """Return how often the run has been restarted from its last checkpoint, or None if it has none."""
-    rollout = _history(args).resume_point(args)
-    return None if rollout is None else _restarts_from(rollout)
-
-
 def _history(args: Namespace) -> History:
     log = Path(args.output_dir, "events.jsonl")
     return History(iter_events(log) if log.exists() else ())
