@@ -416,7 +416,8 @@ class Generation:
     def _take_requests(self, cell: RolloutCell) -> None:
         if self.config.expose_http and not cell.url:
             # A replacement reuses the port that was reserved for its cell index.
-            settings = FrontendSettings(host=self.config.host, token=self.config.token)
+            # NeMo RL's trainer repeats top-k and top-p on its own logits, in its own order.
+            settings = FrontendSettings(host=self.config.host, token=self.config.token, openai_as_sglang=False)
             call = cell.leader.serve_http.remote(settings, port=self._ports.get(cell.index, 0))
             cell.url = f"{get([call], self.config.timeouts.lifecycle_s)[0]}/v1"
         self.dispatcher.cell_up(cell.index)

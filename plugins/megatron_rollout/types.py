@@ -110,6 +110,8 @@ class SamplingParams:
         reasoning_state: "open" if the prompt ends inside `<think>`, and "optional" if the response may begin with that tag.
             A grammar then applies only after `</think>`.
         thinking_token_budget: After so many tokens of reasoning, `</think>` is forced. It needs `reasoning_state`.
+        top_p_first: Whether `top_p` is a share of the whole distribution, as in SGLang. Otherwise it is a share of the
+            `top_k` tokens, as in NeMo RL, vLLM and transformers, which keeps fewer.
     """
 
     temperature: float = 1.0
@@ -138,6 +140,7 @@ class SamplingParams:
     grammar: str | None = None
     reasoning_state: str = "none"
     thinking_token_budget: int | None = None
+    top_p_first: bool = False
 
     def __post_init__(self) -> None:
         for name in ("stop", "stop_token_ids"):  # A single value is accepted as well.

@@ -96,6 +96,7 @@ def _extend(job: Job, generation: Generation, turns: Sequence[tuple[int, Sample,
         temperature=args.rollout_temperature,
         top_p=args.rollout_top_p,
         top_k=args.rollout_top_k,
+        top_p_first=True,  # As in SGLang, so that both backends sample from the same distribution.
         stop=tuple(args.rollout_stop),
         stop_token_ids=tuple(args.rollout_stop_token_ids),
     )

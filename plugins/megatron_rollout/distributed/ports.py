@@ -39,6 +39,7 @@ class FrontendSettings:
         await_weights: Whether generation calls get a 503 until the first weight update.
         inline_reasoning: With `separate_reasoning`, return reasoning in the content instead, with the prompt's `<think>`.
         health_timeout_s: How long `/health_generate` waits for a step to end, before it gets a 504. None means 20 s.
+        openai_as_sglang: Whether the OpenAI routes read messages and `top_p` as SGLang's do. `/generate` always does.
     """
 
     host: str = "127.0.0.1"
@@ -55,6 +56,7 @@ class FrontendSettings:
     await_weights: bool = False
     inline_reasoning: bool = False
     health_timeout_s: float | None = None
+    openai_as_sglang: bool = True
 
     def __post_init__(self) -> None:
         if self.request_timeout_s is not None and not 0 < self.request_timeout_s < float("inf"):

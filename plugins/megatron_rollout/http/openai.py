@@ -15,7 +15,14 @@ from starlette.responses import Response
 from megatron_rollout.http.call_size import CallSize
 from megatron_rollout.http.calls import Frontend, Sample, in_turns
 from megatron_rollout.http.chat.harmony import message_reader
-from megatron_rollout.http.chat.template import TemplateFields, plain_message, render_chat, template_traits
+from megatron_rollout.http.chat.sglang_rules import with_last_turn_of_user
+from megatron_rollout.http.chat.template import (
+    TemplateFields,
+    continued_text,
+    plain_message,
+    render_chat,
+    template_traits,
+)
 from megatron_rollout.http.chat.tool_arguments import parameter_types
 from megatron_rollout.http.chat.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.http.encoding import Rows
@@ -31,7 +38,7 @@ from megatron_rollout.http.sglang import (
     sampler_outputs,
 )
 from megatron_rollout.http.structured import Constraint, ResponseFormat, StructuredOutputs
-from megatron_rollout.http.tokenization import Prompt, TokenText, is_token_ids, split_prompts
+from megatron_rollout.http.tokenization import Prompt, TokenText, encode, is_token_ids, split_prompts
 from megatron_rollout.reasoning_tags import HARMONY
 from megatron_rollout.types import PromptImage, PromptScoring
 
@@ -168,9 +175,37 @@ async def chat_completions(frontend: Frontend, request: Request) -> Response:
         await frontend.images.check("messages")  # A template for text would fail on them with an obscure error.
     if body.input_ids is not None and not is_token_ids(body.input_ids):
         raise bad_field("input_ids", "must be a non-empty list of token ids")
-    prompt = body.input_ids or await chat_prompt(frontend, body)
+    prompt = body.input_ids or await chat_ids(frontend, body, frontend.client.spec.engine.max_sequence_length)
     limit = body.max_completion_tokens if body.max_completion_tokens is not None else body.max_tokens
     return await _answer(frontend, request, body, {"messages": prompt}, limit, body.top_logprobs)
+
+
+async def chat_ids(frontend: Frontend, body: ChatRequest, limit: int, *, is_context: bool = True) -> list[int]:
+    """Render and tokenize a chat. The other arguments are those of `encode`."""
+    tokenizer, begun = frontend.tokens.tokenizer, ""
+    if frontend.settings.openai_as_sglang and body.messages:
+        body, begun = _with_sglangs_ending(
+            body, frontend.settings.chat_template or getattr(tokenizer, "chat_template", "")
+        )
+    prompt = await chat_prompt(frontend, body)
+    ids = await encode(tokenizer, prompt, limit, "messages", body.add_special_tokens, is_context=is_context)
+    return ids + await encode(tokenizer, begun, limit, "messages", is_context=is_context) if begun else ids
+
+
+def _with_sglangs_ending(body: ChatRequest, template: object) -> tuple[ChatRequest, str]:
+    """Return the chat that SGLang would render, and the beginning of the answer that it would append to that.
+
+    A continued message thus follows the generation prompt, where the model would have written it. A template may show a
+    finished message differently, as Qwen3's does with an empty thought.
+    """
+    *earlier, last = body.messages
+    body.continue_final_message &= last.get("role") == "assistant"
+    if body.continue_final_message and earlier and not chat_images([last]):
+        changes = dict(messages=earlier, continue_final_message=False, add_generation_prompt=True)
+        return body.model_copy(update=changes), continued_text(last, f"messages.{len(earlier)}")
+    if body.add_generation_prompt and not body.continue_final_message:
+        return body.model_copy(update={"messages": with_last_turn_of_user(body.messages, str(template))}), ""
+    return body, ""
 
 
 async def chat_prompt(frontend: Frontend, body: ChatRequest) -> str:
@@ -182,6 +217,7 @@ async def chat_prompt(frontend: Frontend, body: ChatRequest) -> str:
         settings.chat_template,
         tags=frontend.tokens.reasoning,
         parser=settings.tool_call_parser,
+        as_sglang=settings.openai_as_sglang,
     )
 
 
@@ -216,6 +252,7 @@ async def _answer(
     schemas: dict[str, dict[str, Any]] = {}
     budget = body.thinking_token_budget
     options: dict[str, Any] = {"top_logprobs": top_logprobs, "prompt_logprobs": False}
+    options["top_p_first"] = frontend.settings.openai_as_sglang and body.sglang_applies_top_p_first
     if isinstance(body, ChatRequest):
         name, kind = "chatcmpl", "chat.completion.chunk" if body.stream else "chat.completion"
         if body.tools and body.tool_choice != "none":

@@ -167,6 +167,11 @@ class SamplingFields(RequestModel):
         self.no_stop_trim |= self.include_stop_str_in_output  # These are SGLang's and vLLM's names.
         return self
 
+    @property
+    def sglang_applies_top_p_first(self) -> bool:
+        """On a GPU, SGLang applies top-k and top-p to the whole distribution, but with `min_p` one after the other."""
+        return self.top_k > 0 and self.top_p < 1 and not self.min_p
+
 
 class EventStream(TimedStream):
     """Sends the items of `first` and of each group in `events` as server-sent events, followed by `[DONE]`.

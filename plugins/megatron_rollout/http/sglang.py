@@ -146,6 +146,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
             prompt_logprobs=scoring is not None,
             scoring=scoring,
             own_seed=own_seeds,
+            top_p_first=one.sampling_params.sglang_applies_top_p_first,
             images=images,
             **_generate_outputs(frontend, one),
             **grammar,

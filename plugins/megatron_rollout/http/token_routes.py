@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import bad_field
-from megatron_rollout.http.openai import ChatRequest, chat_prompt
+from megatron_rollout.http.openai import ChatRequest, chat_ids
 from megatron_rollout.http.protocol import RequestModel, parse
 from megatron_rollout.http.tokenization import encode, is_token_ids
 
@@ -34,12 +34,12 @@ async def tokenize(frontend: Frontend, request: Request) -> Response:
     body = parse(_Texts, fields)
     if (body.prompt is None) == (fields.get("messages") is None):
         raise bad_field("prompt", "give either prompt or messages")
-    if body.prompt is None:
-        chat = parse(ChatRequest, fields)
-        body = _Texts(prompt=await chat_prompt(frontend, chat), add_special_tokens=chat.add_special_tokens)
-    texts = body.prompt if isinstance(body.prompt, list) else [body.prompt or ""]
-    _check_size(frontend, "prompt", len(texts), 0)
     tokenizer, rows = frontend.tokens.tokenizer, []
+    if body.prompt is None:
+        rows.append(await chat_ids(frontend, parse(ChatRequest, fields), MAX_TOKENS, is_context=False))
+        _check_size(frontend, "messages", 1, len(rows[0]))
+    texts = [body.prompt] if isinstance(body.prompt, str) else body.prompt or []
+    _check_size(frontend, "prompt", len(texts), 0)
     total = 0
     for text in texts:
         rows.append(await encode(tokenizer, text, MAX_TOKENS, "prompt", body.add_special_tokens, is_context=False))

@@ -81,9 +81,11 @@ def _truncate(
         total += weight
         inside += tl.where(_order(bits) > edge, weight, 0.0)
     tl.store(LOG_TOTAL + row * 2, top)
-    tl.store(LOG_TOTAL + row * 2 + 1, tl.log(tl.sum(total, 0)))
+    whole = tl.sum(total, 0)
+    tl.store(LOG_TOTAL + row * 2 + 1, tl.log(whole))
     if top_p < 1:
         target = tl.maximum(top_p * (tl.sum(inside, 0) + ties * tl.exp2((_value(_order(edge)) - top) * scale)), 1e-30)
+        target = tl.where(top_p < 0, tl.maximum(-top_p * whole, 1e-30), target)
         key, above = _search(ROW, target, top, scale, True, VOCAB, CHUNK)
         needed = tl.ceil((target - above) / tl.exp2((_value(_order(key)) - top) * scale))
         ties = tl.where(key > edge, needed, tl.where(key == edge, tl.minimum(ties, needed), ties))
@@ -101,7 +103,8 @@ def _truncate(
 def truncate(logits: Tensor, slots: Tensor, temperature: Tensor, top_k: Tensor, top_p: Tensor) -> tuple[Tensor, Tensor]:
     """Apply each row's top-k (0 is off) and then its top-p to bfloat16 `logits` [n, vocabulary].
 
-    `slots` [n] indexes the three parameter tables.
+    `slots` [n] indexes the three parameter tables. A negative top-p is a share of the whole distribution, and a positive
+    one a share of the top-k.
 
     Returns:
         The logits with minus infinity for the tokens that are cut, and float32 [n, 2]: each row's largest logit, and the

@@ -254,6 +254,29 @@ def unpacked(meta, name, typecode=None):
     return array(typecode, b64decode(meta[name])).tolist()
 
 
+@pytest.mark.parametrize("route", ["/generate", "/v1/chat/completions"])
+@pytest.mark.parametrize(("top_k", "min_p"), [(12, 0.0), (60, 0.0), (60, 1e-9)])
+def test_top_p_is_a_share_of_the_whole_distribution_unless_min_p_is_set(http, reference, route, top_k, min_p):
+    """That is what SGLang's kernels do. A trainer masks its logits with the nuclei, so they must be the sampled ones."""
+    params = {"top_k": top_k, "top_p": 0.2, "min_p": min_p, "max_new_tokens": 6, "ignore_eos": True, "sampling_seed": 1}
+    asked = {
+        "return_sampling_mask": True,
+        "return_logprob": route == "/generate",
+        "return_meta_info": route != "/generate",
+    }
+    body = {"input_ids": PROMPT, "sampling_params": params} | {name: True for name, value in asked.items() if value}
+    reply = http.post(route, json=body).raise_for_status().json()
+    meta = reply.get("choices", [reply])[0]["meta_info"]
+    output = [entry[1] for entry in meta["output_token_logprobs"]]
+    for i, logits in enumerate(reference.logits(PROMPT, output)):
+        likeliest, ids = logits.softmax(-1).topk(top_k)
+        whole, within = (int((x.cumsum(0) - x < 0.2).sum()) for x in (likeliest, likeliest / likeliest.sum()))
+        kept = ids[: within if min_p else whole].tolist()
+        assert within < whole and sorted(meta["output_token_sampling_mask"][i]) == sorted(kept)
+        expected = logits[output[i]] - logits[kept].logsumexp(0)
+        assert meta["output_token_sampling_logprobs"][i] == pytest.approx(float(expected), abs=1e-4)
+
+
 def test_nucleus_logprobs_include_penalties_and_biases(http, reference):
     custom = {"return_top_p_token_ids": True, "return_top_p_log_probs": True}
     bias = {"40": 4.0, "41": 4.0}

@@ -39,6 +39,10 @@ def check_top_k_top_p(device, vocab):
         (1.0, 0, 0.0),
         (1.0, 7, 0.5),
         (1.0, 9, 0.9),
+        # These are shares of the whole distribution. Top-k keeps fewer tokens in the first, and top-p in the others.
+        (1.3, 20, -0.8),
+        (0.6, 50, -0.7),
+        (1.0, 0, -0.5),
     ]
     temperature, top_k, top_p = (torch.tensor(column, device=device) for column in zip(*settings, strict=True))
     logits = torch.randn(len(settings), vocab, device=device).mul(3).bfloat16()

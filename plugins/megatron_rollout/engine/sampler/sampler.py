@@ -76,7 +76,10 @@ def signed_seed(seed: int) -> int:
 
 
 class _Parameters(NamedTuple):
-    """One request's entries in the device tables. `draw` counts the tokens that it has."""
+    """One request's entries in the device tables. `draw` counts the tokens that it has.
+
+    A negative `top_p` stands for that share of the whole distribution, so that other requests upload no further column.
+    """
 
     top_k: int
     greedy: bool
@@ -162,7 +165,7 @@ class RequestSampler:
         """Set the sampling parameters of `slot` for a sample that has already generated `drawn` tokens."""
         self._new[slot] = own = _Parameters(
             temperature=1.0 if params.greedy else params.temperature,
-            top_p=params.top_p,
+            top_p=-params.top_p if params.top_p_first and params.top_p < 1 else params.top_p,
             top_k=0 if params.top_k <= 0 or params.top_k >= self.vocab_size else params.top_k,
             greedy=params.greedy or params.top_k == 1 or params.top_p == 0,
             seed=signed_seed(seed),
@@ -434,12 +437,15 @@ def _pick(rows: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
 
 
 def apply_top_k_top_p(logits: torch.Tensor, top_k: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
-    """Return logits [n, vocabulary] with -inf outside each row's top-k (0 is off) and, within it, its top-p nucleus."""
+    """Return logits [n, vocabulary] with -inf outside each row's top-k (0 is off) and, within it, its top-p nucleus.
+
+    A negative top-p is a share of the whole distribution, and a positive one a share of the top-k.
+    """
     ordered, order = logits.sort(dim=-1, descending=True, stable=True)
     rank = torch.arange(logits.shape[-1], device=logits.device)
     outside = (top_k[:, None] > 0) & (rank >= top_k[:, None])
-    before = ordered.masked_fill(outside, -torch.inf).softmax(-1)
+    before = ordered.masked_fill(outside & (top_p[:, None] >= 0), -torch.inf).softmax(-1)
     before = before.cumsum(-1) - before
-    outside |= (before >= top_p[:, None]) & (top_p[:, None] < 1)
+    outside |= (before >= top_p[:, None].abs()) & (top_p[:, None] < 1)
     outside[:, 0] = False
     return torch.full_like(logits, -torch.inf).scatter_(-1, order, ordered.masked_fill(outside, -torch.inf))

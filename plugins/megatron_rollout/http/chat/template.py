@@ -17,6 +17,7 @@ from pydantic import AliasChoices, Field, model_validator
 
 from megatron_rollout.http.chat.history import TEMPLATE_ERRORS, Messages, Traits, adapt_history, probe_template
 from megatron_rollout.http.chat.layouts import taught_layouts
+from megatron_rollout.http.chat.sglang_rules import text_parts, with_joined_parts
 from megatron_rollout.http.chat.tool_arguments import escape_surrogates
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import chat_images, is_image_part
@@ -67,10 +68,11 @@ async def render_chat(
     *,
     tags: ReasoningTags = THINK,
     parser: str = "auto",
+    as_sglang: bool = False,
 ) -> str:
     """Render the messages with `template` or the tokenizer's own. Raises RequestError 400 if that fails.
 
-    `tags` and `parser` say how the model writes reasoning and calls.
+    `tags` and `parser` say how the model writes reasoning and calls. `as_sglang` joins text parts as SGLang does.
     """
     if not body.messages:
         raise bad_field("messages", "is required")
@@ -83,8 +85,11 @@ async def render_chat(
     own = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
     if reserved := sorted(own & body.chat_template_kwargs.keys()):
         raise bad_field("chat_template_kwargs", f"{', '.join(reserved)} may not be set")
+    given = with_joined_parts(body.messages, tokenizer, template) if as_sglang else body.messages
     try:
-        plain = [_template_message(message, f"messages.{position}") for position, message in enumerate(body.messages)]
+        plain = [
+            _template_message(message, f"messages.{position}", as_sglang) for position, message in enumerate(given)
+        ]
     except ValueError as error:
         raise RequestError(400, str(error), str(error).partition(":")[0]) from None
     if "developer" not in source:  # OpenAI's clients send this role in place of "system".
@@ -119,7 +124,7 @@ async def render_chat(
         return prompt
 
     try:
-        long = sum(len(message["content"]) for message in plain) > LONG_TEXT
+        long = sum(len(str(message["content"])) for message in plain) > LONG_TEXT
         return escape_surrogates(await asyncio.to_thread(render) if long else render())
     except TEMPLATE_ERRORS as error:
         raise bad_field("messages", f"the chat template rejected them: {error}") from error
@@ -175,11 +180,11 @@ def _check_all_shown(messages: Messages, prompt: str, apply: Callable[[Messages]
                 raise bad_field(f"messages.{position}", f"{problem}; use another role, or see --chat-template")
 
 
-def _template_message(message: dict[str, Any], where: str) -> dict[str, Any]:
-    """Like `plain_message`, but content with images stays a list of parts, and each call keeps its text as `written`."""
+def _template_message(message: dict[str, Any], where: str, keep_parts: bool) -> dict[str, Any]:
+    """Like `plain_message`, but each call keeps its text as `written`, and with images or `keep_parts` a list stays one."""
     if isinstance(message.get("reasoning"), str) and message.get("reasoning_content") is None:  # This is vLLM's name.
         message = message | {"reasoning_content": message["reasoning"]}
-    if chat_images([message]):
+    if chat_images([message]) or (keep_parts and text_parts(message)):
         parts = [
             {"type": "image"}
             if is_image_part(part)
@@ -195,6 +200,15 @@ def _template_message(message: dict[str, Any], where: str) -> dict[str, Any]:
         # Some templates print this object, so it has the model's order, and nothing that a client has added.
         call["function"] = {key: call["function"].get(key) for key in ("name", "arguments")}
     return plain
+
+
+def continued_text(message: dict[str, Any], where: str) -> str:
+    """Return the text of the message that a chat continues. Raises RequestError 400 if it has anything else."""
+    try:
+        texts = text_parts(message)
+        return escape_surrogates(" ".join(texts) if texts else plain_message(message, where)["content"])
+    except ValueError as error:
+        raise RequestError(400, str(error), str(error).partition(":")[0]) from None
 
 
 def plain_message(message: dict[str, Any], where: str) -> dict[str, Any]:
