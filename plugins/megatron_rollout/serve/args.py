@@ -31,6 +31,7 @@ from megatron_rollout.model.exact.coverage import SLICES, exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.serve import attention_dp
+from megatron_rollout.serve.costly_flags import flag_costs
 from megatron_rollout.serve.ignored_flags import DIFFERENCES, HARMLESS, OTHER_NAMES
 from megatron_rollout.serve.memory import can_shard, describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.rank_process import START_S
@@ -270,11 +271,16 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
     precision = EngineConfig(fp8_weights=args.rollout_fp8_weights, true_on_policy=args.true_on_policy)
     architecture = with_fp8(architecture, args.model_path, precision)
     spec = attention_dp.fitting_spec(vars(args).get("attention_dp", 1), functools.partial(_spec, args, architecture))
+    default_requests = 0
     if device.on_gpu():
         architecture = architecture.with_attention_dp(spec.attention_dp)
+        unchunked = replace(spec.engine, max_tokens=None)
+        default_requests = default_max_requests(architecture, unchunked, tp=spec.attention_tp, pp=spec.pp)
         print(describe(architecture, spec.engine, spec.attention_tp, spec.pp), file=sys.stderr)
         budget = (args.mem_fraction_static or _SGLANG_FRACTION) * device.total_memory()
         _warn_if_slower(args, spec, with_draft_layer(architecture, spec.engine), budget)
+    if (costs := "; ".join(flag_costs(args, spec.engine, default_requests, WATCHDOG_S))) and args.node_rank == 0:
+        logger.warning("These flags cost time: %s. Remove those that a script has only for SGLang's sake.", costs)
     return spec
 
 

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import re
 
 import pytest
 from megatron_ranks import build_rank
@@ -82,6 +83,29 @@ def test_a_slow_layout_is_named_with_a_better_one(spec_on_h200, caplog, config, 
     assert ("slower than SGLang" in caplog.text) == bool(said)
     for words in said:
         assert words in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("flags", "named"),
+    [
+        ("--enable-memory-saver --cuda-graph-backend-prefill disabled --disable-piecewise-cuda-graph", []),
+        ("--watchdog-timeout 60 --max-running-requests 2048 --chunked-prefill-size -1", []),
+        (f"--tp 2 {NODES} 2 --node-rank 1 --disable-cuda-graph", []),
+        ("--disable-cuda-graph --disable-overlap-schedule", ["--disable-cuda-graph", "--disable-overlap-schedule"]),
+        ("--cuda-graph-backend-decode disabled", ["--cuda-graph-backend-decode"]),
+        (
+            "--disable-prefill-cuda-graph --disable-radix-cache",
+            ["--disable-prefill-cuda-graph", "--disable-radix-cache"],
+        ),
+        ("--enable-deterministic-inference", ["--enable-deterministic-inference"]),
+        ("--max-running-requests 64 --chunked-prefill-size 512", ["--max-running-requests", "--chunked-prefill-size"]),
+        ("--watchdog-timeout 3600", ["--watchdog-timeout"]),
+    ],
+)
+def test_flags_that_cost_time_are_named_in_one_warning(spec_on_h200, caplog, flags, named):
+    spec_on_h200(QWEN, flags)
+    said = [re.findall(r"--[a-z-]+", line) for line in caplog.messages if line.startswith("These flags cost time")]
+    assert said == [named] * bool(named)
 
 
 @pytest.mark.parametrize(
