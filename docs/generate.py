@@ -1,9 +1,10 @@
-"""Regenerate the tables of options, rejected options, patches, metrics and runs on a GPU: `python docs/generate.py`."""
+"""Regenerate the reference's tables and that of runs on a GPU: `python docs/generate.py`."""
 
 from __future__ import annotations
 
 import argparse
 import ast
+import runpy
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -66,6 +67,14 @@ def metrics() -> Iterator[str]:
     yield "\n| Series | Type | Description |\n| --- | --- | --- |"
     for kind, name, description, labels in sorted(all_series(), key=lambda series: series[1]):
         yield _row(f"`{name}{{{', '.join(labels)}}}`" if labels else f"`{name}`", kind.capitalize(), f"{description}.")
+
+
+def sglang_differences() -> Iterator[str]:
+    """Yield the lines of the tables of differences between SGLang's replies and ours."""
+    listed = runpy.run_path(str(DOCS.parent / "tests/hosts/support/api_differences.py"))["OF_SERVER"]
+    for title, entries in listed.items():
+        yield f"\n## {title}\n\n| Request | SGLang | This server | Reason |\n| --- | --- | --- | --- |"
+        yield from (_row(one.case, one.sglang, one.ours, one.reason) for one in entries)
 
 
 def inventory() -> dict[Path, list[tuple[str, str, str]]]:
@@ -186,7 +195,7 @@ def _row(*cells: str) -> str:
 
 def pages() -> dict[Path, str]:
     """Return the up-to-date text of each generated page."""
-    tables = options, rejected_options, patches, metrics
+    tables = options, rejected_options, patches, metrics, sglang_differences
     generated = {DOCS / f"reference/{lines.__name__}.md": lines() for lines in tables}
     generated[DOCS / "compatibility.md"] = gpu_runs()
     return {

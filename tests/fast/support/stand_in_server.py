@@ -38,9 +38,10 @@ class StandIn:
     def answer(self, prompt, sampling):
         """Return [logprob, token, None] for each token of an answer, which ends with END unless that is ignored."""
         entries, token = [], prompt[-1]
+        bias = np.array([sampling.get("logit_bias", {}).get(str(one), 0) for one in range(VOCABULARY)])
         while len(entries) < sampling["max_new_tokens"]:
-            logprobs = self.logprobs(token, sampling.get("temperature", 1.0))
-            token = int(np.argmax(logprobs + self._rng.gumbel(size=VOCABULARY)))
+            logprobs = self.logprobs(token, sampling.get("temperature") or 1.0)
+            token = int(np.argmax(logprobs + bias + self._rng.gumbel(size=VOCABULARY)))
             entries.append([logprobs[token], token, None])
             if token == END and not sampling.get("ignore_eos"):
                 break
@@ -77,7 +78,7 @@ class StandIn:
         if request.path != "/generate":
             return web.json_response({"version": "0.1", "vocab_size": VOCABULARY, "api_key": "SECRET"})
         prompt, new = len(body["input_ids"]), body["sampling_params"]["max_new_tokens"]
-        if prompt >= self.context - 6 or prompt + new > self.context:
+        if prompt >= self.context - 6 or not 0 <= new <= self.context - prompt:
             return web.json_response({"error": {"message": "It exceeds the context."}}, status=400)
         call["meta"] = meta = self._generate(body)
         await asyncio.sleep(self._token_s * len(meta["output_token_logprobs"]))

@@ -105,7 +105,7 @@ class Servers:
     async def answer(self, request):
         path, is_server = request.url.path, str(request.url).startswith(tuple(f"{url}/" for url in self.URLS))
         if path == "/generate":
-            if self._is_too_long(body := json.loads(request.content)):
+            if self._does_not_fit(body := json.loads(request.content)):
                 return httpx.Response(400, json={"error": {"message": "It exceeds the context."}})
             return httpx.Response(200, json=await self._generate(body))
         self._abort_calls += path == "/abort_request"
@@ -119,11 +119,11 @@ class Servers:
         body = (of_server if is_server else of_router).get(path)
         return httpx.Response(404) if body is None else httpx.Response(200, json=body)
 
-    def _is_too_long(self, body):
+    def _does_not_fit(self, body):
         prompt, new = len(body["input_ids"]), body["sampling_params"]["max_new_tokens"]
         if self.backend == "sglang":
-            return prompt >= self.context - 6 or prompt + new > self.context
-        return prompt > self.context
+            return prompt >= self.context - 6 or not 0 <= new <= self.context - prompt
+        return prompt > self.context or new < 0
 
     async def _generate(self, body):
         ids, params, calls = bytes(body["input_ids"]), body["sampling_params"], self._abort_calls
