@@ -23,7 +23,6 @@ import argparse
 import asyncio
 import json
 import shlex
-import socket
 import subprocess
 import sys
 import tempfile
@@ -39,7 +38,7 @@ from rollout_workloads import WARMUPS, WORKLOADS, Answer, measure
 from step_runner import write_record
 
 from trainer_hooks.compare.client import Client
-from trainer_hooks.compare.servers import Process
+from trainer_hooks.compare.servers import Process, free_ports
 
 Figures = dict[str, Any]
 _RESULTS = Path(__file__).parent / "results/rollouts-h200.json"
@@ -101,8 +100,7 @@ async def run_server(
 
     `measured` gets the figures so far after each workload.
     """
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
     flags = ["--model-path", str(model), "--host", "127.0.0.1", "--port", str(port)]
     flags += ["--mem-fraction-static", str(plan.memory), *["--enable-return-routed-experts"] * plan.routing]
     flags += plan.sglang_flags.split() if label == "sglang" else []

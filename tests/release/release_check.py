@@ -85,6 +85,7 @@ class Release:
             "OMP_NUM_THREADS": "1",
             "PYTHONDONTWRITEBYTECODE": "",
             "RAY_ENABLE_AUTO_CONNECT": "0",
+            "SGLANG_HOST_IP": "127.0.0.1",  # Otherwise SGLang looks for its address through a public one.
         }
         self._build = functools.cache(self._build_environment)
 

@@ -87,7 +87,7 @@ def _benchmarks(*commands: str) -> str:
 
 
 _SLIME = '--host-root "$SLIME_ROOT" --host-python "$ENVS/slime/bin/python"'
-_SGLANG = '--sglang-python "$ENVS/slime/bin/python"'
+_SGLANG = '--sglang-python "env SGLANG_USE_CPU_ENGINE=1 TORCHDYNAMO_DISABLE=1 $ENVS/slime/bin/python"'
 _CHAOS = f'{_RUN} python -m trainer_hooks.chaos --seed "$SEED" --keep "$OUT"'
 _TO_FILE = '--output "$OUT/result.json"'
 _SMALL_LOG = "--rollouts 20 --samples 256 --cells 4"
