@@ -40,6 +40,7 @@ COVERS = {
     "runs": "Whole runs of the built-in trainer, and weight updates",
     "training": "The built-in trainer's gradients with packing, TP, PP and CP",
     "failures": "Heals, failed weight updates and warm spares of servers",
+    "async-save": "An asynchronous save in slime with `--optimizer-cpu-offload`, while training goes on",
     "lora-offloaded-resume": "The resume of a LoRA run in Miles with `--optimizer-cpu-offload`",
     "ppo": "PPO, and the all-reduce across cells with a killed, stopped or slow cell",
 }

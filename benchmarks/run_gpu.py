@@ -1,13 +1,14 @@
 """Run the GPU tests and benchmarks one after the other, the most important first.
 
     python benchmarks/run_gpu.py [--sglang-python COMMAND] [--sglang-setup COMMAND] [--newest-python COMMAND]
-                                 [--miles-python COMMAND] [--output runs/gpu] [--budget SECONDS] [--only NAME ...]
-                                 [--again NAME ...] [--quick]
+                                 [--slime-python COMMAND] [--miles-python COMMAND] [--output runs/gpu]
+                                 [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
 STEPS is the list of everything that needs a GPU. It begins with Qwen3-4B beside SGLang, which gives the README's figures.
 The comparisons run only with --sglang-python. Each writes its own model's weights into the temporary directory when its turn
 comes, and prints and stores each ratio as soon as it has it. The tests of torch's new NCCL backend run only with
---newest-python, and those in Miles with --miles-python. The engine's tests need the extras `gpu` and `fla`.
+--newest-python, and those in a framework with --slime-python or --miles-python.
+The engine's tests need the extras `gpu` and `fla`.
 
 Each step has its own time limit, log and output folder, and a failure does not stop the others. Before a step is stopped
 at its limit, the stacks of all its processes are written to stacks.txt in that folder. A second run skips
@@ -52,7 +53,7 @@ class Step:
 
     Attributes:
         command: The arguments of `python`, or a command that starts with `env`. {out} expands to the step's output
-            folder, and {sglang}, {newest} and {miles} to --sglang-python, --newest-python and --miles-python.
+            folder, and {sglang} to --sglang-python, as do {newest}, {slime} and {miles} to theirs.
         limit_s: The time limit of this step.
         quick: The command to use with --quick, or "" to skip the step then.
     """
@@ -237,6 +238,7 @@ STEPS = (
     Step("generation-mixed", f"{_GENERATION} 0.5b:256:1024:64-1024:512", 300, ""),
     Step("recovery", "benchmarks/bench_recovery.py", 420, "benchmarks/bench_recovery.py --quick"),
     Step("failures", _tests("heal refit_failures spares_gpu"), 600),
+    Step("async-save", "env {slime} tests/hosts/support/on_gpu_async_save.py {out}", 600, ""),
     Step("lora-offloaded-resume", "env {miles} tests/hosts/lora/on_gpu_resume.py {out}", 600, ""),
     Step("ppo", _tests("training cells_nccl", "-k 'not gradient'"), 900),
 )
@@ -285,6 +287,7 @@ def main() -> int:
         "It is repeated until it has succeeded on this machine, so it must begin by removing a partial copy.",
     )
     parser.add_argument("--newest-python", metavar="COMMAND", help="a Python with a plain install of the plugin")
+    parser.add_argument("--slime-python", metavar="COMMAND", help="the Python of slime's image")
     parser.add_argument("--miles-python", metavar="COMMAND", help="the Python of Miles v0.1.0's image")
     parser.add_argument("--budget", type=float, default=float("inf"), help="total time limit in seconds")
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME", help=", ".join(names))
@@ -304,7 +307,7 @@ def _run_steps(args: argparse.Namespace) -> int:
     here = {"commit": commit(), "machine": _machine()}
     end = time.monotonic() + args.budget
     asked: dict[str, dict[str, Any]] = {}
-    pythons = {"sglang": args.sglang_python, "newest": args.newest_python, "miles": args.miles_python}
+    pythons = {name: vars(args)[f"{name}_python"] for name in ("sglang", "newest", "slime", "miles")}
     setup = shlex.quote(_once(args.sglang_setup))
     for step in STEPS:
         command = step.quick if args.quick and step.quick is not None else step.command

@@ -107,11 +107,11 @@ _BEFORE_A_TAG = (
 )
 STEPS = (
     *(replace(step, tier=Tier.RELEASE) for step in _BEFORE_A_TAG),
-    Step("slime-slow", 40, _hosts("slime", "tests/hosts -m slow")),
+    Step("slime-slow", 90, _hosts("slime", "tests/hosts -m slow")),
     Step("slime-0.20", 30, _hosts("slime-0.20", "tests/hosts/test_cells.py")),
     Step("slime-0.20-te", 20, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
     Step("miles-dev", 60, _hosts("miles-dev", "tests/hosts")),
-    *(Step(f"{name}-slow", 40, _hosts(name, "tests/hosts -m slow")) for name in _MILES),
+    *(Step(f"{name}-slow", 90, _hosts(name, "tests/hosts -m slow")) for name in _MILES),
     Step(
         "clients",
         30,

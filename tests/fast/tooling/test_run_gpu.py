@@ -76,7 +76,7 @@ def test_qwen3_4b_comes_first_and_a_step_that_runs_out_of_time_stops_no_other(tm
 
     monkeypatch.setattr(run_gpu, "run", run)
     monkeypatch.setattr(run_gpu, "_machine", dict)
-    options = ["--output", str(tmp_path), "--sglang-python", "S", "--newest-python", "N", "--miles-python", "M"]
+    options = ["--output", str(tmp_path), *(f"--{name}-python=P" for name in ("sglang", "newest", "slime", "miles"))]
     monkeypatch.setattr(sys, "argv", ["run_gpu.py", *options])
     assert run_gpu.main() == 1 and len(ran) == len(run_gpu.STEPS)
     assert "--model qwen3-4b " in ran[0] and ran[0].endswith("--workloads short agent")

@@ -10,6 +10,7 @@ from pathlib import Path
 from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracked, tracks_adapters
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.load_options import choices
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
 from trainer_hooks.frameworks.settings import Settings, option
@@ -138,8 +139,9 @@ def _checkpoint_problems(args: Namespace) -> Iterator[str]:
     try:
         saved = adapters.read_manifest(checkpoint)["layout"]
     except (OSError, ValueError) as error:
-        yield f"{checkpoint} cannot be loaded ({error}); restore it, or choose another with --ckpt-step"
+        yield f"{checkpoint} cannot be loaded ({error}); restore it, or use an earlier one. {choices(args.load)}"
         return
     own = adapters.layout_of(args, args.actor_num_nodes * args.actor_num_gpus_per_node // args.num_trainer_cells)
     if changed := [f"{name} {saved[name]}, not {own[name]}" for name in saved if saved[name] != own[name]]:
-        yield f"the adapter in {checkpoint} was trained with {'; '.join(changed)}; resume with the same"
+        trained = f"the adapter in {checkpoint} was trained with {'; '.join(changed)}"
+        yield f"{trained}; resume with the same. {choices(args.load)}"
