@@ -140,10 +140,15 @@ class RoutedExperts:
     def of_selected_keys(cls, blocks: int, architecture: Architecture, config: EngineConfig) -> RoutedExperts:
         """Return the table for indexer replay. It holds positions, and -1 where a token sees fewer keys than the top-k."""
         assert architecture.indexer is not None
-        shape = dict(
-            layers=architecture.num_layers, top_k=architecture.indexer.top_k, num_experts=config.max_sequence_length
+        return cls(
+            blocks,
+            config.block_size_tokens,
+            layers=architecture.num_layers,
+            top_k=architecture.indexer.top_k,
+            num_experts=config.max_sequence_length,
+            padded=True,
+            saved_as="selections",
         )
-        return cls(blocks, config.block_size_tokens, **shape, padded=True, saved_as="selections")
 
     def record(self, places: np.ndarray, experts: np.ndarray) -> None:
         """Store a step's `experts` [tokens, stored layers, k] under the tokens' `places` in the KV cache."""
