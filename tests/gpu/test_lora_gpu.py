@@ -1,5 +1,7 @@
 """Unmerged LoRA on a GPU: under CUDA graphs, in the MoE kernel, and at bfloat16's resolution."""
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 from engine_support import finish, generate, greedy, prompts
@@ -39,7 +41,7 @@ def test_graphs_use_the_current_adapter(make_rank, model, std):
         assert share == pytest.approx(1, abs=0.01)
 
 
-def test_the_fixed_prompts_tell_an_adapter_that_overflows_from_broken_weights(make_rank):
+def test_the_fixed_prompts_tell_an_adapter_that_overflows_from_broken_weights(make_rank, monkeypatch):
     rank = make_rank("small-cpu", max_requests=8, num_cuda_graphs=2, max_sequence_length=64)
 
     def fails():
@@ -53,3 +55,5 @@ def test_the_fixed_prompts_tell_an_adapter_that_overflows_from_broken_weights(ma
     assert not rank.fails_without_adapter() and fails()
     rank.model.decoder.final_layernorm.weight.data.fill_(float("nan"))
     assert rank.fails_without_adapter()
+    monkeypatch.setattr(rank.engine, "reference_scores", Mock(side_effect=torch.OutOfMemoryError))
+    assert not rank.fails_without_adapter(), "a lack of memory says nothing about the weights"

@@ -182,6 +182,8 @@ class RolloutRank(SGLangUpdates, PeerCopy):
     def _can_score(self, request: GenerationRequest) -> bool:
         try:
             self.engine.reference_scores(request)
+        except torch.OutOfMemoryError:  # This is no evidence against the weights.
+            return True
         except RuntimeError:
             return False
         return True

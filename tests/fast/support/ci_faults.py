@@ -34,7 +34,7 @@ _SCORE = """\
 """
 _SAMPLE = """\
         self._sample(step, hidden)
-        step.routing = self._recorded(self.forward.routing, len(batch.tokens))
+        step.routing = self._recorded(self.forward.routing, len(batch.tokens), self._routed_layers)
         step.selections = self._recorded(self.forward.selections, len(batch.tokens))
         step.done.record()
 """

@@ -122,7 +122,7 @@ WRONG_OUTPUTS = {
     "prompt logprobs": ("engine/runner.py", "hidden[start - cached : end - cached]", "hidden[: end - start].flip(0)"),
     "top logprobs": ("engine/sampler/sampler.py", "to_host(torch.cat(values))", "to_host(torch.cat(values) - 1)"),
     "nuclei": ("engine/sampler/draws.py", ".add_(within[:, None])", ""),
-    "routed experts": ("engine/runner.py", "record = record[:tokens]", "record = record[:tokens].flip(0)"),
+    "routed experts": ("engine/runner.py", ".index_select(1, layers)", ".index_select(1, layers).flip(0)"),
     "grammar": ("engine/grammar/constraints.py", "constraint.advance(tokens[row])", "pass"),
 }
 
