@@ -49,6 +49,8 @@ class Settings:
     gpus_to_grow = 0
     #: What the user has given for each role, as in `checkpoints/load_options.py`.
     load_options: dict[str, Any] | None = None
+    #: The command line's --save, where the dataset position goes even if the roles have their own.
+    position_directory = ""
     resumes_run = False
     samples_are_current = False
     server_awaits_weights = False

@@ -46,6 +46,13 @@ class Group:
         self._calls.append((self.role, rollout))
 
 
+@pytest.fixture(autouse=True)
+def position_of_rollout_4(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rollout").mkdir()
+    (tmp_path / "rollout/global_dataset_state_dict_4.pt").touch()
+
+
 def saves_after(monkeypatch, error, actor=(), critic=(), **options):
     calls = []
     stock = "slime.rollout.data_source.RolloutDataSource"
@@ -84,6 +91,7 @@ def test_only_the_loss_of_the_manager_or_the_servers_leads_to_a_save(monkeypatch
         (dict(actor={"trained": None}, num_critic_only_steps=5), [("critic", 4)], ""),
         (dict(actor={"trained": None}, critic={"trained": None}), [], ""),
         (dict(save=None), [], ""),
+        (dict(actor={"trained": 5}, critic={"trained": 5}), [], "the dataset position of rollout 5 is missing"),
         (dict(critic={"is_finite": False}, actor={"pending": 4}), [], "the critic's weights are not finite"),
         (dict(critic={"trained": 5}), [], "only partly trained"),
         (dict(actor={"is_within_rollout": True, "pending": 3}), [("actor", 3)], "only partly trained"),

@@ -5,7 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
+from trainer_hooks.frameworks.checkpoints.data_position import position_file, with_early_position
+from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
+
+STOCK = "slime.rollout.data_source.RolloutDataSourceWithBuffer"
 
 
 class Manager:
@@ -37,7 +40,7 @@ class AsyncManager(Manager):
         ({}, (1, 3, 4)),
         ({"num_rollout": None}, (1, 2, 3)),
         ({"save_trigger_sentinel": "save-now"}, range(5)),
-        ({"data_source_path": "slime.rollout.data_source.RolloutDataSourceWithBuffer"}, range(5)),
+        ({"data_source_path": STOCK}, range(5)),
         ({"data_source_path": "own.Source"}, (1, 3, 4)),
         ({"save": None}, ()),
     ],
@@ -52,3 +55,26 @@ def test_the_position_is_saved_before_the_model_and_excludes_later_rollouts(base
     for rollout in checkpoints:
         manager.data_source.save(rollout)
     assert manager.saved == expected
+
+
+def test_a_full_disk_ends_the_run_only_in_a_rollout_that_is_to_be_saved(tmp_path):
+    class Full(Manager):
+        def save(self, rollout_id):
+            position_file(tmp_path, rollout_id).touch()
+            raise OSError("No space left on device")
+
+    (tmp_path / "rollout").mkdir()
+    manager = with_early_position(Full)(save=tmp_path, data_source_path=STOCK)
+    manager._get_rollout_data(rollout_id=0)
+    assert not position_file(tmp_path, 0).exists()
+    with pytest.raises(OSError):
+        manager._get_rollout_data(rollout_id=1)
+
+
+def test_open_samples_of_rollouts_without_a_save_do_not_pile_up(tmp_path):
+    args = SimpleNamespace(save=str(tmp_path), train_backend="megatron", num_critic_only_steps=4)
+    source = SimpleNamespace(_options=args, unscheduled=set(range(9)) - {1})  # Checkpoint 1 is in a role's directory.
+    (tmp_path / "rollout").mkdir()
+    for rollout in range(9):
+        KeepsOpenSamples._write_and_prune(source, tmp_path / f"rollout/open_samples_{rollout}.pickle", {}, rollout)
+    assert sorted(path.stem[-1] for path in tmp_path.glob("rollout/*")) == list("1678")

@@ -147,3 +147,17 @@ def test_each_role_has_its_own_options(tmp_path):
     )
     given = given_load_options(words, SimpleNamespace(megatron_config_path=config))
     assert given == {"actor": common, "critic": {"load": "/c", "ckpt_step": 0}}
+
+
+def test_the_first_command_resumes_after_a_launch_without_its_options(tmp_path):
+    run = Experiment(tmp_path, "a")
+    first = "--no-load-optim --finetune --start-rollout-id 0"
+    assert [run.launch(1, options=options) for options in (first, "", first)] == [0, 1, 2]
+    assert not run.args.no_load_optim
+
+
+@pytest.mark.parametrize(("rank", "said"), [(0, "--no-load-optim applies to"), (8, "resumes without --no-load-optim")])
+def test_the_run_says_whether_it_leaves_out_the_optimizer(run, caplog, rank, said):
+    run.more["lora_rank"] = rank
+    run.launch(0, options="--no-load-optim")
+    assert said in caplog.text and run.args.no_load_optim == (rank == 0)

@@ -6,11 +6,13 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+import torch
 from train_groups import PATIENT, group_of
 
 from trainer_hooks.cells.supervision import writes
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
+from trainer_hooks.frameworks.checkpoints import record
 from trainer_hooks.frameworks.checkpoints.saves import Saver
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.log import read_events
@@ -66,3 +68,15 @@ def test_a_replacement_loads_no_checkpoint(awaits_heal, monkeypatch):
     model.load_checkpoint()
     actor.load_checkpoint()
     assert loads == ([] if awaits_heal else ["model", "reference"])
+
+
+def test_a_stage_with_other_layers_of_the_same_shapes_has_another_record_of_its_optimizer(monkeypatch):
+    monkeypatch.setattr(record, "dist", SimpleNamespace(get_rank=lambda: 1, get_world_size=lambda: 4))
+    monkeypatch.setattr(record, "_model_place", tuple)
+    moments = {"/exp_avg": torch.ones(2)}
+    part, checksum = record._optimizer_part(moments, [6, 7])
+    state = {"args": SimpleNamespace(trainer_cell_record={"optimizer": {part: checksum}})}
+    state["optimizer"] = {"exp_avg": torch.zeros(2)}
+    record._verify_optimizer(SimpleNamespace(load="saved"), state, list(moments), [8, 9])
+    with pytest.raises(record.CheckpointDamaged):
+        record._verify_optimizer(SimpleNamespace(load="saved"), state, list(moments), [6, 7])

@@ -9,9 +9,11 @@ small file, save it after every rollout. A custom one may write much more, and i
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
-from argparse import Namespace
+import logging
+from pathlib import Path
 from typing import Any
 
 from megatron_rollout.patches import patch, require
@@ -20,26 +22,37 @@ from trainer_hooks.frameworks.rollouts.staleness import flattened
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import PromptManager
 
+logger = logging.getLogger(__name__)
 
-def saves_every_position(args: Namespace) -> bool:
-    """Return whether a run that saves has the dataset position of every rollout."""
-    # With this option, Miles saves on request, after any rollout.
-    return has_stock_data_source(args) or bool(option(args, "save_trigger_sentinel"))
+
+def position_file(directory: str, rollout_id: int) -> Path:
+    """Return where the frameworks' own data sources save their position."""
+    return Path(directory, f"rollout/global_dataset_state_dict_{rollout_id}.pt")
 
 
 def _may_checkpoint(manager: PromptManager, rollout_id: int) -> bool:
-    """Return whether a checkpoint may be saved after this rollout."""
+    """Return whether the training script may save a checkpoint after this rollout."""
     args = manager.args
     done = rollout_id + 1
-    if not (args.save and args.rollout_global_dataset):
-        return False
-    if saves_every_position(args):
+    if option(args, "save_trigger_sentinel"):  # Miles then saves on request, after any rollout.
         return True
     if not args.save_interval:
         return False
     if done % args.save_interval == 0:
         return True
     return done % (args.num_rollout or manager.get_num_rollout_per_epoch()) == 0
+
+
+def _save_if_possible(manager: Any, rollout_id: int) -> None:
+    """Save a position that only a save before a restart would need. An error of the storage must not end the run."""
+    if isinstance(manager.data_source, KeepsOpenSamples):
+        manager.data_source.unscheduled.add(rollout_id)
+    try:
+        manager.data_source.save(rollout_id)
+    except (OSError, RuntimeError) as error:  # torch reports a failed write as a RuntimeError.
+        logger.warning("The dataset position of rollout %d was not saved, and the run goes on: %s", rollout_id, error)
+        with contextlib.suppress(OSError):
+            position_file(manager.args.save, rollout_id).unlink()
 
 
 def with_early_position(manager: Any) -> type:
@@ -52,13 +65,19 @@ def with_early_position(manager: Any) -> type:
         def _save_position(self, rollout_id: int, data: Any) -> None:
             if isinstance(self.data_source, KeepsOpenSamples):
                 self.data_source.release(flattened(data[0]))
-            if not _may_checkpoint(self, rollout_id):
+            if not (self.args.save and self.args.rollout_global_dataset):
+                return
+            is_scheduled = _may_checkpoint(self, rollout_id)
+            if not (is_scheduled or has_stock_data_source(self.args)):
                 return
             if not self._saves_once:  # The framework's own save of the same rollout then does nothing.
                 self._saves_once = True
                 once = functools.cache(self.data_source.save)
                 patch(self.data_source, "save", lambda rollout_id: once(rollout_id), reason="Keep the early position.")
-            self.data_source.save(rollout_id)
+            if is_scheduled:
+                self.data_source.save(rollout_id)
+            else:
+                _save_if_possible(self, rollout_id)
 
     # Ray may pickle these methods with a copy of their local class, for which `super()` would fail.
     class SyncManager(Saving):

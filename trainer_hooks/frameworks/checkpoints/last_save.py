@@ -6,9 +6,10 @@ import logging
 from typing import TYPE_CHECKING
 
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.checkpoints.data_position import saves_every_position
+from trainer_hooks.frameworks.checkpoints.data_position import position_file
+from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.restart import spares_trainers
-from trainer_hooks.frameworks.settings import option, roles_in
+from trainer_hooks.frameworks.settings import Settings, option, roles_in
 
 if TYPE_CHECKING:
     from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
@@ -60,8 +61,11 @@ def _save() -> None:
         return
     if not all(group.trained == rollout and not group.is_within_rollout for group in due):
         raise _CannotSave("a rollout is only partly trained")
-    if option(actor.args, "rollout_global_dataset") and not saves_every_position(actor.args):
-        raise _CannotSave("the position of a custom --data-source-path is saved only at --save-interval")
+    if option(actor.args, "rollout_global_dataset"):
+        if not has_stock_data_source(actor.args):
+            raise _CannotSave("the position of a custom --data-source-path is saved only at --save-interval")
+        if not position_file(Settings(actor.args).position_directory, rollout).exists():
+            raise _CannotSave(f"the dataset position of rollout {rollout} is missing")
     logger.warning("The trainer is alive, so it saves rollout %d before the restart.", rollout)
     for group in unsaved:
         group.saver.save(rollout, force_sync=True)

@@ -2,7 +2,7 @@
 
 A run is resumed by its first command, so these options usually describe its first start. The event log records them for
 each launch, and an option is new until the run has a checkpoint from a launch that had it. A rollback therefore holds
-through restarts before the next save, and does not repeat itself afterwards.
+through restarts before the next save, and does not repeat itself afterwards. The first launch's options are never new.
 """
 
 from __future__ import annotations
@@ -102,14 +102,17 @@ def wanted_rollout(
     for text in dict.fromkeys(_outgrown(args, role, history, rollout, new[role]) for role in roles):
         if text:
             logger.warning(text)
+    for name in sorted({name for role in roles for name in left_out(args, role, history, rollout)}):
+        logger.warning("%s applies to the checkpoint of rollout %d.", _flag(name), rollout)
     return rollout
 
 
 def left_out(args: argparse.Namespace, role: str, history: History, rollout: int) -> set[str]:
     """Return the --no-load-* options that apply to a role's checkpoint of `rollout`."""
-    earlier = history.load_options_behind(role, rollout) if rollout in history.accepted else {}
-    given = _given(args, role)
-    return {name for name in _PARTS if name in given and earlier is not None and name not in earlier}
+    if option(args, "lora_rank"):  # An adapter's state is loaded whole.
+        return set()
+    applying = _new_options(args, role, history, rollout) if rollout in history.accepted else _given(args, role)
+    return applying.keys() & set(_PARTS)
 
 
 def _given(args: argparse.Namespace, role: str) -> Mapping[str, Any]:
@@ -119,7 +122,10 @@ def _given(args: argparse.Namespace, role: str) -> Mapping[str, Any]:
 
 def _new_options(args: argparse.Namespace, role: str, history: History, latest: int) -> dict[str, Any]:
     earlier = history.load_options_behind(role, latest)
-    return {} if earlier is None else {name: x for name, x in _given(args, role).items() if earlier.get(name) != x}
+    if earlier is None:
+        return {}
+    first = history.load_options_behind(role, -1) or {}  # A scheduler may requeue the first command at any time.
+    return {name: x for name, x in _given(args, role).items() if x not in (earlier.get(name), first.get(name))}
 
 
 def _check_start(new: Mapping[str, Any], rollout: int) -> None:
@@ -150,13 +156,15 @@ def _outgrown(args: argparse.Namespace, role: str, history: History, rollout: in
     given = _given(args, role)
     if rollout not in history.accepted:  # The run is where it began.
         return ""
-    applied = new.keys() | left_out(args, role, history, rollout) | {"load"}
+    applied = (new.keys() - set(_PARTS)) | left_out(args, role, history, rollout) | {"load"}
     flags = [_flag(name) + f" {value}" * (name in _NUMBERS) for name, value in given.items() if name not in applied]
     if "load" in new and tracked(new["load"]) is None and not is_same_directory(new["load"], option(args, "save")):
         flags.append(f"--load {new['load']}")
     if not flags:
         return ""
-    if history.load_options_behind(role, rollout) is None:
+    if option(args, "lora_rank") and given.keys() & set(_PARTS):
+        reason = "it loads its adapter's checkpoint whole"
+    elif history.load_options_behind(role, rollout) is None:
         reason = "an earlier release has saved its checkpoint, and has not logged its own options"
     else:
         reason = "it has trained and saved since the start that they describe"

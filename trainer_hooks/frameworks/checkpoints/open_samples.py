@@ -74,6 +74,8 @@ class KeepsOpenSamples:
         self.passed_groups: dict[int, list[Any]] = {}
         #: What a server has said about its context and its cache.
         self.server_limits: dict[str, Any] = {}
+        #: The rollouts that this process has saved only in case the cells save before a restart.
+        self.unscheduled: set[int] = set()
         self._writer: threading.Thread | None = None
         self._lock = threading.RLock()  # A fully asynchronous rollout draws in its own thread.
         self._base: Any = super()
@@ -128,10 +130,12 @@ class KeepsOpenSamples:
         """Also delete the files whose checkpoints are gone. The trainer may yet save the two previous rollouts."""
         args = self._options
         with optional_file(path):
-            for old in path.parent.glob("open_samples_*.pickle") if any(Path(args.save).glob("iter_*")) else ():
+            has_checkpoints = any(Path(args.save).glob("iter_*"))  # The roles may have their own directories.
+            for old in path.parent.glob("open_samples_*.pickle"):
                 number = int(old.stem.rpartition("_")[2])
                 checkpoint = path_of(args.save, number + (args.train_backend == "fsdp"))  # FSDP counts from 1.
-                if args.num_critic_only_steps <= number < rollout_id - 2 and not checkpoint.exists():
+                may_go = number in self.unscheduled or (has_checkpoints and number >= args.num_critic_only_steps)
+                if may_go and number < rollout_id - 2 and not checkpoint.exists():
                     old.unlink()
             _write(path, state)
 

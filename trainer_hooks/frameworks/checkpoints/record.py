@@ -49,6 +49,8 @@ class CheckpointRecord:
     def __init__(self) -> None:
         self._loaded: _Record | None = None
         self._position = 0
+        #: The layers of the model that is being saved or loaded.
+        self._layers: list[object] = []
 
     def install(self, model: ModuleType) -> None:
         """Patch the framework's `model` module, which loads and saves the trained model."""
@@ -63,6 +65,7 @@ class CheckpointRecord:
             **options: object,
         ) -> None:
             """Record what a checkpoint holds."""
+            self._layers = _layers_of(chunks)
             parts = [(0, 0)] * dist.get_world_size()
             dist.all_gather_object(parts, _own_part(chunks))
             model.get_args().trainer_cell_record = _Record(
@@ -78,7 +81,7 @@ class CheckpointRecord:
             """Record what a checkpoint holds of the optimizer."""
             if (record := getattr(sharded_state_dict.get("args"), "trainer_cell_record", None)) is not None:
                 parts = [(0, 0)] * dist.get_world_size()
-                dist.all_gather_object(parts, _optimizer_part(_optimizer_shards(sharded_state_dict)))
+                dist.all_gather_object(parts, _optimizer_part(_optimizer_shards(sharded_state_dict), self._layers))
                 record["optimizer"] = dict(parts)
             return original(sharded_state_dict, *arguments, **options)
 
@@ -90,7 +93,7 @@ class CheckpointRecord:
             paths = list(_optimizer_shards(sharded_state_dict))
             state = original(sharded_state_dict, *arguments, **options)
             if paths:
-                _verify_optimizer(model.get_args(), state, paths)
+                _verify_optimizer(model.get_args(), state, paths, self._layers)
             return state
 
         @wrapper_of("megatron.training.checkpointing", "check_checkpoint_args")
@@ -105,6 +108,7 @@ class CheckpointRecord:
         ) -> object:
             """Compare what was loaded with what was saved."""
             self._loaded = None
+            self._layers = _layers_of(chunks)
             found = original(chunks, optimizer, scheduler, **options)
             self._verify(model.get_args(), chunks, getattr(scheduler, "num_steps", 0))
             return found
@@ -141,21 +145,27 @@ def _optimizer_shards(state: Mapping[str, Any]) -> dict[str, Tensor]:
     return {path: shard.data for path, shard in shards_of(state.get("optimizer")) if is_main_replica(shard.replica_id)}
 
 
-def _optimizer_part(tensors: Mapping[str, Tensor]) -> tuple[int, int]:
+def _optimizer_part(tensors: Mapping[str, Tensor], layers: Sequence[object]) -> tuple[int, int]:
     """Return a number that identifies this rank's part of the optimizer, and a checksum of that part."""
     paths = sorted(tensors)
     shapes = [(path, tensors[path].shape, tensors[path].dtype) for path in paths]
-    place = dist.get_rank(), dist.get_world_size(), _model_place()
+    place = dist.get_rank(), dist.get_world_size(), _model_place(), layers
     return zlib.crc32(repr((place, shapes)).encode()), fingerprint(tensors[path] for path in paths)
 
 
-def _verify_optimizer(args: Namespace, state: Mapping[str, Any], paths: Collection[str]) -> None:
+def _verify_optimizer(
+    args: Namespace, state: Mapping[str, Any], paths: Collection[str], layers: Sequence[object]
+) -> None:
     saved = getattr(state.get("args"), "trainer_cell_record", {}).get("optimizer")
     if saved:
         loaded = dict(named_tensors(state.get("optimizer")))
-        part, checksum = _optimizer_part({path: loaded[path] for path in paths if path in loaded})
+        part, checksum = _optimizer_part({path: loaded[path] for path in paths if path in loaded}, layers)
         if saved.get(part, checksum) != checksum:  # Another layout has other parts.
             raise _damage("other moments or master weights", args)
+
+
+def _layers_of(chunks: Sequence[Module]) -> list[object]:
+    return [getattr(module, "layer_number", None) for chunk in chunks for module in chunk.modules()]
 
 
 def _model_place() -> tuple[tuple[int, int], ...]:
@@ -169,7 +179,7 @@ def _model_place() -> tuple[tuple[int, int], ...]:
 
 def _own_part(chunks: Sequence[Module]) -> tuple[int, int]:
     """Return a number that identifies this rank's part of the model, and a checksum of that part."""
-    layers = [getattr(module, "layer_number", None) for chunk in chunks for module in chunk.modules()]
+    layers = _layers_of(chunks)
     named = [pair for chunk in chunks for pair in chunk.named_parameters()]
     named += [pair for chunk in chunks for pair in chunk.named_buffers() if pair[0].endswith("expert_bias")]
     weights = [(name, weight) for name, weight in named if _is_saved_exactly(weight)]

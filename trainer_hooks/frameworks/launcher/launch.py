@@ -222,6 +222,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     # Ray's actors may start elsewhere, so they need an absolute path.
     Settings(args).dashboard_samples_dir = os.path.abspath(f"{args.output_dir}/samples")
     Settings(args).load_options = dict(given_load_options(sys.argv[1:], args))
+    Settings(args).position_directory = option(args, "save") or ""
     _cell_runs.append(copy.copy(args))
     try:
         with needed_directory("--output-dir", args.output_dir):
