@@ -7,6 +7,7 @@ Weights are transferred through a shared directory and `/update_weights_from_dis
 from __future__ import annotations
 
 import base64
+import contextlib
 import os
 import time
 from collections.abc import Callable, Mapping
@@ -45,7 +46,8 @@ class ExternalEngine:
     def __init__(self, url: str, token: str | None = None) -> None:
         self.url = url if "://" in url else f"http://{url}"
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        limits = httpx.Limits(max_connections=None)
+        # SGLang closes an idle connection after 5 s, and a request that reused it at that moment would count as its death.
+        limits = httpx.Limits(max_connections=None, max_keepalive_connections=0)
         self._client = httpx.Client(base_url=self.url, headers=headers, trust_env=False, limits=limits)
         self._samples = ThreadPoolExecutor(_MAX_CONCURRENT_REQUESTS)
         self._outbox: SimpleQueue[Item] = SimpleQueue()
@@ -54,6 +56,9 @@ class ExternalEngine:
         self._generating: set[str] = set()
         self._heard = time.monotonic()
         self._wants_experts = False
+        #: The seconds that the server's own watchdog allows one step, or 0 if it has not said so.
+        self._step_s = 0.0
+        self._failing_since: float | None = None
 
     # -- lifecycle -----------------------------------------------------------------------------------------------------
 
@@ -75,6 +80,7 @@ class ExternalEngine:
             try:
                 answer = self._client.get("/health_generate", timeout=_HEALTH_S)
                 if answer.status_code == 200:
+                    self._read_step_limit()
                     return
                 found = f"{answer.status_code}: {answer.text[:200]}"
             except httpx.TransportError as error:
@@ -82,6 +88,10 @@ class ExternalEngine:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"the SGLang server at {self.url} did not answer within {timeout_s:g} s: {found}")
             time.sleep(0.5)
+
+    def _read_step_limit(self) -> None:
+        with contextlib.suppress(httpx.HTTPError, ValueError):
+            self._step_s = float(self._client.get("/get_server_info").json().get("watchdog_timeout") or 0.0)
 
     def beat(self) -> tuple[int, str, str]:
         """Return a heartbeat that counts finished samples. `collect` detects a dead server."""
@@ -114,20 +124,27 @@ class ExternalEngine:
         self._outbox.put(item)
 
     def _failed(self, cause: Exception) -> CellFailed:
-        return CellFailed(f"the SGLang server at {self.url}: {type(cause).__name__}: {cause}")
+        reason = str(cause).partition("\n")[0]
+        return CellFailed(f"the SGLang server at {self.url}: {type(cause).__name__}: {reason}")
 
     def collect(self, max_wait_s: float = 5.0) -> list[Item]:
         """Return the results since the last call. A server that hangs is reported as failed."""
         items = take_all(self._outbox, max_wait_s)
-        if items or not self._generating:
-            self._heard = time.monotonic()
-        elif time.monotonic() - self._heard > _QUIET_S:
+        if not items and self._generating:
+            if time.monotonic() - self._heard <= min(_QUIET_S, self._step_s or _QUIET_S):
+                return []
             try:
                 self._client.get("/health_generate", timeout=_HEALTH_S).raise_for_status()
             except httpx.HTTPError as cause:
-                return [self._failed(cause)]
-            self._heard = time.monotonic()
+                return [] if self._may_be_in_a_step(cause) else [self._failed(cause)]
+        self._heard = time.monotonic()
+        self._failing_since = None
         return items
+
+    def _may_be_in_a_step(self, failed_check: httpx.HTTPError) -> bool:
+        """SGLang answers its health check with an error after 20 s, but a step that compiles kernels takes longer."""
+        self._failing_since = self._failing_since or time.monotonic()
+        return isinstance(failed_check, httpx.HTTPStatusError) and time.monotonic() - self._failing_since < self._step_s
 
     def abort(self, request_ids: list[str]) -> None:
         """Abort requests. `collect` returns their partial outputs."""
