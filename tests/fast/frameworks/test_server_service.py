@@ -116,6 +116,20 @@ def test_a_request_waits_until_the_trainers_have_given_weights_to_a_new_server(s
     assert control.report(3 if method == "eval" else 2).entries[0].kind == "cell_restarted"
 
 
+def test_the_router_gets_a_rescued_server_only_once_its_kv_cache_is_back(start):
+    manager = start()
+    vars(manager.args).update(offload_rollout=True, cell_progress_timeout=60.0)
+    control = manager._service
+    with ThreadPoolExecutor(1) as pool:
+        reply = pool.submit(manager.generate, 0)
+        wait_for(control.begin_rescue)
+        update(manager)
+        reachable = manager.world.reachable()
+        control.end_rescue("")
+        assert reply.result(60) == [1]
+    assert not reachable
+
+
 @pytest.mark.parametrize("method", ["generate", "eval"])
 def test_without_restarts_the_loss_of_all_servers_restarts_the_run(start, method):
     with pytest.raises(NoLiveEngines) as lost:

@@ -26,7 +26,7 @@ from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
-from trainer_hooks.frameworks.servers.pinger import Pinger
+from trainer_hooks.frameworks.servers.pinger import GenerationCheck, Pinger
 from trainer_hooks.frameworks.servers.process import refuses, server_client
 from trainer_hooks.frameworks.servers.states import Memory, Probe, ServerProcess
 from trainer_hooks.frameworks.settings import Settings, option
@@ -127,6 +127,7 @@ class ActorServer:
         self._nodes: Sequence[str] = ()
         self._pings: list[ray.ObjectRef] = []
         self._pinger: Pinger | None = None
+        self._generation: GenerationCheck | None = None
         #: The copy of the group in which the framework creates the actors of a replacement.
         self._starting_in: ServerGroup | None = None
 
@@ -177,7 +178,15 @@ class ActorServer:
         return dataclasses.replace(group, args=args, all_engines=entries, pg=placement, router_ip="")
 
     def probe(self, with_version: bool) -> Future[Probe]:
-        return self._launcher.background(lambda: self._probe(with_version))
+        # The supervisor asks for the version only between weight updates, and while the server has all of its memory.
+        hang = self._check_generation() if with_version else ""
+        return self._launcher.background(lambda: Probe(hang) if hang else self._probe(with_version))
+
+    def _check_generation(self) -> str:
+        if self._is_megatron or not self.url or self._group.args.rollout_external:
+            return ""
+        self._generation = self._generation or GenerationCheck(self.url, self._group.args)
+        return self._generation.check()
 
     def _probe(self, with_version: bool) -> Probe:
         failure = self.look(wait_s=0.2)

@@ -1,7 +1,8 @@
-"""Find a server that keeps its port open but answers nothing, because it is stopped or its node is cut off.
+"""Find a server that keeps its port open but serves nothing. Its requests neither fail nor end, so no client retries them.
 
-Its requests neither fail nor end, so no client tries them elsewhere. The check needs no engine step, and therefore also
-suits a server that is busy, paused or offloaded.
+`Pinger` finds one that is stopped or whose node is cut off. It needs no engine step, and therefore also suits a server
+that is busy, paused or offloaded. `GenerationCheck` finds an SGLang whose HTTP process answers while its scheduler or its
+detokenizer hangs. A Megatron server notices that itself, and exits.
 """
 
 from __future__ import annotations
@@ -11,15 +12,21 @@ import http.client
 import math
 import time
 from argparse import Namespace
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from urllib.parse import urlsplit
 
 from megatron_rollout.threads import in_daemon_thread
 from trainer_hooks.frameworks.launcher.args import wants_megatron
+from trainer_hooks.frameworks.servers.states import SILENCE_S, Silence
+from trainer_hooks.frameworks.settings import option
 
 #: Seconds between an answer and the next request, and for one request.
 PING_S = 5.0
 _REPLY_S = 60.0
+#: The default of SGLang's --watchdog-timeout.
+_STEP_S = 300.0
+#: The requests of all `GenerationCheck`s that have not been answered.
+_UNDER_WAY: set[Future[int]] = set()
 
 
 class Pinger:
@@ -43,7 +50,50 @@ class Pinger:
         return self._reply is not None
 
     def _ping(self) -> None:
-        """httpx would write each request into the framework's log."""
-        with contextlib.closing(http.client.HTTPConnection(self._address, timeout=_REPLY_S)) as connection:
-            connection.request("GET", self._route)
-            connection.getresponse().read()
+        _get(self._address, self._route)
+
+
+class GenerationCheck:
+    """Asks an SGLang server for /health_generate, which succeeds once any output has passed all of its processes.
+
+    SGLang fails that route after 20 s, and the frameworks' own monitors then kill the server. But a step that compiles
+    kernels takes longer, so this check repeats the request for as long as SGLang's watchdog allows one step.
+    """
+
+    def __init__(self, url: str, args: Namespace) -> None:
+        self._address = urlsplit(url).netloc
+        step_s = option(args, "sglang_watchdog_timeout") or _STEP_S
+        self._limit_s = max(step_s, option(args, "rollout_silence_timeout") or SILENCE_S)
+        self._status: Future[int] | None = None
+        self._silence = Silence()
+
+    def check(self) -> str:
+        """Send the next request, and return why the server must be stopped, or "". This does not block.
+
+        Call it only while the server should generate. A paused one does not, and an offloaded one would crash.
+        """
+        last = self._status
+        has_generated = last is not None and last.done() and last.exception() is None and last.result() == 200
+        if has_generated:
+            self._silence = Silence()
+        if last is None or last.done():
+            self._status = in_daemon_thread(lambda: _get(self._address, "/health_generate"))
+            _UNDER_WAY.add(self._status)
+            self._status.add_done_callback(_UNDER_WAY.discard)
+        if self._silence.check(True, time.monotonic(), self._limit_s):
+            return f"it has generated nothing for {self._limit_s:g} s (--sglang-watchdog-timeout)"
+        return ""
+
+
+def finish_generation_checks(timeout_s: float) -> None:
+    """Wait for this process's checks. SGLang exits if it must release its memory during a request."""
+    wait(_UNDER_WAY.copy(), timeout_s)
+
+
+def _get(address: str, route: str) -> int:
+    """Return the status of a GET request. httpx would write each one into the framework's log."""
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=_REPLY_S)) as connection:
+        connection.request("GET", route)
+        reply = connection.getresponse()
+        reply.read()
+        return reply.status

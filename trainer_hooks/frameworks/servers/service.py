@@ -27,6 +27,7 @@ from trainer_hooks.frameworks.server_protocols import RolloutManager, ServedMode
 from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer, GroupLayout, probe_generation
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
+from trainer_hooks.frameworks.servers.pinger import finish_generation_checks
 from trainer_hooks.frameworks.servers.router import HttpRouter, RouterProcess, hold_requests
 from trainer_hooks.frameworks.servers.states import (
     ALL_MEMORY,
@@ -212,6 +213,7 @@ class ServerService:
             for supervisor in self._supervisors.values():
                 supervisor.set_memory(supervisor.memory - frozenset(tags or ALL_MEMORY), offloaded=True)
         self._wait(lambda: all(one.memory_settled for one in self._supervisors.values()), self._limit_s)
+        finish_generation_checks(_OBSERVE_S)
         self._call_colocated(self._supervisors.values(), "release_memory_occupation", tags)
 
     def onload(self, tags: Sequence[str] | None = None) -> None:
@@ -387,9 +389,11 @@ class ServerService:
 
     def begin_rescue(self) -> bool:
         with self._changed:
-            if not self._needs_trainer():
+            if self.policy is None or not self._needs_trainer():
                 return False
             self._rescuing = True
+            # The router still retries earlier requests, and SGLang would crash on one before its KV cache is back.
+            self.policy.withholds_routes = self._args.offload_rollout
         if self._args.offload_rollout:  # A colocated trainer needs the memory of the KV cache in order to send.
             self._set_policy_memory(frozenset({"weights"}))
         return True
@@ -408,6 +412,8 @@ class ServerService:
                 monitor.resume()
         finally:
             with self._changed:
+                if self.policy is not None:
+                    self.policy.withholds_routes = False
                 self._rescuing = False
                 self._rescue_failure = failure
                 self._changed.notify_all()

@@ -76,6 +76,7 @@ class ServerSupervisor:
         events: Deaths and restarts, for the caller to take.
         reports_versions: Whether a server was ever seen to report `version`. Until then, none is judged by its own.
         has_restarted: Whether a replacement was ever started.
+        withholds_routes: While the caller sets this, the router gets no server.
         broken_weights: Why no server can generate with the trainer's weights, or "". None is restarted then.
         start_limit: Bounds the starts of replacements. The caller may report the framework's own start to it.
         memory_limit: The caller reports to it how long the other servers take.
@@ -100,6 +101,7 @@ class ServerSupervisor:
         self.events: list[ServerEvent] = []
         self.reports_versions = False
         self.has_restarted = False
+        self.withholds_routes = False
         self.broken_weights = ""
         self.start_limit = StartLimit(_START_MARGIN_S, start_timeout_s)
         self.memory_limit = memory_limit or LearnedLimit(math.inf, start_timeout_s)
@@ -261,7 +263,8 @@ class ServerSupervisor:
 
     def _route(self) -> None:
         processes = [server.process for server in self._in(ServerState.SERVING)]
-        self.routing.want({process.url for process in processes if process and process.url})
+        urls = {process.url for process in processes if process and process.url}
+        self.routing.want(set() if self.withholds_routes else urls)
 
     def _is_routed(self) -> bool:
         listed = self.routing.listed or ()
