@@ -1,7 +1,7 @@
 """What a real SGLang server needs in the tests. `site/` imports this module.
 
 SGLang schedules, samples, detokenizes and loads weights with its own code. These hooks make its starts cheaper, stand in
-for the GPU's memory saver, and add the two routes for which Miles needs its own branch of SGLang.
+for NCCL and the GPU's memory saver, and add the two routes for which Miles needs its own branch of SGLang.
 """
 
 import contextlib
@@ -138,6 +138,7 @@ def watch_the_worker(module):
         return original(*given, **named)
 
     wrapt.wrap_function_wrapper(module.TpModelWorker, "init_weights_update_group", join_over_gloo)
+    module.TpModelWorker.post_process_weights = lambda *_: (True, "")  # It repacks quantized weights, on a GPU.
     for source in ("disk", "distributed", "tensor"):
         wrapt.wrap_function_wrapper(module.TpModelWorker, f"update_weights_from_{source}", update)
 

@@ -1,4 +1,4 @@
-"""Start this environment's real SGLang on the CPU, find its processes, and ask it for tokens."""
+"""Start this environment's real SGLang on the CPU, and ask it for tokens."""
 
 import atexit
 import contextlib
@@ -11,9 +11,7 @@ import sys
 from pathlib import Path
 
 import httpx
-import psutil
 import sglang_on_cpu
-from sglang_faults import PARTS
 
 from megatron_rollout.threads import wait_until
 from trainer_hooks.chaos.testbed.fork_servers import ForkServers, fork_servers
@@ -84,15 +82,6 @@ def serving(checkpoint: Path, log: Path, *flags: str):
     finally:
         process.kill()
         process.wait()
-
-
-def processes(url: str) -> dict[str, psutil.Process]:
-    """Return the processes of a server that these tests have started, by the names in `PARTS`."""
-    port, own = httpx.URL(url).port, set(forks().forks())
-    sockets = psutil.net_connections("tcp")
-    (pid,) = {one.pid for one in sockets if one.status == "LISTEN" and one.laddr.port == port and one.pid in own}
-    children = sorted(psutil.Process(pid).children(), key=lambda child: (child.create_time(), child.pid))
-    return dict(zip(PARTS, [psutil.Process(pid), *children[:2]], strict=True))
 
 
 def greedy(url: str, prompt: list[int], length: int) -> tuple[str, list[int], list[float]]:
