@@ -82,6 +82,11 @@ def test_an_explicit_option_wins(name, option, seconds, monkeypatch):
 
 
 @pytest.mark.e2e
+def test_the_only_cell_gets_ten_minutes_if_it_stops_in_a_save():
+    assert 600 <= stall_of(stalls.Hang("stopped save", "request", cells=1)).detection_s <= 720  # Its peer writes on.
+
+
+@pytest.mark.e2e
 def test_a_false_alarm_costs_one_retry():
     stall = stall_of(FALSE_ALARM)
     discards = [str(event["votes"]) for event in stall.events if event.get("decision") == "discard"]

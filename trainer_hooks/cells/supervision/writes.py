@@ -39,7 +39,7 @@ class Saves:
 
     The files are the only judge, so a save may take any time while they grow. If they do not, the cell may hang. A second
     stall would show that the storage is at fault, so a save is taken over at most once within `outage_s`. That is also
-    how long the last cell may write nothing.
+    how long the last cell may write nothing, or `last_cell_s` if it sends no heartbeats either.
     """
 
     def __init__(self, cells: Membership, timeouts: CellTimeouts) -> None:
@@ -84,9 +84,13 @@ class Saves:
         poll_s = min(_POLL_S, learned_s / 4, timeouts.save_stall_s / 4)
         silent = Stopwatch(poll_s)
         own = Stopwatch(poll_s)  # The part of the silence that the storage does not explain.
+        frozen = Stopwatch(poll_s)  # The part of it without heartbeats.
         slowest_s = 0.0
         for has_grown in _looks(calls, directories, poll_s):
             slowest_s = max(slowest_s, own.read())
+            if has_grown or (cell.heartbeat is not None and cell.heartbeat.responsive):
+                frozen.restart()
+            is_frozen = frozen.read() > timeouts.last_cell_s
             if has_grown:
                 silent.restart()
                 own.restart()
@@ -94,7 +98,7 @@ class Saves:
             if is_learned and own.read() > learned_s / 2 and not _storage_answers(directories):
                 own.restart()
             if time.monotonic() - self._stalled_at < timeouts.outage_s or cell in self._cells.irreplaceable():
-                is_stalled = silent.read() > max(timeouts.save_stall_s, timeouts.outage_s)
+                is_stalled = silent.read() > max(timeouts.save_stall_s, timeouts.outage_s) or is_frozen
             else:
                 is_stalled = silent.read() > timeouts.save_stall_s or (is_learned and own.read() > learned_s)
             if is_stalled:

@@ -43,7 +43,7 @@ CASES = {
     "every save shows nothing for 45 minutes": Case(saves_without_growth=dict.fromkeys(range(3), 2700)),
     "a late first save does so": Case(25, micro_batches=4, save_interval=25, saves_without_growth={24: 2700}),
     "a save keeps the GIL for 90 s": Case(cells=4, gil_in_saves={1: 90}),
-    "a save of the only cell keeps it for 15 minutes": Case(cells=1, gil_in_saves={1: 900}),
+    "a save of the only cell keeps it for 9 minutes": Case(cells=1, gil_in_saves={1: 540}),
 }
 #: Nothing tells this save from one that hangs, so another cell takes it over.
 LATE_SLOW_SAVE = Case(saves_without_growth={1: 1200})
