@@ -56,6 +56,7 @@ _SLOW = ("cells", "engine", "simulated_gpu", "trainer")
 _NEED_THE_MACHINE = """tests/fast/observability/test_dashboard.py tests/fast/distributed/test_addresses.py \
     tests/fast/distributed/test_ports.py tests/fast/trainer/test_full_disk.py \
     tests/fast/http_api/test_http_server.py::test_the_server_listens_on_ipv6_too"""
+_BESIDE_SGLANG = "tests/hosts/test_sglang_runs.py"
 _INSTALL = "tests/fast/tooling/test_install.py"
 
 
@@ -102,16 +103,17 @@ _BEFORE_A_TAG = (
     Step("miles-lora", 40, _hosts("miles-lora", "tests/hosts/lora --transformer-engine -m slow")),
     Step("chaos-slime", 30, f"{_CHAOS} --host slime {_SLIME} --random 4"),
     Step("miles", 60, _hosts("miles", "tests/hosts")),
+    *(Step(f"{name}-sglang", 40, _hosts(name, f"{_BESIDE_SGLANG} -m slow")) for name in ("slime", "miles")),
     Step("slime-only", 90, _hosts("slime", "tests/hosts/slime_only")),
     Step("slime-shared", 80, _hosts("slime", "tests/hosts --ignore tests/hosts/slime_only")),
 )
 STEPS = (
     *(replace(step, tier=Tier.RELEASE) for step in _BEFORE_A_TAG),
-    Step("slime-slow", 90, _hosts("slime", "tests/hosts -m slow")),
+    Step("slime-slow", 90, _hosts("slime", f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")),
     Step("slime-0.20", 30, _hosts("slime-0.20", "tests/hosts/test_cells.py")),
     Step("slime-0.20-te", 20, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
     Step("miles-dev", 60, _hosts("miles-dev", "tests/hosts")),
-    *(Step(f"{name}-slow", 90, _hosts(name, "tests/hosts -m slow")) for name in _MILES),
+    *(Step(f"{name}-slow", 90, _hosts(name, f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")) for name in _MILES),
     Step(
         "clients",
         30,

@@ -25,11 +25,12 @@ def test_what_keeps_failing_is_replaced(fails, death, refits, dense, tmp_path, m
     from trainer_hooks.frameworks.driver import pool
     from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
     from trainer_hooks.frameworks.miles.rollout_manager import pypi
+    from trainer_hooks.frameworks.rank.engine_guard import EngineLost
 
     class FailingRank(pypi.PypiRank):
         def push(self, version, engines, manager):
             if any(fails(self.cell, int(engine.path.name)) for engine in engines.rollout_engines):
-                raise RuntimeError("the network is down")
+                raise EngineLost("the network is down")
 
         def leave_engines(self): ...
 
@@ -43,7 +44,7 @@ def test_what_keeps_failing_is_replaced(fails, death, refits, dense, tmp_path, m
     assert [(event["side"], event["cell"]) for event in events if event.kind == "cell_dead"] == [death]
     found = [(event["trainer_cell"], event["rollout_cell"]) for event in events if event.get("ok")]
     assert found[-len(refits) :] == refits
-    assert {event["cause"] for event in events if event.get("ok") is False} == {"RuntimeError: the network is down"}
+    assert {event["cause"] for event in events if event.get("ok") is False} == {"EngineLost: the network is down"}
 
 
 @pytest.mark.only("miles-rl")
