@@ -15,7 +15,13 @@ from trainer_hooks.doctor.server import Response
 _TOP_K = 16
 #: So many tokens must be reported, because several may tie with the last one that top-k keeps.
 REPORTED = 3 * _TOP_K
-SETTINGS = [dict(temperature=t, top_k=_TOP_K, top_p=p) for t, p in ((0.5, 0.9), (0.7, 1), (1.5, 1), (2.5, 0.7))]
+#: A `min_p` this small removes nothing. As in SGLang, it makes `top_p` a share of the top-k tokens instead of all tokens,
+#: so that top-p also cuts a flat distribution.
+_WITHIN_TOP_K = 1e-30
+SETTINGS = [
+    dict(temperature=t, top_k=_TOP_K, top_p=p, min_p=least)
+    for t, p, least in ((0.5, 0.9, _WITHIN_TOP_K), (0.7, 0.9, 0.0), (1.5, 1, 0.0), (2.5, 0.7, _WITHIN_TOP_K))
+]
 #: The share of tokens that may differ, because a sum in another order can fall on the other side of a limit.
 TOLERANCE = 0.02
 
@@ -25,6 +31,8 @@ def nuclei(response: Response, settings: Mapping[str, float]) -> tuple[torch.Ten
     ids, order = torch.tensor([[entry[1] for entry in top] for top in response.tops]).sort()
     logprobs = torch.tensor([[entry[0] for entry in top] for top in response.tops]).gather(1, order)
     top_k, top_p = (torch.full([len(ids)], settings[name]) for name in ("top_k", "top_p"))
+    if settings["top_p"] < 1 and not settings.get("min_p"):  # Convert a share of all tokens to one of the reported.
+        top_p = -(top_p / logprobs.exp().sum(-1)).clamp(max=1)
     return ids, apply_top_k_top_p(logprobs, top_k, top_p)
 
 
