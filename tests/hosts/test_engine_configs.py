@@ -18,6 +18,7 @@ from framework_modules import framework_module
 
 from megatron_rollout.serve import args as server_args
 from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.servers import process
@@ -134,3 +135,17 @@ def test_a_server_that_follows_the_derived_flag_is_noticed(experts, monkeypatch)
 
     monkeypatch.setattr(server_args, "parse", parse_and_follow)
     assert scripts.alone(unasked_with, experts, "--colocate") == {"use_cuda_graphs_for_non_decode_steps": (False, True)}
+
+
+@pytest.mark.only("slime", "miles")
+@pytest.mark.timeout(1200)
+def test_every_accepted_script_gets_the_benchmarks_engine(monkeypatch):
+    monkeypatch.setattr(scripts, "estimate_memory", unasked)  # It gets the options of each accepted script.
+    monkeypatch.setattr(scripts, "exact_problems", lambda _: [])
+    checkout = Path(framework_module("utils").__path__[0]).parents[1]
+    found = {one.script: one.memory for one in scripts.examples(checkout) if one.memory is not None}
+    assert (
+        f"Of the {len(found)} that start rollout servers"
+        in (ROOT / f"docs/reference/scripts_{FRAMEWORK}.md").read_text()
+    )
+    assert {script: fields for script, fields in found.items() if fields} == {}
