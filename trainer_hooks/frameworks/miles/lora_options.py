@@ -129,7 +129,7 @@ def _update_problems(args: Namespace) -> Iterator[str]:
 
 
 def _checkpoint_problems(args: Namespace) -> Iterator[str]:
-    if args.finetune and tracks_adapters(args.load):
+    if option(args, "finetune") and tracks_adapters(args.load):
         latest = path_of(args.load, tracked(args.load) or 0) / "adapter"
         yield f"--finetune would discard the adapter in --load {args.load}; replace both by --lora-adapter-path {latest}"
     selected = adapter_checkpoint(args)
