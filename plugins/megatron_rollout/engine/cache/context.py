@@ -218,7 +218,7 @@ class PagedContext(ContextWithoutCache):
         if req.request_id in self.state_slots:
             source = slot = self.state_slots[req.request_id]
         elif start:
-            source, slot = snapshots.resume(hashes[start // block - 1])
+            source, slot = snapshots.take_with_snapshot(hashes[start // block - 1])
         else:
             source, slot = -1, snapshots.take()
         self._row_states[row] = self.state_slots[req.request_id] = slot

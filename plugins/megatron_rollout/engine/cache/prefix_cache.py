@@ -165,7 +165,7 @@ class StateSnapshots:
             return self._free.pop()
         return self._saved.pop(next(key for key in self._saved if key not in self._reading))
 
-    def resume(self, key: int) -> tuple[int, int]:
+    def take_with_snapshot(self, key: int) -> tuple[int, int]:
         """Return the slot of a snapshot that a new request starts from, and a slot that is taken for that request.
 
         If there is no other room, the request takes the snapshot's own slot.
