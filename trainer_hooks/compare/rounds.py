@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
+import random
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -86,7 +88,8 @@ class Comparison:
         self._largest_token = max(int(episode.tokens.max()) for group in self._groups for episode in group)
         self._budget = Budget(settings.seconds, self.whole, settings.rounds, len(engines), time.monotonic)
         self._warm_up_groups = 0
-        self._random = np.random.default_rng()  # Running servers may still have the marks of an earlier command.
+        # Running servers may still have the marks of an earlier command.
+        self._marks = itertools.count(random.randrange(2**40))
         self._activity = "it checked the servers"
 
     @property
@@ -265,7 +268,10 @@ class Comparison:
     def _marked(self, groups: Sequence[Group]) -> list[Episode]:
         """Change two tokens of all prompts alike, so that they share their prefixes only with each other."""
         # Special tokens, which may stand for images, are at the start or the end of a vocabulary.
-        mark = self._random.integers(self._largest_token // 4, self._largest_token // 2 + 1, size=2)
+        tokens = range(self._largest_token // 4, self._largest_token // 2 + 1)
+        # Marks are counted and not drawn, so that none comes twice before all have been used.
+        second, first = divmod(next(self._marks), len(tokens))
+        mark = np.array([tokens[first], tokens[second % len(tokens)]])
         return [episode.marked(mark) for group in groups for episode in group]
 
     def _tell(self, engine: Engine, activity: str) -> None:

@@ -110,6 +110,14 @@ def test_running_servers_get_equal_work_on_a_cold_cache_and_are_not_changed(comp
     assert sorted(path.name for path in tmp_path.iterdir()) == ["0.pt", "compare.json"]
 
 
+def test_no_round_meets_the_cache_of_an_earlier_one_although_the_vocabulary_is_small(compare):
+    """There are 256 marks here, so 60 that were drawn independently would almost surely have a pair."""
+    samples = StandIn().record(groups=1, samples=1, turns=1)
+    status, _, report = compare(StandIn(), StandIn(), "--repeats", "60", samples=samples)
+    cached = [one["cached_tokens_by_turn"][0] for entry in report["engines"].values() for one in entry["rounds"]]
+    assert status == 0 and len(cached) == 120 and max(cached) <= 2
+
+
 def test_with_permission_the_cache_is_flushed_and_the_prompts_are_the_recorded_ones(compare):
     a, samples = StandIn(), StandIn().record(turns=1)
     assert compare(a, StandIn(), "--flush-cache", samples=samples)[0] == 0
