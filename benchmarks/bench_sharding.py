@@ -1,6 +1,6 @@
 """Measure the balance and speed of `seqlen_balanced_partitions`, compared with round-robin assignment.
 
-    python benchmarks/bench_sharding.py [--quick] [--output FILE]
+    python -m benchmarks.bench_sharding [--quick] [--output FILE]
 
 The last line of stdout is JSON. For "free" and "equal" sizes and for "strided" assignment, it has these figures for n
 samples in k shards, under the key "n/k":
@@ -25,8 +25,8 @@ from statistics import mean, median
 from typing import Any
 
 import numpy as np
-from result_file import commit, machine
 
+from benchmarks.result_file import commit, machine
 from megatron_rollout.sharding import seqlen_balanced_partitions
 
 SIZES = [(64, 4), (256, 8), (256, 32), (512, 64), (2048, 64), (4096, 8), (16384, 128)]

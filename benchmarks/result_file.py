@@ -32,6 +32,13 @@ def commit() -> str:
     ).stdout.strip()
 
 
+def write_json(path: Path, entries: dict[str, Any]) -> None:
+    """Replace a JSON file atomically."""
+    partial = path.with_suffix(".tmp")
+    partial.write_text(json.dumps(entries, indent=1) + "\n")
+    partial.replace(path)
+
+
 class Results:
     """The results and commit of each part of a benchmark, stored in `path` unless that is None.
 
@@ -61,6 +68,4 @@ class Results:
         self._parts[part] = {**figures, "commit": commit()}
         if self._path is not None:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            partial = self._path.with_suffix(".tmp")
-            partial.write_text(json.dumps({"machine": self.machine, "parts": self._parts}, indent=1) + "\n")
-            partial.replace(self._path)
+            write_json(self._path, {"machine": self.machine, "parts": self._parts})

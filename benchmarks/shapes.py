@@ -27,10 +27,6 @@ SHAPES: dict[str, dict[str, Any]] = {
         model_type="qwen2", num_hidden_layers=8, hidden_size=512, intermediate_size=1408, num_attention_heads=8,
         num_key_value_heads=2, vocab_size=8192, tie_word_embeddings=True,
     ),
-    "cells-cpu": dict(
-        model_type="qwen3", num_hidden_layers=6, hidden_size=512, intermediate_size=1408, num_attention_heads=8,
-        num_key_value_heads=2, head_dim=64, vocab_size=1024, tie_word_embeddings=True,
-    ),
     "mixture": dict(
         model_type="qwen3_moe", num_hidden_layers=4, hidden_size=512, intermediate_size=1408, num_attention_heads=8,
         num_key_value_heads=2, head_dim=64, vocab_size=8192, tie_word_embeddings=True, num_experts=16,

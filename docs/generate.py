@@ -183,7 +183,7 @@ def _values(node: ast.AST | None, scope: dict[str, list[str]]) -> list[str]:
 
 def gpu_runs() -> Iterator[str]:
     """Yield the lines of the table of what has run on a GPU."""
-    sys.path.insert(0, str(DOCS.parent / "benchmarks"))
+    sys.path.insert(0, str(DOCS.parent / "tests/release"))
     from gpu_verdicts import section
 
     return section()

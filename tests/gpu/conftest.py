@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))  # The tests import shapes.py from there.
+sys.path.append(str(Path(__file__).parents[2]))  # The tests import `benchmarks.shapes`, which no wheel has.
 os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"  # A test that needs Ray must start it explicitly.
 
 from on_simulated_gpu import touched_gpus  # noqa: E402
@@ -124,8 +124,7 @@ def world() -> Iterator[None]:
 @pytest.fixture
 def make_rank(world: None, tmp_path: Path) -> Iterator[Callable[..., Any]]:
     """Provide `make_rank(model, **engine_settings)`, which builds a `RolloutRank` with random weights."""
-    from shapes import write_config
-
+    from benchmarks.shapes import write_config
     from megatron_rollout.config import EngineConfig
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import RolloutSpec

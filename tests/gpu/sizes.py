@@ -2,7 +2,7 @@
 
 import os
 
-from shapes import SHAPES
+from benchmarks.shapes import SHAPES
 
 SIMULATED = bool(os.environ.get("SIMULATED_CUDA"))
 

@@ -10,10 +10,10 @@ import torch
 from engine_support import prompts
 from gpu_ranks import GPUS, rank_pool
 from megatron_ranks import build_rank
-from shapes import SHAPES, write_checkpoint
 from sizes import sized
 from value_model_support import batch, build, gradients, relative
 
+from benchmarks.shapes import SHAPES, write_checkpoint
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 TEMPERATURE = 0.7

@@ -3,9 +3,9 @@
 import pytest
 import torch
 from engine_support import generate, greedy, prompts
-from shapes import write_config
 from sizes import sized
 
+from benchmarks.shapes import write_config
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.types import RolloutSpec
 

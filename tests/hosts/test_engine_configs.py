@@ -74,8 +74,7 @@ def server_of_script(args):
 
 
 def server_of_benchmark():
-    sys.path.append(str(ROOT / "benchmarks"))
-    import bench_rollouts
+    from benchmarks.server import bench_rollouts
 
     def carry_command(_, command, **__):
         carry(command)

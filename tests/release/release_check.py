@@ -31,12 +31,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
-
-import verdicts  # noqa: E402
-from release_steps import CHECKOUTS, ENVIRONMENTS, STEPS, Step, Tier  # noqa: E402
-from step_runner import ROOT, run_step  # noqa: E402
-from verdicts import FAILURES, Verdict, commit_of  # noqa: E402
+import verdicts
+from release_steps import CHECKOUTS, ENVIRONMENTS, STEPS, Step, Tier
+from step_runner import ROOT, run_step
+from verdicts import FAILURES, Verdict, commit_of
 
 _ENVIRONMENT_LIMIT_S = 1800.0
 

@@ -83,8 +83,8 @@ def _simulated_gpu(initials: str) -> str:
     return f'{_RUN} tests/simulated_gpu/run pytest {tests} -n 2 -m "not real_gpu"'
 
 
-def _benchmarks(*commands: str) -> str:
-    return "\n".join(f"{_RUN} python benchmarks/{command}" for command in commands)
+def _python(*commands: str) -> str:
+    return "\n".join(f"{_RUN} python {command}" for command in commands)
 
 
 _SLIME = '--host-root "$SLIME_ROOT" --host-python "$ENVS/slime/bin/python"'
@@ -97,8 +97,8 @@ _SHORT_RECIPE = '--num-rollout 1 --output-dir "$OUT/run"'
 _BEFORE_A_TAG = (
     Step("machine", 15, f"{_RUN} pytest {_NEED_THE_MACHINE}"),
     Step("install", 30, f"{_RUN} pytest {_INSTALL} -m slow -k 'installed_package and wheel'"),
-    Step("stalls", 15, _benchmarks(f"bench_stalls.py --hangs 1 --slow 200 {_TO_FILE}")),
-    Step("schedules", 15, _benchmarks('simulate.py --schedules 2000 --first-seed "$SEED"')),
+    Step("stalls", 15, _python(f"tests/release/bench_stalls.py --hangs 1 --slow 200 {_TO_FILE}")),
+    Step("schedules", 15, _python('tests/release/simulate.py --schedules 2000 --first-seed "$SEED"')),
     Step("slime-te", 30, _hosts("slime", "tests/hosts --transformer-engine")),
     Step("miles-lora", 40, _hosts("miles-lora", "tests/hosts/lora --transformer-engine -m slow")),
     Step("chaos-slime", 30, f"{_CHAOS} --host slime {_SLIME} --random 4"),
@@ -126,58 +126,56 @@ STEPS = (
     Step(
         "differential",
         30,
-        _benchmarks(
-            'bench_differential.py --slime "$ENVS/slime/bin/python" --miles "$ENVS/miles-rl/bin/python" '
+        _python(
+            'tests/release/bench_differential.py --slime "$ENVS/slime/bin/python" --miles "$ENVS/miles-rl/bin/python" '
             f'--first-seed "$SEED" --seconds 300 {_TO_FILE}'
         ),
     ),
     # These are the quick forms of the benchmarks that also run on a GPU.
-    Step("benchmarks-gpu", 30, _benchmarks(f'run_gpu.py --quick --without-tests {_SGLANG} --output "$OUT"')),
+    Step("benchmarks-gpu", 30, _python(f'benchmarks/run_gpu.py --quick --without-tests {_SGLANG} --output "$OUT"')),
     Step(
         "benchmarks-drafts",
         10,
-        f"SIMULATED_CUDA_DRY=1 {_RUN} tests/simulated_gpu/run python benchmarks/bench_draft_cost.py {_TO_FILE}",
+        f"SIMULATED_CUDA_DRY=1 {_RUN} tests/simulated_gpu/run python -m benchmarks.drafts.bench_draft_cost {_TO_FILE}",
     ),
     Step(
         "benchmarks-server",
         20,
-        _benchmarks(
-            f"bench_agents.py --parts drawn --workloads 2 --crowded 0 {_TO_FILE}",
-            'bench_compare_client.py --quick --output "$OUT/client.json"',
-            "bench_cpu_decode.py --concurrency 8 --prompt 16 --steps 1",
-            "bench_fp8_cache.py --tokens 4",
-            "bench_host.py --quick",
-            "bench_http.py --requests 8 --tokens 50",
-            "bench_lora.py --batch 2 --prompt 8 --steps 4",
-            "bench_prompt_logprobs.py --tokens 512",
-            'bench_state_pool.py --baseline . --workloads 1 --output "$OUT/pool.json"',
+        _python(
+            f"-m benchmarks.agents.bench_agents --parts drawn --workloads 2 --crowded 0 {_TO_FILE}",
+            '-m benchmarks.compare.bench_compare_client --quick --output "$OUT/client.json"',
+            "-m benchmarks.server.bench_fp8_cache --tokens 4",
+            "-m benchmarks.server.bench_host --quick",
+            "-m benchmarks.server.bench_lora --batch 2 --prompt 8 --steps 4",
+            '-m benchmarks.agents.bench_state_pool --baseline . --workloads 1 --output "$OUT/pool.json"',
         ),
     ),
     Step(
         "benchmarks-trainer",
         15,
-        _benchmarks(
-            f"bench_audit.py {_SMALL_LOG}",
-            f"bench_dashboard.py {_SMALL_LOG}",
-            f"bench_learning.py --runs grpo/101 {_TO_FILE}",
-            'bench_save_intervals.py --output "$OUT/intervals.json"',
-            "bench_sharding.py --quick",
+        _python(
+            f"-m benchmarks.cells.bench_audit {_SMALL_LOG}",
+            f"-m benchmarks.cells.bench_dashboard {_SMALL_LOG}",
+            f"-m benchmarks.trainer.bench_learning --runs grpo/101 {_TO_FILE}",
+            '-m benchmarks.cells.bench_save_intervals --output "$OUT/intervals.json"',
+            "-m benchmarks.bench_sharding --quick",
         ),
     ),
     Step(
         "benchmarks-slime",
         40,
-        _benchmarks(
-            f'bench_ahead.py {_SLIME} --runs model --output "$OUT/ahead.json"',
-            f"bench_goodput.py {_SLIME} --runs separate separate_fault_free --minutes 2 {_TO_FILE}",
+        _python(
+            f'-m benchmarks.ahead.bench_ahead {_SLIME} --runs model --output "$OUT/ahead.json"',
+            f"-m benchmarks.goodput.bench_goodput {_SLIME} --runs separate separate_fault_free --minutes 2 {_TO_FILE}",
         )
-        + '\n"$ENVS/slime/bin/python" benchmarks/bench_host_cells.py --quick'
-        + '\n"$ENVS/slime/bin/python" benchmarks/bench_driver.py --quick',
+        + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_host_cells --quick'
+        + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_driver --quick',
     ),
     Step(
         "benchmarks-compare",
         40,
-        'SLIME_ROOT="$SLIME_ROOT" SLIME_PYTHON="$ENVS/slime/bin/python" ' + _benchmarks(f"bench_compare.py {_TO_FILE}"),
+        'SLIME_ROOT="$SLIME_ROOT" SLIME_PYTHON="$ENVS/slime/bin/python" '
+        + _python(f"-m benchmarks.compare.bench_compare {_TO_FILE}"),
     ),
     Step(
         "recipe-sums",

@@ -1,4 +1,4 @@
-"""The choice of kernel and tile sizes for FP8 matrix products, measured on an H200 by `benchmarks/tune_fp8.py --write`."""
+"""The kernel and tile sizes for FP8 matrix products, measured on an H200 by `benchmarks/tuning/tune_fp8.py --write`."""
 
 from __future__ import annotations
 

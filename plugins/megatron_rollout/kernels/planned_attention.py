@@ -242,8 +242,8 @@ def _tilings(
 ) -> tuple[Tiling, Tiling]:
     """Return the tilings for decode and prefill, given the width of a value and the bytes of shared memory per SM.
 
-    `major` is the major compute capability. The tilings for large GPUs are from `benchmarks/tune_attention.py` on an H200.
-    `latent` says that the keys are the values too.
+    `major` is the major compute capability. The tilings for large GPUs are from `benchmarks/tuning/tune_attention.py`
+    on an H200. `latent` says that the keys are the values too.
     """
     if dtype == torch.float32 or width > 512:  # Without tensor cores, large tiles only slow down compilation.
         return Tiling(16, 16, 4, 1, 2), Tiling(16, 16, 4, 1)

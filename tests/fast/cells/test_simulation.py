@@ -1,6 +1,6 @@
 """Seeded schedules of overlapping faults break no rule, and the simulation notices when a safeguard is taken out.
 
-`python benchmarks/simulate.py --replay SEED` prints the history of a failing seed.
+`python tests/release/simulate.py --replay SEED` prints the history of a failing seed.
 """
 
 import functools
@@ -110,7 +110,7 @@ def test_a_fault_blames_only_its_cause_and_the_run_returns_to_full_size(name):
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_the_simulation_finds_every_planted_bug():
-    script = Path(__file__).parents[3] / "benchmarks/simulate.py"
+    script = Path(__file__).parents[3] / "tests/release/simulate.py"
     done = subprocess.run([sys.executable, script, "--planted"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 

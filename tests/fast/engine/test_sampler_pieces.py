@@ -2,9 +2,7 @@
 
 import math
 import random
-import sys
 from collections import Counter
-from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
@@ -147,8 +145,7 @@ def test_min_new_tokens_costs_nothing_once_it_is_reached():
 
 
 def _costs(rank, world):
-    sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks"))
-    import bench_sampler_memory as bench
+    from benchmarks.server import bench_sampler_memory as bench
 
     # This is the benchmark at 1 / 1,024 of its size. The logits are flat, so a nucleus is most of the vocabulary.
     with patch.object(memory, "_SLICE_BYTES", memory._SLICE_BYTES >> 10):

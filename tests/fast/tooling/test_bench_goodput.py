@@ -1,11 +1,6 @@
-"""benchmarks/bench_goodput.py reports the worse mode, and counts a colocated cell's wait for its GPUs."""
+"""benchmarks/goodput/bench_goodput.py reports the worse mode, and counts a colocated cell's wait for its GPUs."""
 
-import sys
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks"))
-
-import bench_goodput
+from benchmarks.goodput import bench_goodput
 
 
 class Event(dict):

@@ -63,11 +63,26 @@ def test_pages_named_in_the_source_exist():
 
 
 def test_every_benchmark_is_in_the_index_or_used_by_one():
-    scripts = list((ROOT / "benchmarks").glob("*.py"))
-    index = (ROOT / "benchmarks/README.md").read_text() + (ROOT / "docs/upgrading.md").read_text()
+    scripts = [path for path in (ROOT / "benchmarks").rglob("*.py") if path.stem not in ("__init__", "sitecustomize")]
+    index = (ROOT / "benchmarks/README.md").read_text()
     sources = "".join(path.read_text() for path in scripts)
-    used = set(re.findall(r"(?m)^ *(?:from|import) (\w+)", sources) + re.findall(r'"(\w+)\.py"', sources))
+    used = re.findall(r"\w+", " ".join(re.findall(r"(?m)^ *from benchmarks.*|\"benchmarks[./][\w./]+", sources)))
     assert [path.name for path in scripts if path.name not in index and path.stem not in used] == []
+
+
+def test_the_index_of_benchmarks_names_only_scripts_that_exist():
+    named = re.findall(r"`([\w/]+\.py)`", (ROOT / "benchmarks/README.md").read_text())
+    assert (
+        named
+        and [name for name in named if not (ROOT / "benchmarks" / name).exists() and not (ROOT / name).exists()] == []
+    )
+
+
+def test_modules_of_benchmarks_that_are_imported_or_run_exist():
+    files = [*PAGES, *(ROOT / "benchmarks").rglob("*.py"), *(ROOT / "tests/release").glob("*.py")]
+    named = {name for path in files for name in re.findall(r"\bbenchmarks(?:\.\w+){1,2}", path.read_text())}
+    paths = [ROOT / name.replace(".", "/") for name in named]
+    assert paths and [path for path in paths if not path.is_dir() and not path.with_suffix(".py").exists()] == []
 
 
 def test_source_files_named_in_the_design_pages_exist():

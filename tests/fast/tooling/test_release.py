@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-sys.path[:0] = str(ROOT / "tests/release"), str(ROOT / "benchmarks")
+sys.path.insert(0, str(ROOT / "tests/release"))
 
 import release_steps  # noqa: E402
+import run_gpu  # noqa: E402
 import verdicts  # noqa: E402
 
 # The check kills all descendants of its process after a step, so it gets a process of its own, in a small repository.
@@ -43,8 +44,8 @@ def record(tmp_path):
 @pytest.fixture
 def release(tmp_path):
     repository = tmp_path / "repository"
-    copied = [f"tests/release/{name}.py" for name in ("release_check", "release_steps", "verdicts")]
-    files = {name: (ROOT / name).read_text() for name in (*copied, "benchmarks/step_runner.py", ".gitignore")}
+    copied = [f"tests/release/{name}.py" for name in ("release_check", "release_steps", "verdicts", "step_runner")]
+    files = {name: (ROOT / name).read_text() for name in (*copied, ".gitignore")}
     files["tests/release/release_steps.py"] += STEPS.replace("TESTED", commit(tmp_path / "slime", "tested"))
     files["benchmarks/results/a"] = ""
     for name, text in files.items():
@@ -173,7 +174,25 @@ def test_every_test_that_ci_may_skip_is_in_the_release_tier():
     assert files and [path.name for path in files if str(path.relative_to(ROOT)) not in commands] == []
 
 
+def words_of_all_steps():
+    commands = [step.command for step in release_steps.STEPS]
+    commands += [f"{step.command} {step.quick}" for step in run_gpu.STEPS]
+    return set(" ".join(commands).split())
+
+
+def file_of(word):
+    """Return the file that a word of a command names as a path or as a module, or None."""
+    if word.startswith("benchmarks."):
+        return ROOT / f"{word.replace('.', '/')}.py"
+    return ROOT / word.split("::")[0] if re.fullmatch(r"(benchmarks|docs|tests)/[\w./:]+", word) else None
+
+
 def test_every_benchmark_and_recipe_is_a_step_here_or_on_a_gpu():
-    commands = "".join(step.command for step in release_steps.STEPS) + (ROOT / "benchmarks/run_gpu.py").read_text()
-    scripts = [*ROOT.glob("benchmarks/bench_*.py"), *ROOT.glob("docs/recipes/sums*.py")]
-    assert {path.name for path in scripts if path.name not in commands} == {"bench_packing.py"}  # It is an alias.
+    patterns = "benchmarks/**/bench_*.py", "tests/release/bench_*.py", "docs/recipes/sums*.py"
+    scripts = {path for pattern in patterns for path in ROOT.glob(pattern)}
+    assert scripts - set(map(file_of, words_of_all_steps())) == set()
+
+
+def test_every_file_that_a_step_names_exists():
+    files = set(map(file_of, words_of_all_steps())) - {None}
+    assert len(files) > 50 and [path for path in files if not path.exists()] == []

@@ -12,15 +12,14 @@ from typing import Any
 
 import pytest
 
+from benchmarks import ROOT, shapes
+from benchmarks.server import bench_rollouts
 from megatron_rollout.model.hf_config import read_architecture
 
-BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
-sys.path.insert(0, str(BENCHMARKS))
+sys.path.insert(0, str(ROOT / "tests/release"))
 
-import bench_rollouts  # noqa: E402
 import gpu_verdicts  # noqa: E402
 import run_gpu  # noqa: E402
-import shapes  # noqa: E402
 
 # This step starts a process in its own session, which gets no signal from its parent and is orphaned.
 STEP = """
@@ -56,7 +55,7 @@ print(json.dumps(run_gpu.run(f"{out}/step.py {{out}}", 1.0, out, out / "log")))
 def test_a_step_that_times_out_kills_its_processes(tmp_path: Path) -> None:
     (tmp_path / "step.py").write_text(STEP)
     command = [sys.executable, "-c", RUN, str(tmp_path)]
-    done = subprocess.run(command, cwd=BENCHMARKS, stdout=subprocess.PIPE, timeout=100, check=True)
+    done = subprocess.run(command, cwd=ROOT / "tests/release", stdout=subprocess.PIPE, timeout=100, check=True)
     assert json.loads(done.stdout)["status"] == "out of time"
     assert (tmp_path / "ended").exists(), "it could not clean up"
     orphan = int((tmp_path / "pid").read_text())
@@ -65,6 +64,12 @@ def test_a_step_that_times_out_kills_its_processes(tmp_path: Path) -> None:
     stacks = (tmp_path / "stacks.txt").read_text()
     assert 'step.py", line 10 in <module>' in stacks
     assert 'File "<string>", line 1' in stacks.split(f"Python stacks of process {orphan}:")[1].split("\n==")[0]
+
+
+def test_the_command_works_without_an_installed_package(tmp_path):
+    bare = os.path.realpath(sys.executable)  # This is outside the virtual environment.
+    done = subprocess.run([bare, ROOT / "benchmarks/run_gpu.py", "--help"], cwd=tmp_path, capture_output=True)
+    assert done.returncode == 0 and b"--sglang-python" in done.stdout, done.stderr
 
 
 def test_qwen3_4b_comes_first_and_a_step_that_runs_out_of_time_stops_no_other(tmp_path, monkeypatch):
@@ -160,8 +165,7 @@ def test_the_setup_runs_until_it_succeeds(tmp_path, monkeypatch):
 
 def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
     named = {word for step in run_gpu.STEPS for word in step.command.split() if word.startswith("tests/gpu/")}
-    root = BENCHMARKS.parent
-    assert named == {str(path.relative_to(root)) for path in root.glob("tests/gpu/test_*.py")}
+    assert named == {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/gpu/test_*.py")}
 
 
 def test_the_manual_shows_failures_commits_and_steps_that_never_ran(tmp_path, monkeypatch):

@@ -1,7 +1,5 @@
 """A PPO run of the built-in trainer equals its replay with transformers, torch's Adam and textbook formulas."""
 
-import sys
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -72,10 +70,10 @@ class Twin:
 def replay(rank, world, directory):
     from megatron_ranks import use_layout
 
+    from benchmarks.trainer import local_job
+
     use_layout()
     twin = Twin()
-    with mock.patch.object(sys, "path", [str(Path(__file__).parents[3] / "benchmarks"), *sys.path]):
-        from ahead import local_job
     with mock.patch("trainer_hooks.trainer.loop.freeze", twin.freeze), torch.enable_grad():
         local_job.run([*OPTIONS.split(), "--output-dir", directory])
     return twin.gaps, twin.rewards

@@ -4,7 +4,6 @@ import json
 from argparse import Namespace
 
 import pytest
-from environment import ROOT
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(600)]
 
@@ -22,9 +21,8 @@ pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(600)]
     ],
 )
 def test_a_run_gains_or_says_why_not(dense, monkeypatch, name, lowest, warns):
-    monkeypatch.syspath_prepend(ROOT / "benchmarks")
-    import bench_ahead as bench
-    from ahead import modelled
+    from benchmarks.ahead import bench_ahead as bench
+    from benchmarks.ahead import modelled
 
     for module in (modelled.sglang_rollout, modelled.data_source):
         monkeypatch.setattr(module, "load_tokenizer", lambda *_, **__: modelled.Bytes())
