@@ -49,6 +49,7 @@ class EngineConfig:
         logprobs_mode: "processed_logprobs" are log_softmax(logits / temperature), "raw_logprobs" are log_softmax(logits).
         async_scheduling: Whether the next step is scheduled while the current one runs. By default it is on a GPU.
         speculative_adaptive: Draft fewer tokens when acceptance is low or the batch is large. `deterministic` turns it off.
+        one_shot_all_reduce: Deprecated. It has no effect, since all-reduces always use NCCL.
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
     """
 
@@ -176,14 +177,7 @@ class EngineConfig:
         "With gumbel, more drafts are accepted, but a seed gives other tokens of the same distribution.",
         exact=True,
     )
-    one_shot_all_reduce: bool = option(
-        False,
-        None,
-        "--enable-torch-symm-mem",
-        "Use a one-shot all-reduce for small messages, if a check at the start finds it right and faster than NCCL.",
-        only=("server",),
-        exact=False,
-    )
+    one_shot_all_reduce: bool = option(False, None, exact=True)
     _: KW_ONLY
     use_cuda_graphs_for_non_decode_steps: bool = field(default=True, compare=False, metadata={"exact": True})
     return_indexer_topk: bool = option(
@@ -299,8 +293,6 @@ class EngineConfig:
             yield f"true_on_policy needs a block_size_tokens divisible by {INVARIANT_TILE}, got {block}"
         if self.true_on_policy and (versions := self.prefix_cache_versions):
             yield f"true_on_policy needs a cache of the current weights; set prefix_cache_versions to 0, not {versions}"
-        if self.one_shot_all_reduce and (self.deterministic or self.true_on_policy):
-            yield "deterministic and true_on_policy exclude one_shot_all_reduce, whose use depends on timings"
         if self.deterministic and self.enable_prefix_caching:
             yield "deterministic excludes enable_prefix_caching: what is cached depends on what a cell served before"
 

@@ -3,7 +3,7 @@
 import pytest
 from drafts import ModelWithHead, Script, head_agreement
 from fp8_support import errors, generate, make_checkpoints, reference_logprobs
-from gpu_ranks import GPUS, rank_pool
+from gpu_ranks import rank_pool
 from megatron_ranks import build_rank
 from refit_ranks import Layout, greedy, rollout_of
 from tiny_models import load_reference, logprobs, make_model, random_prompts
@@ -25,25 +25,6 @@ def test_logprobs_match_transformers(layout, tmp_path):
     for index, prompt in enumerate(random_prompts(4)):
         tokens, found = first[str(index)]
         assert len(tokens) == 8
-        assert list(found) == pytest.approx(logprobs(model, prompt, list(tokens)), abs=1e-4)
-
-
-def _with_one_shot(rank, world, checkpoint):
-    options = dict(max_requests=4, max_tokens=24, one_shot_all_reduce=True)
-    rollout = build_rank(checkpoint, tp=world, **options)
-    return greedy(rollout), rollout.engine.runner._one_shot.limit
-
-
-def test_the_one_shot_all_reduce_or_its_fallback_matches_transformers(tmp_path):
-    checkpoint = str(make_model("qwen2_moe" if GPUS < 2 else "qwen3", tmp_path))  # A float32 MoE model has no graphs.
-    with rank_pool(2) as pool:
-        first, second = pool.run(_with_one_shot, checkpoint)
-    assert first == second
-    outputs, limit = first
-    assert GPUS > 1 or limit == 0, "ranks that share a GPU fall back"
-    model = load_reference(checkpoint)
-    for index, prompt in enumerate(random_prompts(4)):
-        tokens, found = outputs[str(index)]
         assert list(found) == pytest.approx(logprobs(model, prompt, list(tokens)), abs=1e-4)
 
 

@@ -66,7 +66,6 @@ def _alternatives(
         (failed == {"sleep"} and engine.kv_cache_management_mode == "offload", "--rollout-kv-mode recompute", ""),
         (failed == {"sleep"} and spec.releasable_weights, "", "--enable-memory-saver"),
         (with_prefixes, "--disable-radix-cache", "--rollout-prefix-cache"),
-        (engine.one_shot_all_reduce, "", "--enable-torch-symm-mem"),
         (engine.draft_tokens, "--speculative-num-draft-tokens 1", ""),
         (engine.kv_cache_dtype != "auto", "--kv-cache-dtype auto", ""),
         (fp8, "--rollout-fp8-weights dequantize", ""),

@@ -4,7 +4,7 @@ from megatron_rollout.compat.tables import moved_modules, moved_names
 
 _PACKAGE = "megatron_rollout"
 #: The modules whose paths had an underscore in 31bfec3, and are otherwise the same.
-_UNDERSCORED = """_partitioning _reasoning_tags _seeds distributed._one_shot driver._routers engine._attention_dp
+_UNDERSCORED = """_partitioning _reasoning_tags _seeds driver._routers engine._attention_dp
     engine._attention_dp.engine engine._attention_dp.placement engine._attention_dp.reports engine._megatron_checks
     engine.speculation._suffix_table engine.speculation._timed_length http._encoding http._in_flight http._structured
     kernels._activations kernels._exact kernels._exact.attention kernels._exact.logprobs
@@ -31,6 +31,8 @@ MODULES = moved_modules(
     compat.sharding.adapters -> compat.frozen.adapters
     cross_world -> distributed.cross_world
     dispatch -> driver.dispatch
+    distributed._one_shot -> compat.frozen.one_shot
+    distributed.one_shot -> compat.frozen.one_shot
     driver.batches -> nemo_rl.batches
     driver.images -> nemo_rl.batches
     driver.nemo_rl_setup -> nemo_rl.setup

@@ -20,7 +20,6 @@ from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device, on_gpu, release_cached_memory, synchronize
-from megatron_rollout.distributed.one_shot import OneShotAllReduce
 from megatron_rollout.engine.attention.plan import MIN_CHUNKED
 from megatron_rollout.engine.backends import choose_forward
 from megatron_rollout.engine.batch import Batch
@@ -123,9 +122,6 @@ class ModelRunner:
         if self.forward.routing is not None:
             self._routed_layers = torch.tensor(recorded_layers(architecture), device=device())
         self.graphs = CudaGraphs()
-        self._one_shot = None
-        if config.one_shot_all_reduce and groups.tp.size() > 1:
-            self._one_shot = OneShotAllReduce(groups.tp, architecture.hidden_size, self._dtype)
 
     @_generating()
     def warm_up(self) -> None:
@@ -152,8 +148,7 @@ class ModelRunner:
         if self.architecture.delta and config.attention_backend == "flash" and longest > MIN_CHUNKED:
             self._decoder(self._dummy(prefill=True, tokens=MIN_CHUNKED), self._max_tokens)
         self.sampler.warm_up(logits, config.max_requests)
-        with self._one_shot.applied() if self._one_shot else contextlib.nullcontext():
-            self._capture()
+        self._capture()
         self._try_scoring()
         synchronize()
         release_cached_memory()

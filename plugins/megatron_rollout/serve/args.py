@@ -86,6 +86,7 @@ def parser() -> argparse.ArgumentParser:
     add("--enable-dp-attention", None, "With --dp-size, the form of --attn-dp-size before SGLang 1.0.")
     add("--dp-size --dp --data-parallel-size", int, "Number of groups for --enable-dp-attention.", 1)
     add("--ep-size --ep --expert-parallel-size", int, "Ignored. MoE experts are sharded across the TP ranks.", 1)
+    add("--enable-torch-symm-mem", None, "Ignored. All-reduces use NCCL.")
     add_speculation_flags(made)
     for flag in ENGINE_FLAGS:
         flag.add_to(made, "Engine", "server")
@@ -148,6 +149,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         logger.warning(
             "%s has no effect on Megatron rollouts: only --disable-prefill-cuda-graph drops those graphs", flag
         )
+    if args.enable_torch_symm_mem:
+        logger.warning("enable-torch-symm-mem has no effect on Megatron rollouts: all-reduces use NCCL")
     args.variables = read_variables(os.environ, true_on_policy=args.true_on_policy)
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")
@@ -305,7 +308,6 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         logprobs_mode="raw_logprobs" if variables_of(args).raw_logprobs else None,
         speculative_algorithm=drafting.speculative_algorithm,
         speculative_num_steps=drafting.speculative_num_steps,
-        one_shot_all_reduce=args.enable_torch_symm_mem and not (args.deterministic or args.true_on_policy),
     )
     engine = EngineConfig.for_device("cuda" if device.on_gpu() else "cpu", **settings)
     if args.max_running_requests is None and device.on_gpu():
@@ -345,7 +347,6 @@ def _warn_if_slower(args: argparse.Namespace, spec: RolloutSpec, architecture: A
         gpus_per_node=spec.tp * spec.pp // args.nnodes,
         attention_dp=max(1, args.dp_size),
         budget=budget,
-        one_shot_all_reduce=args.enable_torch_symm_mem,
         groups_flag="--sglang-dp-size" if args.enable_dp_attention else "--sglang-attn-dp-size",
     )
     reasons, remedies = slowdowns(server)

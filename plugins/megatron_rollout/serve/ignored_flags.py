@@ -72,7 +72,7 @@ SURVIVAL = {
     "crash-dump-folder": "a failing server prints its cause, and saves no requests",
     "enable-nan-detection": "a sample with NaN logits always fails, and the server exits if fixed prompts fail too",
     "nccl-port": "the ranks meet at --dist-init-addr, or on a free local port",
-    "enable-p2p-check|disable-custom-all-reduce": "all-reduces use NCCL, unless --enable-torch-symm-mem is given",
+    "enable-p2p-check|disable-custom-all-reduce": "all-reduces use NCCL",
     "cuda-graph-config|cuda-graph-bs|cuda-graph-max-bs|debug-cuda-graph|disable-draft-cuda-graph": (
         "graphs cover every batch up to --max-running-requests; lower that, or use --disable-cuda-graph"
     ),

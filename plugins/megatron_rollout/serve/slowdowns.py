@@ -27,6 +27,7 @@ class Server:
         tp: The TP size of one of the `architecture.attention_dp` groups that this server has.
         attention_dp: The groups into which SGLang would divide the GPUs for attention.
         budget: The bytes per GPU for weights and KV cache.
+        one_shot_all_reduce: It has no effect.
         groups_flag: The flag for the number of groups in the user's release of SGLang.
     """
 
@@ -63,9 +64,9 @@ def slowdowns(server: Server) -> tuple[list[str], list[str]]:
     if _is_int4(server.checkpoint):
         reasons.append("INT4 weights run in bfloat16")
         remedies.append("an FP8 checkpoint")
-    if is_sound and _LATENCY_BOUND_TP <= server.tp <= server.gpus_per_node and not server.one_shot_all_reduce:
+    if is_sound and _LATENCY_BOUND_TP <= server.tp <= server.gpus_per_node:
         reasons.append("small all-reduces use NCCL")
-        remedies.append("--sglang-enable-torch-symm-mem")
+        remedies.append("megatron-rollout compare, to measure what NCCL costs")
     return reasons, remedies
 
 

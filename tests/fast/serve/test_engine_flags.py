@@ -65,7 +65,7 @@ def test_true_on_policy_accepts_the_flags_that_cannot_change_a_logprob(checkpoin
             engine_of("server", words, checkpoints["qwen3"])
         return
     engine = engine_of("server", words, checkpoints["qwen3"])
-    assert getattr(engine, flag.sets) == (False if flag.sets == "one_shot_all_reduce" else expected[flag.sets])
+    assert getattr(engine, flag.sets) == expected[flag.sets]
 
 
 @pytest.mark.parametrize(

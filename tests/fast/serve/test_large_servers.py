@@ -50,9 +50,9 @@ def spec_on_h200(tmp_path, monkeypatch):
     ("config", "flags", "said"),
     [
         (QWEN, "--tp 2", []),
-        (QWEN, "--tp 8 --enable-torch-symm-mem", []),
+        (QWEN, "--tp 8 --enable-torch-symm-mem", ["enable-torch-symm-mem has no effect", "small all-reduces use NCCL"]),
         (QWEN, "--tp 2 --dp 2 --enable-dp-attention", []),
-        (QWEN, "--tp 8", ["small all-reduces use NCCL", "try --sglang-enable-torch-symm-mem."]),
+        (QWEN, "--tp 8", ["small all-reduces use NCCL", "try megatron-rollout compare"]),
         (QWEN, "--tp 8 --dp 8 --enable-dp-attention", []),
         (
             QWEN,

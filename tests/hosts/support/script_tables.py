@@ -94,8 +94,7 @@ def estimate_memory(args):
 def _memory(args, model, tp, pp, attention_dp):
     fraction = getattr(args, "sglang_mem_fraction_static", None)
     budget = (fraction or _SGLANG_FRACTION) * max(GPUS.values())
-    one_shot = getattr(args, "sglang_enable_torch_symm_mem", False)
-    server = Server(args.hf_checkpoint, model, tp, pp, args.num_gpus_per_node, attention_dp, budget, one_shot)
+    server = Server(args.hf_checkpoint, model, tp, pp, args.num_gpus_per_node, attention_dp, budget)
     length = args.rollout_max_response_len or 1
     dtype = "fp8_e4m3" if getattr(args, "sglang_kv_cache_dtype", None) == "fp8_e4m3" else "bfloat16"
     return Memory(

@@ -62,6 +62,8 @@ def check_layout(layout: Any, given: Mapping[str, Any]) -> None:
 
 def translate_engine_options(engine: Any, given: Mapping[str, Any]) -> None:
     """Set the fields that have replaced `async_sched_mode` and `inference_cuda_graph_scope`."""
+    if engine.one_shot_all_reduce:
+        warn("EngineConfig(one_shot_all_reduce=True)")
     if (mode := given.get("async_sched_mode")) is not None:
         raise_if(one_of("async_sched_mode", mode, ("async", "legacy")))
         # "async" took effect only on a GPU, which is what None means today.

@@ -1,7 +1,8 @@
 """torch's one-shot all-reduce for the small messages of decode steps, where it is right and faster than NCCL.
 
 Each rank reads the parts of all others from symmetric memory in one kernel, which saves NCCL's latency. Whether that
-works and pays depends on the machine, so it is tried at the start.
+works and pays depends on the machine, so it is tried at the start. The engine does not use it, and it has never run
+on GPUs.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class OneShotAllReduce:
                 return self._reduce(input_.contiguous())
             return original(input_, group)
 
-        reason = "Use the one-shot all-reduce for small messages, if the option is set and its check has passed."
+        reason = "Use the one-shot all-reduce for small messages, if its check has passed."
         with patched(mappings, "_reduce", reduce, reason=reason, params=("input_", "group")) as original:
             yield
 
