@@ -1,7 +1,8 @@
 """Measure how long each kind of hang stalls a slime or Miles run, and count false kills, on a virtual clock.
 
 The supervision code runs with the options of the README's command. A step takes about 20 minutes, in micro-batches of
-about 30 s. tests/fast/support/simulation/stalls.py has the hangs, and the slow schedules in which nothing may be killed.
+about 30 s. In tests/fast/support/simulation, hangs.py has the hangs, and slowness.py the schedules in which nothing
+may be killed.
 
 `worst_detection_min` is the longest time from a hang after the first rollout until its kill, and `save_detection_min`
 the same for a hang in a save. `long_limit` lists the hangs that deliberately keep a long limit. A server's own watchdog is
@@ -33,7 +34,7 @@ FIRST_SEED = 10_000
 
 def minutes_of(hangs: Mapping[str, Any], seeds: Sequence[int], options: Mapping[str, float]) -> dict[str, Any]:
     """Return the worst times of each hang over `seeds`. Raises AssertionError if a schedule breaks a rule."""
-    from simulation.stalls import simulate_hang
+    from simulation.hangs import simulate_hang
 
     table = {}
     for name, hang in hangs.items():
@@ -50,7 +51,8 @@ def minutes_of(hangs: Mapping[str, Any], seeds: Sequence[int], options: Mapping[
 
 
 def measure_hangs(count: int, quick: bool) -> dict[str, Any]:
-    from simulation.stalls import FALSE_ALARM, HANGS, LONG_HANGS, SLOWER_HEARTBEATS
+    from simulation.hangs import FALSE_ALARM, HANGS, LONG_HANGS
+    from simulation.timed import SLOWER_HEARTBEATS
 
     seeds = range(FIRST_SEED, FIRST_SEED + count)
     table = minutes_of(HANGS, seeds, SLOWER_HEARTBEATS if quick else {})
@@ -68,7 +70,7 @@ def measure_hangs(count: int, quick: bool) -> dict[str, Any]:
 def add_slow_schedules(seeds: Sequence[int], earlier: Mapping[str, Any]) -> dict[str, Any]:
     """Run the schedules of `seeds`, and add them to the `earlier` figures."""
     from simulation.plan import RARE_HEARTBEATS
-    from simulation.stalls import simulate_slowness
+    from simulation.slowness import simulate_slowness
 
     counts = Counter(earlier.get("slowness"))
     failing = dict(earlier.get("failing_seeds", {}))

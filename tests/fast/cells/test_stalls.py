@@ -6,11 +6,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from simulation import healthy, stalls
+from simulation import hangs, healthy, slowness, timed
 from simulation.defaults import DIFFERENCES, launcher_defaults
+from simulation.hangs import FALSE_ALARM, HANGS, LONG_HANGS
 from simulation.patching import simulated
 from simulation.plan import draw
-from simulation.stalls import FALSE_ALARM, HANGS, LONG_HANGS, SLOWER_HEARTBEATS
+from simulation.timed import SLOWER_HEARTBEATS
 
 from trainer_hooks.cells.supervision import pace, writes
 from trainer_hooks.cells.supervision.health import Pulse
@@ -24,7 +25,7 @@ def simulation():
 
 
 def stall_of(hang, **options):
-    stall = stalls.simulate_hang(hang, 1, **SLOWER_HEARTBEATS, **options)
+    stall = hangs.simulate_hang(hang, 1, **SLOWER_HEARTBEATS, **options)
     assert stall.violation == ""
     return stall
 
@@ -77,13 +78,13 @@ def test_a_hang_that_may_be_slowness_keeps_the_long_limit(name):
     ],
 )
 def test_an_explicit_option_wins(name, option, seconds, monkeypatch):
-    monkeypatch.setattr(stalls.Rank, "_is_warm", True)  # Its first compilation would outlast the shorter limit.
+    monkeypatch.setattr(timed.Rank, "_is_warm", True)  # Its first compilation would outlast the shorter limit.
     assert seconds - 20 <= stall_of((HANGS | LONG_HANGS)[name], **{option: seconds}).detection_s <= seconds + 90
 
 
 @pytest.mark.e2e
 def test_the_only_cell_gets_ten_minutes_if_it_stops_in_a_save():
-    assert 600 <= stall_of(stalls.Hang("stopped save", "request", cells=1)).detection_s <= 720  # Its peer writes on.
+    assert 600 <= stall_of(hangs.Hang("stopped save", "request", cells=1)).detection_s <= 720  # Its peer writes on.
 
 
 @pytest.mark.e2e
@@ -122,7 +123,7 @@ def test_a_save_that_shows_nothing_for_far_longer_than_the_earlier_ones_costs_on
 
 def alarms_in(seeds):
     for seed in seeds:
-        alarms, violation, _ = stalls.simulate_slowness(seed, **SLOWER_HEARTBEATS)
+        alarms, violation, _ = slowness.simulate_slowness(seed, **SLOWER_HEARTBEATS)
         if alarms or violation:
             yield seed, violation, alarms
 
@@ -134,7 +135,7 @@ def test_nothing_slow_is_killed_or_repeated():
 
 #: By name, a reason to wait that is taken out.
 REVERTED = {
-    "a compiler runs late": (stalls.Rank, "_is_compiling", lambda rank: rank._compiles and not rank._is_warm),
+    "a compiler runs late": (timed.Rank, "_is_compiling", lambda rank: rank._compiles and not rank._is_warm),
     "all cells are slow": (pace.Pace, "_is_healthy", lambda *_: True),
     "a save keeps the GIL": (Pulse, "is_saving", property(lambda _: False, lambda *_: None)),
     "the storage stalls": (writes, "_storage_answers", lambda directories: True),

@@ -15,7 +15,7 @@ from trainer_hooks.cells.quorum import Arbiter, Step
 from trainer_hooks.cells.supervision.fleet import RestartPolicy
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.log import EventLog
+from trainer_hooks.log import EventLog, read_events
 
 QUICK = CellTimeouts(heartbeat_s=0.02, heartbeat_misses=15, transfer_stall_s=5.0, attempt_s=60.0)
 # Tests that stop no process allow for missed heartbeats on a busy machine.
@@ -87,3 +87,29 @@ def whole(group: TrainGroup) -> None:
     wait, group.wait = group.wait, True
     group.gather()
     group.wait = wait
+
+
+def fail_with(text):
+    def fail(*_):
+        raise RuntimeError(text)
+
+    return fail
+
+
+def logged(log, kind, *fields):
+    return [tuple(event[name] for name in fields) for event in read_events(log.path) if event.kind == kind]
+
+
+def amend_votes(worker, fields):
+    """Override fields of the worker's votes with `fields(samples of the step)`."""
+    step, next_vote, samples = worker._step, worker.next_vote, []
+
+    def recording_step(at, given):
+        samples[:] = given
+        step(at, given)
+
+    def amended(*args):
+        vote = next_vote(*args)
+        return vote if vote.position is None else replace(vote, **fields(samples))
+
+    worker._step, worker.next_vote = recording_step, amended

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+TOLERANCE = 1e-5
+
 
 def _batch(samples: int, *, per_token: bool) -> dict[str, Any]:
     """Return a batch with uneven lengths, one empty response and one fully masked sample."""
@@ -56,3 +58,13 @@ def _whole_gradient(trainer: Any) -> Any:
     import torch
 
     return torch.cat([g.flatten().double() for g in trainer.gradients()])
+
+
+def _other_experts(trainer: Any, data: dict[str, Any]) -> dict[str, Any]:
+    """Return `data` with random routed experts for routing replay."""
+    import numpy as np
+
+    rng, experts = np.random.default_rng(7), trainer.architecture.experts
+    layers = np.arange(experts.num_experts, dtype=np.int32) * np.ones((trainer.architecture.num_layers, 1), np.int32)
+    drawn = [rng.permuted([layers] * (len(t) - 1), axis=-1)[..., : experts.top_k] for t in data["tokens"]]
+    return data | {"rollout_routed_experts": drawn}

@@ -7,5 +7,6 @@ event log, saves, the restart and the resume, and the servers' supervisor with i
 disks, `ranks` for Megatron, and `servers` for the rollout servers and the router. `patching` puts them in place.
 `plan` draws a layout and faults from a seed, `faults` injects those, `world` runs the schedule, and `rules` judges it.
 `lasting` has named faults that last for twelve hours, and `planted` has bugs that the rules must notice.
-`stalls` has hangs and slow schedules with realistic times, `healthy` named slow runs, and `gains` a failure an hour.
+`timed` has a run with realistic times. `hangs` adds one hang to it, `slowness` drawn delays, `healthy` named ones, and
+`gains` a failure an hour.
 """

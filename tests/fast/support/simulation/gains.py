@@ -11,7 +11,7 @@ from unittest import mock
 
 from simulation import kernel
 from simulation.plan import RARE_HEARTBEATS
-from simulation.stalls import GENERATE_S, MICRO_BATCHES, TimedWorld, play_healthy, timed_plan
+from simulation.timed import GENERATE_S, MICRO_BATCHES, TimedWorld, play_healthy, timed_plan
 from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.supervision.relocation import Relocation
 

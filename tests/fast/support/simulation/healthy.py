@@ -4,7 +4,7 @@ import functools
 from dataclasses import dataclass, field, replace
 
 from simulation import kernel
-from simulation.stalls import MICRO_BATCH_S, SLOWER_HEARTBEATS, TimedWorld, alarms_of, play_healthy, timed_plan
+from simulation.timed import MICRO_BATCH_S, SLOWER_HEARTBEATS, TimedWorld, alarms_of, play_healthy, timed_plan
 
 
 @dataclass(frozen=True)
