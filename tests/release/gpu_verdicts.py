@@ -3,7 +3,7 @@
     python tests/release/gpu_verdicts.py runs/gpu/summary.json && python docs/generate.py
 
 Each step keeps its latest verdict with its commit. A pass after a failure of the same commit is "passed on retry".
-A `note` may be added to a verdict by hand.
+A `note` that is added to a verdict by hand stays in the record. What users must know about a verdict goes into `LIMITS`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ VERDICTS = ROOT / "benchmarks/results/gpu-verdicts.json"
 _PASSES = ("passed", "partly skipped")
 COVERS = {
     "sglang-4b": "Qwen3-4B beside SGLang",
-    "sglang-4b-math": "Its long answers and long prompts",
+    "sglang-4b-math": "Qwen3-4B beside SGLang, with long answers and long prompts",
+    "sglang-4b-others": "Qwen3-4B beside SGLang, with top-p, stop strings and a full cache",
     "engine": "Kernels, generation, CUDA graphs, sleep, FP8 weights, drafts, LoRA, images and structured output",
     "engine-alone": "The engine's tests that measure the whole device",
     "devices": "Each rank's use of its own GPU, and prompt logprobs",
@@ -42,7 +43,26 @@ COVERS = {
     "failures": "Heals, failed weight updates and warm spares of servers",
     "async-save": "An asynchronous save in slime with `--optimizer-cpu-offload`, while training goes on",
     "lora-offloaded-resume": "The resume of a LoRA run in Miles with `--optimizer-cpu-offload`",
-    "ppo": "PPO, and the all-reduce across cells with a killed, stopped or slow cell",
+    "ppo": "PPO in the built-in trainer, together with the all-reduce across cells",
+}
+#: What a verdict means for users, by its step and commit, so that a later verdict replaces it.
+LIMITS = {
+    (
+        "drafts",
+        "0ee96e4",
+    ): "Drafts missed their targets for speed, and the process did not exit. Today's kernels differ.",
+    ("engine", "0ee96e4"): "Today's kernel for Gated DeltaNet differs.",
+    ("sparse-attention", "0ee96e4"): "FlashMLA is untested.",
+    (
+        "true-on-policy",
+        "0ee96e4",
+    ): "Logprobs are equal to the bit with servers of one rank. TP 2 timed out, and may hang.",
+    ("runs", "0ee96e4"): "Only the check of free memory failed, on a GPU that other processes also used.",
+    ("training", "0ee96e4"): "The bfloat16 critic with TP 2 differs from one rank by 1.06e-3, against a limit of 1e-3.",
+    ("prepare", "badfe60a"): (
+        "The kernels of drafts and Gated DeltaNet passed their tests, and our server answered with Qwen3-4B in bfloat16 "
+        "and FP8. This run has no logs."
+    ),
 }
 
 
@@ -67,17 +87,21 @@ def add(summary: Mapping[str, Mapping[str, Any]]) -> None:
 
 
 def section() -> Iterator[str]:
-    """Yield the lines of the manual's table, and the steps that have never run."""
+    """Yield the lines of the manual's table, and those of the list of what has never run."""
     verdicts = read()
-    yield "\n| Step | Covers | Verdict | Commit | GPUs | Note |\n| --- | --- | --- | --- | --- | --- |"
+    yield "\n| What ran | Verdict | Commit | GPUs | Note |\n| --- | --- | --- | --- | --- |"
     for name, found in verdicts.items():
         verdict = found["status"].capitalize()
         if found["status"] not in _PASSES:
             verdict = f"**{verdict}**"
-        covers = found.get("covers") or COVERS.get(name, "A benchmark")
-        yield f"| `{name}` | {covers} | {verdict} | `{found['commit']}` | {found['device']} | {found.get('note', '')} |"
-    never_run = ", ".join(f"`{step.name}`" for step in STEPS if step.name not in verdicts)
-    yield f"\nThese steps have no verdict: {never_run or 'none'}."
+        covers = COVERS.get(name) or found.get("covers") or f"The benchmark `{name}`"
+        limit = LIMITS.get((name, found["commit"]), "")
+        yield f"| {covers} | {verdict} | `{found['commit']}` | {found['device']} | {limit} |"
+    if never_run := [step.name for step in STEPS if step.name not in verdicts]:
+        yield "\nThese have no verdict:\n"
+        yield from (f"- {COVERS[name]}" for name in never_run if name in COVERS)
+        if others := sum(name not in COVERS for name in never_run):
+            yield f"- {others} other steps, most of which measure speed"
 
 
 if __name__ == "__main__":

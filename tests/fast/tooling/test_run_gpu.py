@@ -179,11 +179,14 @@ def test_the_manual_shows_failures_commits_and_steps_that_never_ran(tmp_path, mo
     gpu_verdicts.add({"engine": ran("passed")})
     with pytest.raises(ValueError, match="ran on CPU"):
         gpu_verdicts.add({"runs": ran("passed", device="CPU, 2 cores")})
-    *table, never_run = gpu_verdicts.section()
-    verdicts = {row.split("`")[1]: row.split(" | ")[2] for row in table if row.startswith("| `")}
-    assert verdicts == {"engine": "Passed", "node": "**Passed on retry**", "runs": "**Out of time**"}
-    assert all("| `today` |" in row for row in table if row.startswith("| `"))
-    assert "`doctor`" in never_run and "`node`" not in never_run
+    monkeypatch.setattr(gpu_verdicts, "LIMITS", {("engine", "earlier"): "Outdated.", ("runs", "today"): "It hangs."})
+    lines, covers = list(gpu_verdicts.section()), gpu_verdicts.COVERS
+    assert [line for line in lines if line.startswith("| ")] == [
+        f"| {covers['engine']} | Passed | `today` | 1 x H200 |  |",
+        f"| {covers['node']} | **Passed on retry** | `today` | 1 x H200 |  |",
+        f"| {covers['runs']} | **Out of time** | `today` | 1 x H200 | It hangs. |",
+    ]
+    assert f"- {covers['doctor']}" in lines and f"- {covers['node']}" not in lines
     assert "/some/path" not in gpu_verdicts.VERDICTS.read_text()
 
 
