@@ -16,6 +16,8 @@ SPILL_FORMAT = 2
 OPEN_SAMPLES_FORMAT = 2
 #: The training state that cells save beside Miles' LoRA adapter.
 ADAPTER_STATE_FORMAT = 1
+#: The settings of a run in slime or Miles, in each rollout that it dumps.
+RUN_SETTINGS_FORMAT = 1
 
 
 class UnsupportedFormat(ValueError):

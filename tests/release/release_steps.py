@@ -144,6 +144,7 @@ STEPS = (
         _python(
             f"-m benchmarks.agents.bench_agents --parts drawn --workloads 2 --crowded 0 {_TO_FILE}",
             '-m benchmarks.compare.bench_compare_client --quick --output "$OUT/client.json"',
+            '-m benchmarks.compare.bench_compare_power --output "$OUT/power.json"',
             "-m benchmarks.server.bench_fp8_cache --tokens 4",
             "-m benchmarks.server.bench_host --quick",
             "-m benchmarks.server.bench_lora --batch 2 --prompt 8 --steps 4",

@@ -1,10 +1,12 @@
 """Replay your recorded rollouts against SGLang and this engine, and say which is faster.
 
+    megatron-rollout compare DIRECTORY --rollout-python /opt/rollout/bin/python
     megatron-rollout compare DUMP... --hf-checkpoint MODEL --rollout-python /opt/rollout/bin/python [script options]
     megatron-rollout compare DUMP... --url sglang=http://HOST:30000 --url megatron=http://HOST:30001
 
-The first form starts each engine in turn on this node's GPUs. The second sends only generation requests to running
-servers or routers. Options of a slime or Miles script that do not matter here are listed and ignored.
+The first two forms start each engine in turn on this node's GPUs. A recording that was made behind the launcher has the
+run's settings, which options given here override. The third sends only generation requests to running servers or routers.
+Options of a slime or Miles script that the replay does not follow are listed.
 """
 
 from __future__ import annotations
@@ -13,34 +15,40 @@ import argparse
 import asyncio
 import difflib
 import functools
+import shlex
+import signal
 import sys
-from collections.abc import Sequence
+import threading
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from megatron_rollout.flags import Number, count, option_group, positive, raise_if
 from trainer_hooks.arguments import amount
+from trainer_hooks.compare.budget import ROLLOUTS_PER_START, ROUNDS
 from trainer_hooks.compare.client import ServerError
-from trainer_hooks.compare.engines import Options, add_server_options, by_name, engines_of, is_passed_on, out_of_range
-from trainer_hooks.compare.recording import read_recording
+from trainer_hooks.compare.dumps import RunSettings, find_dumps, read_settings
+from trainer_hooks.compare.engines import add_server_options, out_of_range
+from trainer_hooks.compare.planning import comparison_of
 from trainer_hooks.compare.report import gpus_here, report_of, shared_text, summary
-from trainer_hooks.compare.rounds import Comparison, Settings
+from trainer_hooks.compare.rounds import Comparison
 from trainer_hooks.failures import needed_directory, reject, reject_usage
+from trainer_hooks.frameworks.rollouts.run_settings import Options, by_name, is_passed_on
 
-_INTERRUPTED = 130
 _TOP_P = Number(float, "in (0, 1]", lambda x: 0 < x <= 1)
 
 
 def parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser(
         prog="megatron-rollout compare",
-        usage="%(prog)s DUMP... [options]",
+        usage="%(prog)s DIRECTORY|DUMP... [options]",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
     made.error = functools.partial(reject_usage, made)  # type: ignore[method-assign,assignment]
-    dumps = "Files of --save-debug-rollout-data, or of the built-in trainer's spill/ or samples/. Each round takes the next."
+    made.set_defaults(recorded_options={})
+    dumps = "Files of --save-debug-rollout-data or of the built-in trainer's spill/ or samples/, or their directory."
     made.add_argument("dumps", nargs="+", type=Path, metavar="DUMP", help=dumps)
     add = option_group(made, "The comparison")
     add("--hf-checkpoint", str, "The model that made the first dump.")
@@ -52,14 +60,26 @@ def parser() -> argparse.ArgumentParser:
     add("--url", str, running, [], action="append")
     add("--api-key", str, "The bearer token of the running servers.")
     add("--flush-cache", None, "Empty the prefix cache of the running servers before each rollout.")
-    add("--repeats", count, "Rounds, in each of which every engine generates one rollout.", 3)
-    add("--time-budget", positive, "Seconds for everything. If need be, a rollout has fewer groups.", 3600.0)
+    add("--repeats", count, "Rounds, in each of which every engine is started once.", ROUNDS)
+    rollouts = (
+        f"Rollouts that each engine generates in a round (default: {ROLLOUTS_PER_START}, or 1 if all are running)."
+    )
+    add("--rollouts-per-start", count, rollouts)
+    add("--time-budget", positive, "Seconds for everything. If need be, there are fewer rollouts or groups.", 3600.0)
     add("--report", Path, "The JSON file to write (default: compare.json).", Path("compare.json"))
     add("--trust-dump", None, "Load the dumps with torch.load, which runs code from them.")
+    add("--no-recorded-settings", None, "Ignore the settings that the launcher has saved in the dumps.")
     add("--verbose", None, "Show the output of the servers.")
     add = option_group(made, "The run, as in your script")
     gpus = "GPUs of all servers (default: this node's). If the node has fewer, it gets its share of the groups."
     add("--rollout-num-gpus", count, gpus)
+    add("--colocate", None, "The servers have the GPUs of the actor's nodes.")
+    add("--actor-num-nodes", count, "With --colocate, the number of those nodes (default: 1).")
+    add("--actor-num-gpus-per-node", count, "With --colocate, the GPUs of each (default: this node's).")
+    add("--rollout-batch-size", count, "Groups that a rollout keeps (default: those of the first dump).")
+    add("--over-sampling-batch-size", count, "Groups that a rollout draws at once. Copies stand for those not kept.")
+    add("--framework", ("slime", "miles"), "Whose rules the router follows (default: as the dump's fields suggest).")
+    add("--use-session-server", str, "Route by session, as Miles then does.", nargs="?", const="v1")
     add("--rollout-temperature", amount, "Sampling temperature.", 1.0)
     add("--rollout-top-p", _TOP_P, "Nucleus of the sampling.", 1.0)
     add("--rollout-top-k", int, "Sample from this many likeliest tokens, or with -1 from all.", -1)
@@ -71,17 +91,17 @@ def parser() -> argparse.ArgumentParser:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Return 0 after any verdict, 1 if a server has failed, 2 for bad input and 130 after Ctrl-C.
+    """Return 0 after any verdict, 1 if a server has failed, 2 for bad input, and 128 plus its number after a signal.
 
     However the comparison ends, its finished rounds are reported.
     """
     comparison = None
-    status = 0
+    status = 1
     try:
-        args, others = _parse(argv)
+        args, others, saved = _parse(argv)
         gpus = gpus_here()
-        comparison = _comparison(args, others, len(gpus))
-        asyncio.run(comparison.run())
+        comparison = comparison_of(args, others, saved, len(gpus))
+        status = asyncio.run(_until_signal(comparison))
     except ServerError as error:
         reject(error)
         status = 1
@@ -89,79 +109,80 @@ def main(argv: Sequence[str] | None = None) -> int:
         status = reject(error)
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
-        status = _INTERRUPTED
-    if comparison is None or not comparison.rounds:
-        return status
-    report = report_of(comparison, gpus)
-    print(summary(report), flush=True)
-    try:
-        with needed_directory("--report", args.report.parent):
-            args.report.parent.mkdir(parents=True, exist_ok=True)
-            args.report.write_text(shared_text(report))
-    except OSError as error:
-        return reject(error)
-    print(f"The report is in {args.report}.", file=sys.stderr)
+        status = 128 + signal.SIGINT
+    finally:
+        if comparison is not None and comparison.rounds:
+            status = _report(report_of(comparison, gpus), args.report) or status
     return status
 
 
-def _parse(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Options]:
+async def _until_signal(comparison: Comparison) -> int:
+    """Run the comparison until a scheduler or a closed terminal ends it. Return the exit status."""
+    task = asyncio.current_task()
+    assert task is not None
+    received = []
+
+    def end(number: int) -> None:
+        received.append(number)
+        task.cancel()
+
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if threading.current_thread() is threading.main_thread() and signal.getsignal(number) == signal.SIG_DFL:
+            asyncio.get_running_loop().add_signal_handler(number, end, number)
+    try:
+        await comparison.run()
+    except asyncio.CancelledError:
+        if not received:
+            raise
+    return 128 + received[0] if received else 0
+
+
+def _report(report: dict[str, Any], path: Path) -> int:
+    """Write the report before the table is printed, because the terminal may be gone. Return 0 if that has worked."""
+    try:
+        with needed_directory("--report", path.parent):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(shared_text(report))
+    except OSError as error:
+        print(summary(report), flush=True)
+        return reject(error)
+    print(summary(report), flush=True)
+    print(f"The report is in {path}.", file=sys.stderr)
+    return 0
+
+
+def _parse(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Options, list[RunSettings | None]]:
+    """Return the options, those that the parser does not know, and the settings of each dump. Given options win."""
     made = parser()
     args, rest = made.parse_known_args(argv)
     raise_if(out_of_range(made, args))
     others = by_name(rest)
     if "" in others:
         raise ValueError(f"{others[''][0]}: the dumps must stand together, before the options")
-    known = list(made._option_string_actions)
-    ignored = [name for name in others if not is_passed_on(name)]
-    for name in ignored:
-        if similar := difflib.get_close_matches(name.replace("_", "-"), known, 1, 0.9):
+    for name in others:
+        similar = difflib.get_close_matches(name.replace("_", "-"), made._option_string_actions, 1, 0.9)
+        if similar and not is_passed_on(name):
             raise ValueError(f"unknown option {name}; did you mean {similar[0]}?")
-    if args.report.is_dir() or args.report.resolve() in [dump.resolve() for dump in args.dumps]:
+    dumps = find_dumps(args.dumps)
+    if args.report.is_dir() or args.report.resolve() in [dump.resolve() for dump in dumps]:
         raise ValueError(f"--report {args.report}: is a directory or a dump; name a new file")
+    dumps = dumps[: max(args.repeats, args.rollouts_per_start or ROLLOUTS_PER_START)]
+    saved = [None if args.no_recorded_settings else read_settings(dump) for dump in dumps]
+    if saved[0]:
+        options = saved[0].options
+        print(f"The recorded run had: {shlex.join(_as_words(options))}", file=sys.stderr)
+        known = {name: values for name, values in options.items() if name in made._option_string_actions}
+        args, _ = made.parse_known_args(argv, made.parse_args(["DUMP", *_as_words(known)]))
+        raise_if(out_of_range(made, args))
+        args.recorded_options = {name: values for name, values in options.items() if name not in known}
+        others = args.recorded_options | others
+    args.dumps = dumps
     with needed_directory("--report", args.report.parent):
-        if ignored:
-            print(f"These options do not matter here, and are ignored: {' '.join(ignored)}", file=sys.stderr)
-    return args, others
+        if ignored := [name for name in others if not is_passed_on(name)]:
+            print(f"The replay does not follow these options: {' '.join(ignored)}", file=sys.stderr)
+    return args, others, saved
 
 
-def _comparison(args: argparse.Namespace, others: Options, gpus: int) -> Comparison:
-    recordings = []
-    for path in args.dumps[: args.repeats]:
-        recordings.append(read_recording(path, trusted=args.trust_dump, checkpoint=args.hf_checkpoint))
-        episodes = recordings[-1].episodes
-        tokens = sum(episode.generated for episode in episodes)
-        groups = len(recordings[-1].groups)
-        print(f"{path}: {len(episodes):,} samples in {groups:,} groups, {tokens:,} generated tokens", file=sys.stderr)
-    run_gpus = args.rollout_num_gpus or gpus
-    used = min(run_gpus, gpus) if gpus else run_gpus  # On the CPU, a process stands for a GPU.
-    sampling = sampling_of(args, recordings[0].has_nuclei)
-    settings = Settings(
-        sampling=sampling,
-        rounds=args.repeats,
-        seconds=args.time_budget,
-        share=used / run_gpus if used and not args.url else 1.0,
-        checkpoint=args.hf_checkpoint,
-        api_key=args.api_key or "",
-        routed_experts=args.use_rollout_routing_replay,
-        flush_running=args.flush_cache,
-        verbose=args.verbose,
-    )
-    engines = engines_of(args, others, used or None, return_nuclei="custom_params" in sampling)
-    return Comparison(engines, recordings, settings)
-
-
-def sampling_of(args: argparse.Namespace, has_nuclei: bool) -> dict[str, Any]:
-    """Return the `sampling_params` that slime sends for these options, without the length."""
-    sampling = {
-        "temperature": args.rollout_temperature,
-        "top_p": args.rollout_top_p,
-        "top_k": args.rollout_top_k,
-        "stop": args.rollout_stop,
-        "stop_token_ids": args.rollout_stop_token_ids,
-        "skip_special_tokens": False,
-        "no_stop_trim": True,
-        "spaces_between_special_tokens": False,
-    }
-    if has_nuclei and args.rollout_top_p != 1:
-        sampling["custom_params"] = {"return_top_p_token_ids": True}
-    return sampling
+def _as_words(options: Options) -> Iterator[str]:
+    for name, values in options.items():
+        yield from [f"{name}={values[0]}"] if len(values) == 1 else [name, *values]  # A value may begin with a dash.

@@ -1,8 +1,8 @@
 """Send episodes to a server or router with SGLang's /generate, as slime does: one request per turn, with logprobs.
 
-Every server generates exactly the recorded number of tokens in each turn, but none is forced past the end of its answer,
-where text repeats itself and drafts become too easy. If an answer ends after k tokens, the server instead continues the
-first k tokens of the recorded one, which is known to go on. That costs a prefill of those k tokens.
+Every server generates exactly the recorded number of tokens in each turn. Unless the sampling has `ignore_eos`, an answer
+may end after k tokens. The server then continues the first k tokens of the recorded one, which is known to go on. That
+costs a prefill of those k tokens.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import resource
 import time
+import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -31,6 +32,8 @@ _READ_BUFFER = 1 << 14
 _KEEPALIVE_S = 2.0
 #: SGLang takes no prompt that reaches into the last tokens of its context, although a recorded answer may fill them.
 CONTEXT_MARGIN = 7
+#: A router with the policy `consistent_hashing` or `manual` sends requests with the same key to the same server.
+_ROUTING_KEY = "X-SMG-Routing-Key"
 
 
 class ServerError(RuntimeError):
@@ -50,6 +53,8 @@ class Replay:
         continuations: The further requests for answers that ended before the recorded length.
         continuation_tokens: The tokens that those prefilled.
         answered: The first episodes, with the server's own answers and logprobs.
+        has_drafts: Whether a reply has reported speculative decoding.
+        is_over: Whether episodes send no further request.
     """
 
     seconds: float = 0.0
@@ -60,6 +65,8 @@ class Replay:
     continuations: int = 0
     continuation_tokens: int = 0
     answered: dict[int, Episode] = field(default_factory=dict)
+    has_drafts: bool = False
+    is_over: bool = False
 
 
 class Client:
@@ -90,10 +97,10 @@ class Client:
     async def __aexit__(self, *_: object) -> None:
         await self._http.close()
 
-    async def call(self, route: str, body: Mapping[str, Any] | None = None) -> bytes:
+    async def call(self, route: str, body: Mapping[str, Any] | None = None, key: str = "") -> bytes:
         """Send `body` as JSON, or else a GET, and return the reply. Raises ServerError unless its status is 200."""
         try:
-            async with await self._send(self._url + route, body) as response, self._readers:
+            async with await self._send(self._url + route, body, key) as response, self._readers:
                 reply = await response.read()
         except (aiohttp.ClientError, OSError) as error:
             raise ServerError(f"it does not answer {route} ({str(error) or type(error).__name__})") from error
@@ -103,7 +110,7 @@ class Client:
             raise kind(f"it has answered {route} with HTTP {response.status}: {text[:300]}")
         return reply
 
-    async def _send(self, url: str, body: Mapping[str, Any] | None) -> aiohttp.ClientResponse:
+    async def _send(self, url: str, body: Mapping[str, Any] | None, key: str) -> aiohttp.ClientResponse:
         """Return the response once its headers have arrived. The body's JSON exists only until it has been sent."""
         if body is None:
             return await self._http.get(url, allow_redirects=False)
@@ -111,6 +118,8 @@ class Client:
             await turn.enter_async_context(self._writers)
             unsent = [orjson.dumps(body, option=orjson.OPT_SERIALIZE_NUMPY)]
             headers = {"Content-Type": "application/json", "Content-Length": str(len(unsent[0]))}
+            if key:
+                headers[_ROUTING_KEY] = key
 
             async def pieces() -> AsyncIterator[bytes]:
                 yield unsent.pop()
@@ -126,10 +135,12 @@ class Client:
             return False
         return True
 
-    async def generate(self, input_ids: np.ndarray, sampling: Mapping[str, Any], **fields: Any) -> dict[str, Any]:
-        """Send one request for logprobs, and return its `meta_info`."""
+    async def generate(
+        self, input_ids: np.ndarray, sampling: Mapping[str, Any], key: str = "", **fields: Any
+    ) -> dict[str, Any]:
+        """Send one request for logprobs, with the routing key `key`, and return its `meta_info`."""
         body = {"input_ids": input_ids, "sampling_params": sampling, "return_logprob": True, **fields}
-        reply = await self.call("/generate", body)
+        reply = await self.call("/generate", body, key)
         try:
             return dict(orjson.loads(reply)["meta_info"])
         except (ValueError, KeyError, TypeError) as error:
@@ -143,32 +154,37 @@ class Client:
         concurrency: int | None = None,
         keep: int = 0,
         into: Replay | None = None,
+        surplus: Sequence[Episode] = (),
     ) -> Replay:
         """Play all episodes, at most `concurrency` at once.
 
         Args:
             keep: How many episodes to return with the server's answers.
             into: Receives the figures, so that the caller can watch them.
+            surplus: Further episodes, which queue behind the others and do not count. When those have finished, the time
+                stops, and the requests in flight are awaited so that the servers are idle again.
         """
-        replay = into or Replay()
-        running = asyncio.Semaphore(concurrency or len(episodes))
+        replay, uncounted = into or Replay(), Replay()
+        running = asyncio.Semaphore(concurrency or len(episodes) + len(surplus))
 
-        async def play(number: int, episode: Episode) -> None:
+        async def play(number: int, episode: Episode, figures: Replay) -> None:
             own = {**sampling, "sampling_seed": number} if self._seeded else sampling
             async with running:
-                answered = await self._play(episode, own, replay, with_logprobs=number < keep)
-            replay.finished += 1
+                answered = await self._play(episode, own, figures, with_logprobs=number < keep)
+            figures.finished += 1
             if number < keep:
-                replay.answered[number] = answered
+                figures.answered[number] = answered
+            if figures is replay and replay.finished == len(episodes):
+                replay.seconds = time.perf_counter() - began
+                uncounted.is_over = True
 
         began = time.perf_counter()
         try:
             async with asyncio.TaskGroup() as tasks:
-                for number, episode in enumerate(episodes):
-                    tasks.create_task(play(number, episode))
+                for number, episode in enumerate([*episodes, *surplus]):
+                    tasks.create_task(play(number, episode, replay if number < len(episodes) else uncounted))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        replay.seconds = time.perf_counter() - began
         return replay
 
     async def _play(
@@ -177,16 +193,19 @@ class Client:
         """Overwrite one recorded answer after the other, so that each turn continues the server's own."""
         logprobs = np.full(len(episode.tokens), np.nan, np.float32) if with_logprobs else None
         own = replace(episode, tokens=episode.tokens.copy(), logprobs=logprobs)
+        key = uuid.uuid4().hex
         for number, (first, end) in enumerate(episode.turns):
             start = first
-            while start < end:
+            while start < end and not replay.is_over:
                 try:
-                    generated, cached = await self._answer(own, Turn(start, end), sampling)
+                    meta = await self._answer(own, Turn(start, end), sampling, key)
                 except _BadRequest:
                     if len(own.tokens) - start >= CONTEXT_MARGIN:
                         raise
                     return own  # The context has no room for a further request, which would add only a few tokens.
+                generated, cached = len(meta["output_token_logprobs"]), meta.get("cached_tokens") or 0
                 replay.tokens += generated
+                replay.has_drafts |= bool(meta.get("spec_verify_ct"))
                 if start == first:
                     replay.prompt_tokens[number] += start
                     replay.cached_tokens[number] += cached
@@ -196,11 +215,11 @@ class Client:
                 start += generated
         return own
 
-    async def _answer(self, episode: Episode, turn: Turn, sampling: Mapping[str, Any]) -> tuple[int, int]:
-        """Write the answer into `episode` if it fills the turn. Return its length, and the prompt's cached tokens."""
+    async def _answer(self, episode: Episode, turn: Turn, sampling: Mapping[str, Any], key: str) -> dict[str, Any]:
+        """Write the answer into `episode` if it fills the turn. Return its `meta_info`."""
         start, end = turn
         fields = {"return_routed_experts": True} if self._routed_experts else {}
-        meta = await self.generate(episode.tokens[:start], {**sampling, "max_new_tokens": end - start}, **fields)
+        meta = await self.generate(episode.tokens[:start], {**sampling, "max_new_tokens": end - start}, key, **fields)
         entries = meta.get("output_token_logprobs") or ()
         reason = meta.get("finish_reason")
         if not 0 < len(entries) <= end - start or (isinstance(reason, dict) and reason.get("type") == "abort"):
@@ -211,7 +230,7 @@ class Client:
             episode.tokens[start:end] = [entry[1] for entry in entries]
             if episode.logprobs is not None:
                 episode.logprobs[start:end] = [entry[0] for entry in entries]
-        return len(entries), meta.get("cached_tokens") or 0
+        return meta
 
 
 def _allow_many_connections() -> None:

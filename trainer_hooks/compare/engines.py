@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 from megatron_rollout.config import ENGINE_FLAGS
 from megatron_rollout.flags import Number, count, option_group
+from trainer_hooks.frameworks.rollouts.run_settings import Options, by_name, is_passed_on
 
 SGLANG, MEGATRON = "sglang", "megatron"
 #: What slime gives every server and its router, as far as it matters here.
@@ -22,16 +23,9 @@ _ROUTER_FLAGS = (
     *("--balance-abs-threshold", "10", "--balance-rel-threshold", "1.2", "--request-timeout-secs", "14400"),
     *("--disable-circuit-breaker", "--disable-health-check"),
 )
-#: The starts of options that say where a run's servers listen or store data, and who may call them.
-_ABOUT_ADDRESSES = (
-    *("--sglang-router-", "--sglang-host", "--sglang-api-key", "--sglang-admin-api-key", "--sglang-ssl-"),
-    *("--router-api-key", "--router-control-plane-", "--router-tls-", "--router-client-", "--router-prometheus-"),
-    *("--router-history-backend", "--router-oracle-", "--router-postgres-", "--router-redis-"),
-)
+#: Miles leaves these at the router's defaults.
+_MILES_BALANCE = {"--router-balance-abs-threshold": ["64"], "--router-balance-rel-threshold": ["1.5"]}
 _SEVERAL_KINDS_OF_SERVERS = ("--sglang-config", "--prefill-num-servers")
-
-#: Options by name, each with its values.
-type Options = dict[str, list[str]]
 
 
 @dataclass(frozen=True)
@@ -61,6 +55,15 @@ class Engine:
     def is_seeded(self) -> bool:
         return "--deterministic" in self.flags or "--enable-deterministic-inference" in self.flags
 
+    @property
+    def drafts(self) -> bool:
+        return any(flag == "--rollout-drafts" or flag.startswith("--speculative-algo") for flag in self.flags)
+
+    @property
+    def has_router(self) -> bool:
+        """A single server needs one only if the router chooses among its attention DP ranks."""
+        return self.servers > 1 or "--dp-aware" in self.router_flags
+
     def server_command(self, number: int, port: int, nccl_port: int, seed: int) -> list[str]:
         """Return the command line of the server `number`. SGLang also takes the ports that follow `nccl_port`."""
         place = ["--port", str(port), "--base-gpu-id", str(number * self.gpus_per_server)]
@@ -83,6 +86,7 @@ def add_server_options(parser: argparse.ArgumentParser) -> None:
     add("--rollout-num-gpus-per-engine", count, "GPUs of each server.", 1)
     add("--sglang-pp-size --sglang-pipeline-parallel-size", count, "Pipeline stages of each server.", 1)
     add("--sglang-server-concurrency", count, "Episodes in flight for each server.", 512)
+    add("--sglang-router-policy", str, "Miles' name for --router-policy.")
     add("--rollout-pipeline-model-parallel-size", count, "Pipeline stages of each Megatron server.")
     for flag in ENGINE_FLAGS:
         flag.add_to(parser, title, "launcher")
@@ -93,24 +97,6 @@ def out_of_range(parser: argparse.ArgumentParser, args: argparse.Namespace) -> I
     for action in parser._actions:
         if isinstance(action.type, Number) and (value := getattr(args, action.dest)) is not None:
             yield from action.type.problems(action.option_strings[0], value)
-
-
-def by_name(words: Sequence[str]) -> Options:
-    """Group the words that a parser has left. Words before the first option get the name ""."""
-    options: Options = {}
-    name = ""
-    for word in words:
-        if word.startswith("--"):
-            name, has_value, value = word.partition("=")
-            options[name] = [value] if has_value else []
-        else:
-            options.setdefault(name, []).append(word)
-    return options
-
-
-def is_passed_on(name: str) -> bool:
-    """Return whether an option of the script goes to the servers or to their router."""
-    return name.startswith(("--sglang-", "--router-")) and not name.startswith(_ABOUT_ADDRESSES)
 
 
 def engines_of(
@@ -168,7 +154,11 @@ def _started(text: str, script: argparse.Namespace, others: Options, gpus: int |
         script_options += ["--sglang-pp-size", str(stages)]
     if args.sglang_server_concurrency != script.sglang_server_concurrency:
         script_options += ["--sglang-server-concurrency", str(args.sglang_server_concurrency)]
-    script_options += [word for name, values in passed.items() for word in (name, *values)]
+    if args.sglang_router_policy != script.sglang_router_policy:
+        script_options += ["--sglang-router-policy", args.sglang_router_policy]
+    for name, values in passed.items():
+        if values != args.recorded_options.get(name):  # The script has those already.
+            script_options += [name, *values]
     python = sglang_python = shlex.split(args.sglang_python or shlex.quote(sys.executable))
     if kind == MEGATRON:
         flags += _megatron_options(args)
@@ -189,10 +179,26 @@ def _started(text: str, script: argparse.Namespace, others: Options, gpus: int |
         servers=servers,
         gpus_per_server=size,
         router_python=sglang_python,
-        router_flags=_without_prefix("--router-", passed),
+        router_flags=_without_prefix("--router-", _routing(args, passed)),
         concurrency=servers * args.sglang_server_concurrency,
         script_options=script_options,
     )
+
+
+def _routing(args: argparse.Namespace, passed: Options) -> Options:
+    """Return the options with those that Miles derives for its router."""
+    options = dict(passed)
+    if args.framework == "miles" or args.use_session_server:
+        options = _MILES_BALANCE | options
+        if "--sglang-enable-dp-attention" in options:
+            options["--router-dp-aware"] = []
+    if args.sglang_router_policy:
+        options["--router-policy"] = [args.sglang_router_policy]
+    elif args.use_session_server:
+        options["--router-policy"] = ["manual"]
+        if options.get("--router-assignment-mode", ["random"]) == ["random"]:
+            options["--router-assignment-mode"] = ["min_load"]
+    return options
 
 
 def _variant(text: str, script: argparse.Namespace) -> tuple[str, argparse.Namespace, Options]:

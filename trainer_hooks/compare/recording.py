@@ -12,7 +12,9 @@ from typing import Any
 import numpy as np
 
 from trainer_hooks.compare import inert_pickle
+from trainer_hooks.compare.dumps import RunSettings
 from trainer_hooks.compare.episode import Episode, Group, Turn
+from trainer_hooks.compare.recorded_time import RecordedTime
 
 #: How many samples keep their logprobs, and how many tokens of one response are compared with its text.
 SCORED_SAMPLES = 16
@@ -29,6 +31,8 @@ class Recording:
         excerpt: The first tokens of a response, and the start of its text.
         has_nuclei: Whether the run asked for each token's nucleus, over which the logprobs are then normalized.
         cached_tokens, prompt_tokens: The sums over the run's requests, or 0 if they were not recorded.
+        seconds: The rollout's time, as far as possible without tools and rewards, or None if it was not recorded.
+        is_from_miles: Whether the samples have the field by which Miles routes them, from v0.1.0 on.
     """
 
     groups: list[Group] = field(default_factory=list)
@@ -36,26 +40,30 @@ class Recording:
     has_nuclei: bool = False
     cached_tokens: int = 0
     prompt_tokens: int = 0
+    seconds: float | None = None
+    is_from_miles: bool = False
 
     @property
     def episodes(self) -> list[Episode]:
         return [episode for group in self.groups for episode in group]
 
 
-def read_recording(path: Path, *, trusted: bool = False, checkpoint: str | None = None) -> Recording:
+def read_recording(
+    path: Path, *, trusted: bool = False, checkpoint: str | None = None, settings: RunSettings | None = None
+) -> Recording:
     """Read a file of --save-debug-rollout-data, or one of the built-in trainer's `spill/` or `samples/`.
 
     Args:
         trusted: Whether loading may run code from the file.
         checkpoint: Its tokenizer encodes the samples that are stored only as text.
+        settings: What the launcher has saved in the file.
 
     Raises:
         ValueError: The file cannot be replayed. The message names it.
     """
     try:
-        if path.suffix == ".jsonl":
-            return _recording(_lines(path, checkpoint))
-        return _recording(_dumped(path, trusted))
+        samples = _lines(path, checkpoint) if path.suffix == ".jsonl" else _dumped(path, trusted)
+        return _recording(samples, settings)
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror or error}; give a file of --save-debug-rollout-data") from error
     except ValueError as error:
@@ -103,9 +111,9 @@ def _tokenized(samples: list[Sample], checkpoint: str) -> Iterator[Sample]:
         yield {"tokens": prompt + response, "response_length": len(response)}
 
 
-def _recording(samples: list[Sample]) -> Recording:
+def _recording(samples: list[Sample], settings: RunSettings | None) -> Recording:
     """Convert `samples`, and empty that list on the way, so that the two forms do not both fill the memory."""
-    recording = Recording()
+    recording, time = Recording(), RecordedTime()
     groups: dict[Hashable, list[Episode]] = defaultdict(list)
     count = len(samples)
     stride = max(1, -(-count // SCORED_SAMPLES))
@@ -117,6 +125,7 @@ def _recording(samples: list[Sample]) -> Recording:
             if episode is None:
                 continue
             _note_details(recording, sample, episode)
+            time.add(sample)
         except (TypeError, ValueError, OverflowError) as error:
             raise ValueError(f"sample {number}: {error}") from error
         group = sample.get("group_index")
@@ -127,6 +136,7 @@ def _recording(samples: list[Sample]) -> Recording:
         found = f"none of its {count} samples has generated tokens" if count else "it has no samples"
         raise ValueError(f"{found}; record a rollout with --save-debug-rollout-data")
     recording.groups = list(groups.values())
+    recording.seconds = time.seconds(settings.seconds if settings else None)
     return recording
 
 
@@ -147,13 +157,12 @@ def _episode(sample: Sample, with_logprobs: bool) -> Episode | None:
         generated = _numbers(sample, "loss_mask", np.bool_)
     if len(generated) != length:
         raise ValueError(f"its `loss_mask` has {len(generated)} entries for {length} response tokens")
-    if sample.get("remove_sample") and not generated.any():  # It was generated, and masked afterwards.
+    if not generated.any():  # It was generated, and masked afterwards. Its logprobs may be placeholders.
         generated[:] = True
+        with_logprobs = False
     prompt = len(tokens) - length
     edges = prompt + np.flatnonzero(np.diff(generated, prepend=False, append=False))
     turns = [Turn(start, end) for start, end in edges.reshape(-1, 2).tolist()]
-    if not turns:
-        return None
     logprobs = None
     if with_logprobs and len(recorded := _numbers(sample, "rollout_log_probs", np.float32)) == length:
         logprobs = np.full(len(tokens), np.nan, np.float32)
@@ -181,6 +190,7 @@ def _numbers(sample: Sample, name: str, dtype: type) -> np.ndarray:
 
 def _note_details(recording: Recording, sample: Sample, episode: Episode) -> None:
     recording.has_nuclei |= sample.get("rollout_top_p_token_ids") is not None
+    recording.is_from_miles |= "routing_key" in sample
     if isinstance(cache := sample.get("prefix_cache_info"), dict):
         recording.cached_tokens += cache.get("cached_tokens") or 0
         recording.prompt_tokens += cache.get("total_prompt_tokens") or 0

@@ -10,6 +10,7 @@ import re
 import shlex
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -17,14 +18,17 @@ from typing import Any
 from megatron_rollout import __version__
 from trainer_hooks.compare.client import Replay
 from trainer_hooks.compare.engines import MEGATRON, Engine
-from trainer_hooks.compare.rounds import Comparison
-from trainer_hooks.compare.verdict import Verdict, judge, speed_ratio
+from trainer_hooks.compare.mismatch import Recorded, cached_share, mismatches, recorded_figures
+from trainer_hooks.compare.rounds import Comparison, times_of
+from trainer_hooks.compare.verdict import Times, Verdict, judge, speed_ratio
 
 #: What the report takes from /server_info, which in SGLang also has paths and keys.
 _SERVER_FACTS = ("backend", "version", "plugin_version", "dtype", "tp_size", "pp_size", "max_total_num_tokens")
 #: A logprob difference is beyond rounding if it exceeds both this multiple of the engines' own and this value.
 _ROUNDING_FACTOR = 3.0
 _LEAST_DIFFERENCE = 1e-3
+#: Continuations get a warning if they prefill more than this share of the generated tokens.
+_MANY_CONTINUATIONS = 0.1
 _ABSOLUTE_PATH = re.compile(r"""(?<=[\s"'=])/[^\s"'\\]+""")
 
 
@@ -43,8 +47,11 @@ def gpus_here() -> list[str]:
 def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
     """Describe the finished rounds. Nothing here has a token, a text or an address of the user."""
     engines, recording, settings = comparison.engines, comparison.recording, comparison.settings
-    times = {one.name: [turns.replays[one.name].seconds for turns in comparison.rounds] for one in engines}
+    times = times_of(comparison.rounds)
     verdict = judge(engines, times)
+    recorded = recorded_figures(comparison.recordings)
+    if differences := _mismatches(comparison, recorded):
+        verdict = Verdict("There is no winner, because the replay is not the recorded load", None, engines[0])
     doubted = _beyond_rounding(comparison)
     sentence = verdict.sentence
     if verdict.winner and verdict.winner.name in doubted and len(doubted) < len(engines):
@@ -54,17 +61,22 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
         "verdict": f"{sentence}.",
         "winner": verdict.winner and verdict.winner.name,
         "advice": _advice(verdict, engines[0]),
-        "warnings": list(_warnings(comparison, doubted)),
+        "warnings": [*_warnings(comparison, doubted), *differences],
+        "mismatches": differences,
         "baseline": engines[0].name,
         "engines": {one.name: _engine_entry(comparison, one, times) for one in engines},
         "groups_by_round": [turns.groups for turns in comparison.rounds],
+        "rollouts_per_round": len(comparison.rounds[0].replays[engines[0].name]),
+        "forced_lengths": comparison.forces_lengths,
+        "over_sampling": asdict(settings.over_sampling),
         "recording": {
             "groups": len(recording.groups),
             "samples": len(episodes),
             "turns": sum(len(episode.turns) for episode in episodes),
             "generated_tokens": sum(episode.generated for episode in episodes),
             "longest_sample": max(len(episode.tokens) for episode in episodes),
-            "cached_share": recording.cached_tokens / recording.prompt_tokens if recording.prompt_tokens else None,
+            "cached_share": recorded.cached_share,
+            "rollout_s": recorded.seconds,
         },
         "model": settings.checkpoint and Path(settings.checkpoint).name,
         "sampling": {name: settings.sampling[name] for name in ("temperature", "top_p", "top_k")},
@@ -80,35 +92,51 @@ def shared_text(report: Mapping[str, Any]) -> str:
     return _ABSOLUTE_PATH.sub(lambda path: names.setdefault(path[0], f"PATH{len(names) + 1}"), text)
 
 
-def _engine_entry(comparison: Comparison, engine: Engine, times: Mapping[str, Sequence[float]]) -> dict[str, Any]:
+def _replays(comparison: Comparison, engine: Engine) -> list[Replay]:
+    return [replay for turns in comparison.rounds for replay in turns.replays[engine.name]]
+
+
+def _mismatches(comparison: Comparison, recorded: Recorded) -> list[str]:
+    """Check the first engine that may be the recorded one. Another kind may rightly differ from the recording."""
+    for engine in comparison.engines:
+        if engine.url or engine.kind == comparison.settings.recorded_kind:
+            found = mismatches(engine.name, _replays(comparison, engine), recorded)
+            return [f"the replay is not the recorded load: {line}" for line in found]
+    return []
+
+
+def _engine_entry(comparison: Comparison, engine: Engine, times: Times) -> dict[str, Any]:
     findings = comparison.findings[engine.name]
-    replays = [turns.replays[engine.name] for turns in comparison.rounds]
+    replays = _replays(comparison, engine)
     ratio = speed_ratio(times[engine.name], times[comparison.engines[0].name])
-    cached = sum(one.cached_tokens.total() for one in replays)
     return {
         "rollout_s": fmean(times[engine.name]),
-        "tokens_per_s": sum(one.tokens for one in replays) / sum(times[engine.name]),
+        "tokens_per_s": sum(one.tokens for one in replays) / sum(one.seconds for one in replays),
         "ratio": ratio.value,
         "ratio_interval": [ratio.low, ratio.high] if math.isfinite(ratio.high) else None,
-        "cached_share": cached / sum(one.prompt_tokens.total() for one in replays),
+        "cached_share": cached_share(replays),
         "logprob_diff": findings.difference,
         "own_logprob_diff": findings.own_difference,
         "servers": None if engine.url else engine.servers,
         "script_options": list(engine.script_options),
+        "server_flags": list(engine.flags),
+        "router_flags": list(engine.router_flags),
         "server": {name: findings.server_info[name] for name in _SERVER_FACTS if name in findings.server_info},
-        "rounds": [_round_entry(one) for one in replays],
+        "rounds": [_round_entry(turns.replays[engine.name]) for turns in comparison.rounds],
     }
 
 
-def _round_entry(replay: Replay) -> dict[str, Any]:
-    turns = range(len(replay.prompt_tokens))
+def _round_entry(replays: Sequence[Replay]) -> dict[str, Any]:
+    """Describe a round's mean rollout."""
+    turns = range(max(len(one.prompt_tokens) for one in replays))
     return {
-        "seconds": replay.seconds,
-        "tokens": replay.tokens,
-        "prompt_tokens_by_turn": [replay.prompt_tokens[turn] for turn in turns],
-        "cached_tokens_by_turn": [replay.cached_tokens[turn] for turn in turns],
-        "continuations": replay.continuations,
-        "continuation_prefill_tokens": replay.continuation_tokens,
+        "seconds": fmean(one.seconds for one in replays),
+        "seconds_by_rollout": [one.seconds for one in replays],
+        "tokens": round(fmean(one.tokens for one in replays)),
+        "prompt_tokens_by_turn": [round(fmean(one.prompt_tokens[turn] for one in replays)) for turn in turns],
+        "cached_tokens_by_turn": [round(fmean(one.cached_tokens[turn] for one in replays)) for turn in turns],
+        "continuations": math.ceil(fmean(one.continuations for one in replays)),
+        "continuation_prefill_tokens": round(fmean(one.continuation_tokens for one in replays)),
     }
 
 
@@ -139,8 +167,19 @@ def _warnings(comparison: Comparison, doubted: Mapping[str, float]) -> Iterator[
             f"a rollout had only {fewest} of {comparison.whole} groups, so the batches were smaller than in the run; "
             "give a larger --time-budget"
         )
-    if comparison.has_repeated_groups and any(engine.url for engine in comparison.engines):
+    has_running = any(engine.url for engine in comparison.engines)
+    if comparison.has_repeated_groups and has_running and not comparison.forces_lengths:
         yield "running servers got the same prompts in several rounds, which flatters drafts; give one dump per round"
+    if names := list(comparison.settings.not_followed):
+        yield f"the replay does not follow {', '.join(names)}, so its load may differ from the run's"
+    for engine in comparison.engines:
+        replays = _replays(comparison, engine)
+        share = sum(one.continuation_tokens for one in replays) / sum(one.tokens for one in replays)
+        if share > _MANY_CONTINUATIONS:
+            yield (
+                f"{engine.name} prefilled {share:.0%} as many tokens as it generated only to continue answers that "
+                "ended before the recorded length, which no run does"
+            )
 
 
 def _advice(verdict: Verdict, baseline: Engine) -> str:
@@ -164,8 +203,9 @@ def summary(report: Mapping[str, Any]) -> str:
         difference = "not recorded" if entry["logprob_diff"] is None else f"{entry['logprob_diff']:.2g}"
         speed = f"{entry['tokens_per_s']:,.0f}"
         rows.append((name, f"{entry['rollout_s']:.1f} s", speed, ratio, f"{entry['cached_share']:.0%}", difference))
-    if (cached := report["recording"]["cached_share"]) is not None:
-        rows.append(("the recorded run", "", "", "", f"{cached:.0%}", ""))
+    seconds, cached = report["recording"]["rollout_s"], report["recording"]["cached_share"]
+    time = "not recorded" if seconds is None else f"{seconds:.1f} s"
+    rows.append(("the recorded run", time, "", "", "" if cached is None else f"{cached:.0%}", ""))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     warnings = [f"warning: {line}" for line in report["warnings"]]

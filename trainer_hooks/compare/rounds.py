@@ -1,11 +1,9 @@
-"""Let the engines take turns: start one, warm it up, check it, time a rollout, and stop it."""
+"""Let the engines take turns: start one, warm it up, check it, time its rollouts, and stop it."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import json
-import random
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -15,20 +13,18 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-import numpy as np
-
-from trainer_hooks.compare.budget import Budget, cost
+from trainer_hooks.compare.budget import Budget
 from trainer_hooks.compare.client import Client, Replay, ServerError
-from trainer_hooks.compare.engines import Engine
-from trainer_hooks.compare.episode import Episode, Group, Turn
+from trainer_hooks.compare.engines import SGLANG, Engine
+from trainer_hooks.compare.load import Load, OverSampling, Rollout
 from trainer_hooks.compare.recording import SCORED_SAMPLES, Recording
 from trainer_hooks.compare.scoring import has_another_tokenizer, logprob_difference
 from trainer_hooks.compare.servers import Servers, describe_server
+from trainer_hooks.compare.verdict import Times, speed_ratio
 
 _PROGRESS_S = 15.0
-#: A warm-up has the first turns of the episodes, cut to various lengths, so that it reaches batches of all sizes.
-_WARM_UP_TURNS = 2
-_WARM_UP_TOKENS = (8, 16, 24, 32)
+#: A character for private use, which makes a stop string one that no model writes.
+_NEVER = "\U0010fffd"
 #: Mean logprob differences beyond rounding, and beyond anything that training does, at temperature 1.
 _OTHER_WEIGHTS = 0.1
 _WRONG_WEIGHTS = 1.0
@@ -36,7 +32,15 @@ _WRONG_WEIGHTS = 1.0
 
 @dataclass(frozen=True)
 class Settings:
-    """What is the same for all engines. `share` is the part of a recording's groups that falls to the GPUs here."""
+    """What is the same for all engines.
+
+    Attributes:
+        share: The part of a recording's groups that falls to the GPUs here.
+        rollouts: How many each engine generates in a round.
+        recorded_kind: The kind of engine that made the recording.
+        not_followed: What the run has that changes its load, but that the replay lacks.
+        log_stem: The start of the paths for the output of failed servers.
+    """
 
     sampling: Mapping[str, Any]
     rounds: int
@@ -47,6 +51,11 @@ class Settings:
     routed_experts: bool = False
     flush_running: bool = False
     verbose: bool = False
+    rollouts: int = 1
+    over_sampling: OverSampling = field(default_factory=OverSampling)
+    recorded_kind: str = SGLANG
+    not_followed: Sequence[str] = ()
+    log_stem: Path = Path("compare")
 
 
 @dataclass
@@ -67,34 +76,44 @@ class Findings:
 
 @dataclass(frozen=True)
 class Round:
-    """One rollout of `groups` groups on each engine, by its name."""
+    """The same rollouts of `groups` groups on each engine, by its name."""
 
     groups: int
-    replays: Mapping[str, Replay]
+    replays: Mapping[str, Sequence[Replay]]
+
+
+def times_of(rounds: Sequence[Round]) -> Times:
+    return {name: [fmean(one.seconds for one in turns.replays[name]) for turns in rounds] for name in rounds[0].replays}
 
 
 class Comparison:
-    """Runs the rounds. `rounds` and `findings` keep what has finished if `run` is interrupted."""
+    """Runs the rounds. `rounds` and `findings` keep what has finished if `run` is interrupted.
+
+    Attributes:
+        forces_lengths: Whether answers go on past their end. Such text repeats itself, which would flatter drafts.
+    """
 
     def __init__(self, engines: Sequence[Engine], recordings: Sequence[Recording], settings: Settings) -> None:
         self.engines = engines
+        self.recordings = recordings
         self.recording = recordings[0]
         self.settings = settings
         self.rounds: list[Round] = []
         self.findings = {engine.name: Findings() for engine in engines}
         self.whole = max(1, round(len(self.recording.groups) * settings.share))
-        self._groups = [group for recording in recordings for group in recording.groups]
+        self.forces_lengths = True
+        self._load = Load([group for recording in recordings for group in recording.groups], settings.over_sampling)
         self._first_group = 0
-        self._largest_token = max(int(episode.tokens.max()) for group in self._groups for episode in group)
-        self._budget = Budget(settings.seconds, self.whole, settings.rounds, len(engines), time.monotonic)
-        self._warm_up_groups = 0
-        # Running servers may still have the marks of an earlier command.
-        self._marks = itertools.count(random.randrange(2**40))
+        self._budget = Budget(
+            settings.seconds, self.whole, settings.rounds, settings.rollouts, len(engines), time.monotonic
+        )
         self._activity = "it checked the servers"
+        if any(engine.drafts for engine in engines):
+            self._allow_for_drafts()
 
     @property
     def has_repeated_groups(self) -> bool:
-        return self._first_group > len(self._groups)
+        return self._first_group > len(self._load.groups)
 
     async def run(self) -> None:
         """Raises ValueError if the recording or the budget does not fit the engines, and ServerError if one fails."""
@@ -104,13 +123,21 @@ class Comparison:
                 for engine in self.engines:
                     if engine.url:
                         await self._greet(engine)
-                while len(self.rounds) < self._budget.rounds:
+                round_s = 0.0
+                while self._budget.has_round(len(self.rounds), round_s):
+                    began = time.monotonic()
                     await self._round()
+                    round_s = time.monotonic() - began
         except TimeoutError:
             problem = f"--time-budget {self.settings.seconds:g} has run out while {self._activity}"
             if not self.rounds:
                 raise ValueError(f"{problem}; give more time, or see the servers' output with --verbose") from None
             _say(problem)
+
+    def _allow_for_drafts(self) -> None:
+        """Let answers end, and give a started server no prompt twice, because drafts remember earlier answers."""
+        self.forces_lengths = False
+        self._budget.rollouts = max(1, min(self._budget.rollouts, len(self._load.groups) // self.whole))
 
     async def _greet(self, engine: Engine) -> None:
         """Check all running servers before any gets a token. One outside its vocabulary can crash SGLang."""
@@ -122,33 +149,49 @@ class Comparison:
         self._check_vocabulary(engine.name, info.get("vocab_size") or _vocabulary_size(info.get("model_path")))
 
     def _check_vocabulary(self, owner: str, size: Any) -> None:
-        if size and self._largest_token >= size:
+        if size and self._load.largest_token >= size:
             raise ValueError(
-                f"the recording has the token {self._largest_token}, but the vocabulary of {owner} has only {size}, "
-                "so it was made with another tokenizer; use the model that made it"
+                f"the recording has the token {self._load.largest_token}, but the vocabulary of {owner} has only "
+                f"{size}, so it was made with another tokenizer; use the model that made it"
             )
 
     async def _round(self) -> None:
         # Every other round is reversed, which cancels a steady drift. Ours begin, because they reject options soonest.
         order = self.engines if len(self.rounds) % 2 else self.engines[::-1]
+        began = time.monotonic()
         replays = {}
         for turn, engine in enumerate(order):
-            try:
-                with Servers(engine, self.settings.verbose) as servers:
-                    replay = await servers.watch(self._turn(engine, servers, turn))
-            except ServerError as error:
-                raise ServerError(f"{engine.name}: {error}") from error
-            if replay is None:
+            replays[engine.name] = await self._watched_turn(engine, turn)
+            if not replays[engine.name]:
                 return
-            replays[engine.name] = replay
-        self.rounds.append(Round(self._budget.groups, replays))
-        self._first_group += self._budget.groups
-        self._budget.after_round(len(self.rounds), fmean(replay.seconds for replay in replays.values()))
+        groups, rollouts = self._budget.groups, self._budget.rollouts
+        self.rounds.append(Round(groups, {name: own[:rollouts] for name, own in replays.items()}))
+        self._first_group += groups * rollouts
+        self._tell_standing(time.monotonic() - began)
 
-    async def _turn(self, engine: Engine, servers: Servers, turn: int) -> Replay | None:
-        """Return None if the rollout took too long, so that the round must begin again with fewer groups."""
+    async def _watched_turn(self, engine: Engine, turn: int) -> list[Replay]:
+        with Servers(engine, self.settings.verbose) as servers:
+            try:
+                return await servers.watch(self._turn(engine, servers, turn))
+            except ServerError as error:
+                self._save_logs(servers)
+                raise ServerError(f"{engine.name}: {error}") from error
+            except asyncio.CancelledError:
+                if self._budget.left_s <= 0:  # A server may hang.
+                    self._save_logs(servers)
+                raise
+
+    def _save_logs(self, servers: Servers) -> None:
+        try:
+            for path in servers.save_logs(self.settings.log_stem):
+                _say(f"The output of a process that may have failed is in {path}.")
+        except OSError as error:
+            _say(f"The servers' output cannot be saved ({error}); --verbose shows it.")
+
+    async def _turn(self, engine: Engine, servers: Servers, turn: int) -> list[Replay]:
+        """Return the engine's rollouts, or none if the round must begin again."""
         began = time.monotonic()
-        findings = self.findings[engine.name]
+        findings, budget = self.findings[engine.name], self._budget
         if not engine.url:
             self._tell(engine, f"starts {engine.servers} x {engine.gpus_per_server} ranks")
         url = await servers.start(seed=1 + 1000 * len(self.rounds))
@@ -159,19 +202,26 @@ class Comparison:
                 async with Client(servers.urls[0]) as first:
                     findings.server_info = await describe_server(first)
             scoring_s = await self._check(engine, client)
-            estimates = None
             if not (engine.url and self.rounds):  # A running server stays warm.
                 self._tell(engine, "warms up")
-                estimates = await self._warm_up(engine, client)
-            self._budget.note_overhead(time.monotonic() - began - scoring_s)
-            if estimates:
-                self._budget.plan(*estimates)
-            episodes = await self._uncached(servers, api_key)
-            replay = await self._timed(engine, client, episodes, None if self.rounds else self._budget.limit_s(turn))
-            if replay and findings.difference is not None and findings.own_difference is None:
-                own = list(replay.answered.values())
+                episodes = self._load.warm_up(self._first_group, budget.groups)
+                await client.replay(episodes, self._sampling(), concurrency=engine.concurrency)
+            start_s = time.monotonic() - began - scoring_s
+            replays: list[Replay] = []
+            while len(replays) < budget.rollouts:
+                began = time.monotonic()
+                is_first = not (self.rounds or replays)
+                rollout = await self._uncached(servers, api_key, self._first_group + len(replays) * budget.groups)
+                replay = await self._timed(engine, client, rollout, budget.limit_s(turn, start_s) if is_first else None)
+                if replay is None:
+                    return []
+                replays.append(replay)
+                if is_first:
+                    budget.after_first_rollout(turn, start_s, time.monotonic() - began)
+            if findings.difference is not None and findings.own_difference is None:
+                own = list(replays[0].answered.values())
                 findings.own_difference = await logprob_difference(client, own, self.settings.sampling)
-            return replay
+            return replays
 
     async def _check(self, engine: Engine, client: Client) -> float:
         """Compare an engine with the recording, once. Return the seconds that this took."""
@@ -197,46 +247,25 @@ class Comparison:
             )
         return time.monotonic() - began
 
-    async def _warm_up(self, engine: Engine, client: Client) -> tuple[float, float] | None:
-        """Send short rollouts. In the first turn they grow as far as time allows, and give the times for `Budget.plan`."""
+    def _sampling(self) -> Mapping[str, Any]:
+        sampling = self.settings.sampling
+        if not self.forces_lengths:
+            return sampling
+        # The search for stop strings costs time in every step, so they stay, in a form that never matches.
+        stops = [text + _NEVER for text in sampling.get("stop") or ()]
+        return {**sampling, "ignore_eos": True, "stop": stops or None, "stop_token_ids": None}
 
-        async def seconds_of(groups: Sequence[Group]) -> float:
-            replay = await client.replay(self._marked(groups), self.settings.sampling, concurrency=engine.concurrency)
-            return replay.seconds
-
-        whole = self._next_groups()
-        short = [_shortened(group) for group in whole]
-        seconds = await seconds_of(short[:1])
-        if self._warm_up_groups:
-            await seconds_of(short[: self._warm_up_groups])
-            return None
-        size = 1
-        seconds = min(seconds, await seconds_of(short[:1]))  # The first time may have compiled kernels.
-        while size < len(short) and 4 * seconds < self._budget.warm_up_s:
-            size = min(len(short), 4 * size)
-            seconds = await seconds_of(short[:size])
-            if 4 * seconds >= self._budget.warm_up_s or size == len(short):
-                seconds = min(seconds, await seconds_of(short[:size]))
-        self._warm_up_groups = size
-        longest = max(whole[0], key=lambda episode: episode.generated)
-        alone = _alone(longest.shortened(1, max(_WARM_UP_TOKENS)))
-        token_s = min([await seconds_of([[alone]]) for _ in range(2)]) / alone.generated
-        return seconds * cost(whole) / cost(short[:size]), token_s * longest.generated
-
-    async def _uncached(self, servers: Servers, api_key: str) -> list[Episode]:
-        """Return the round's episodes, of which no server has a prefix, as after a weight update."""
-        groups = self._next_groups()
-        if any(engine.url for engine in self.engines) and not self.settings.flush_running:
-            return self._marked(groups)
-        for url in servers.urls:
+    async def _uncached(self, servers: Servers, api_key: str, first: int) -> Rollout:
+        """Return the rollout from the group `first` on, of which no server has a prefix, as after a weight update."""
+        may_flush = self.settings.flush_running or not any(engine.url for engine in self.engines)
+        for url in servers.urls if may_flush else ():
             async with Client(url, api_key=api_key) as client:
                 await client.call("/flush_cache?timeout=10", {})
-        return [episode for group in groups for episode in group]
+        return self._load.rollout(first, self._budget.groups, marked=not may_flush)
 
-    async def _timed(
-        self, engine: Engine, client: Client, episodes: Sequence[Episode], limit_s: float | None
-    ) -> Replay | None:
-        replay = Replay()
+    async def _timed(self, engine: Engine, client: Client, rollout: Rollout, limit_s: float | None) -> Replay | None:
+        """Return None if the rollout does not count, so that the round must begin again."""
+        replay, episodes = Replay(), rollout.episodes
         self._tell(engine, f"generates {self._budget.groups} of {self.whole} groups")
 
         async def show_progress() -> None:
@@ -245,55 +274,49 @@ class Comparison:
                 self._tell(engine, f"has finished {replay.finished} of {len(episodes)} samples")
 
         progress = asyncio.create_task(show_progress())
+        concurrency = min(engine.concurrency or rollout.at_once, rollout.at_once)
         try:
             async with asyncio.timeout(limit_s):
                 await client.replay(
-                    episodes, self.settings.sampling, concurrency=engine.concurrency, keep=SCORED_SAMPLES, into=replay
+                    episodes,
+                    self._sampling(),
+                    concurrency=concurrency,
+                    keep=0 if self.rounds else SCORED_SAMPLES,
+                    into=replay,
+                    surplus=rollout.surplus,
                 )
         except TimeoutError:
-            self._budget.after_overrun(limit_s or 0.0)
-            self._tell(
-                engine, f"is too slow for the budget, so the round begins again with {self._budget.groups} groups"
-            )
+            self._budget.after_overrun(replay.tokens / sum(episode.generated for episode in episodes))
+            groups = self._budget.groups
+            self._tell(engine, f"is too slow for --time-budget, so the round begins again with {groups} groups")
             return None
         finally:
             progress.cancel()
+        if replay.has_drafts and self.forces_lengths:  # The options of a running server are not known.
+            self._tell(engine, "uses speculative decoding, so the comparison begins again without forcing lengths")
+            self._allow_for_drafts()
+            self._first_group += self._budget.groups
+            self.rounds.clear()
+            return None
         self._tell(engine, f"took {replay.seconds:.1f} s for {replay.tokens:,} tokens")
         return replay
 
-    def _next_groups(self) -> list[Group]:
-        """Return the round's groups. Each round goes on in the recordings, because drafts remember earlier answers."""
-        return [self._groups[(self._first_group + i) % len(self._groups)] for i in range(self._budget.groups)]
-
-    def _marked(self, groups: Sequence[Group]) -> list[Episode]:
-        """Change two tokens of all prompts alike, so that they share their prefixes only with each other."""
-        # Special tokens, which may stand for images, are at the start or the end of a vocabulary.
-        tokens = range(self._largest_token // 4, self._largest_token // 2 + 1)
-        # Marks are counted and not drawn, so that none comes twice before all have been used.
-        second, first = divmod(next(self._marks), len(tokens))
-        mark = np.array([tokens[first], tokens[second % len(tokens)]])
-        return [episode.marked(mark) for group in groups for episode in group]
-
     def _tell(self, engine: Engine, activity: str) -> None:
         self._activity = f"{engine.name} {activity}"
-        left = f"{self._budget.left_s:.0f} s left"
-        _say(f"round {len(self.rounds) + 1} of {self._budget.rounds}, {left}: {self._activity}")
+        left = f"{self._budget.left_s:.0f} s of the budget left"
+        _say(f"round {len(self.rounds) + 1} of {self.settings.rounds}, {left}: {self._activity}")
+
+    def _tell_standing(self, round_s: float) -> None:
+        times = times_of(self.rounds)
+        baseline, *others = (engine.name for engine in self.engines)
+        ratios = {name: speed_ratio(times[name], times[baseline]) for name in others}
+        standing = ", ".join(f"{name} {ratio.value:.2f} ({ratio.spread})" for name, ratio in ratios.items())
+        rest_s = max(0.0, min((self.settings.rounds - len(self.rounds)) * round_s, self._budget.left_s))
+        _say(f"after round {len(self.rounds)}, about {rest_s / 60:.0f} min to go; speed beside {baseline}: {standing}")
 
 
 def _say(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
-
-
-def _shortened(group: Group) -> Group:
-    lengths = _WARM_UP_TOKENS
-    return [episode.shortened(_WARM_UP_TURNS, lengths[i % len(lengths)]) for i, episode in enumerate(group)]
-
-
-def _alone(episode: Episode) -> Episode:
-    """Return an answer with almost no prompt, whose time is that of its decoding steps."""
-    start, end = episode.turns[0]
-    tokens = episode.tokens[max(0, start - 4) : end]
-    return Episode(tokens, [Turn(len(tokens) - (end - start), len(tokens))])
 
 
 def _vocabulary_size(checkpoint: Any) -> int | None:

@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -45,7 +46,7 @@ class Process:
     def __init__(
         self, name: str, command: Sequence[str], *, verbose: bool = False, variables: Mapping[str, str] | None = None
     ) -> None:
-        self._name = name
+        self.name = name
         self._output = tempfile.TemporaryFile()  # noqa: SIM115
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", _GUARD, "sh", *command],
@@ -55,6 +56,10 @@ class Process:
             env=variables,
             start_new_session=True,
         )
+
+    @property
+    def has_ended(self) -> bool:
+        return self._process.poll() is not None
 
     def check(self) -> None:
         """Raise ServerError if the program has ended."""
@@ -66,9 +71,15 @@ class Process:
         lines = [line.strip() for line in self._output.read().decode(errors="replace").splitlines() if line.strip()]
         if errors := [line for line in lines if _ERROR_LINE.search(line)]:
             how += f": {errors[-1][:400]}"
-        if lines:
-            how += " (--verbose shows its output)"
-        raise ServerError(f"{self._name} {how}")
+        raise ServerError(f"{self.name} {how}")
+
+    def save_output(self, path: Path) -> bool:
+        """Copy what the program has printed so far. Return False if there is nothing to copy."""
+        if not os.fstat(self._output.fileno()).st_size:
+            return False
+        path.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(f"/proc/self/fd/{self._output.fileno()}", path)  # Reading would move the program's position.
+        return True
 
     def members(self) -> list[int]:
         """Return the processes of the session that have not yet exited."""
@@ -115,7 +126,7 @@ class Servers(contextlib.ExitStack):
             async with Client(url) as client:
                 while not await client.answers("/health"):
                     await asyncio.sleep(_POLL_S)
-        if engine.servers == 1:
+        if not engine.has_router:
             return self.urls[0]
         self._spawn("the router", engine.router_command(self.urls, router_port, router_port + 1))
         url = f"http://127.0.0.1:{router_port}"
@@ -138,6 +149,12 @@ class Servers(contextlib.ExitStack):
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
+
+    def save_logs(self, stem: Path) -> list[Path]:
+        """Save the output of the processes that have ended, or else of all, in files whose paths begin with `stem`."""
+        ended = [process for process in self._processes if process.has_ended]
+        paths = {one: Path(f"{stem}-{one.name.removeprefix('the ').replace(' ', '-')}.log") for one in self._processes}
+        return [paths[process] for process in ended or self._processes if process.save_output(paths[process])]
 
     def _spawn(self, name: str, command: Sequence[str]) -> None:
         inherited = {key: value for key, value in os.environ.items() if key not in (TOKEN_VARIABLE, REPLACES_SGLANG)}
@@ -163,7 +180,8 @@ async def _healthy_workers(router: Client) -> int:
         workers = json.loads(await router.call("/workers"))["workers"]
     except ServerError:
         return 0
-    return sum(worker.get("is_healthy", True) for worker in workers)
+    # A router that is aware of attention DP lists each rank, as URL@RANK.
+    return len({worker["url"].partition("@")[0] for worker in workers if worker.get("is_healthy", True)})
 
 
 def free_ports(count: int) -> list[int]:

@@ -1,4 +1,7 @@
-"""Judge the times of paired rounds."""
+"""Judge the times of paired rounds.
+
+A round counts once, however many rollouts it has. Those of one start share its luck, so they are not independent.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ _T = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228)
 _MARGIN = 1.02
 _EQUAL = 1.05
 
-#: The seconds of each round, by the engine's name.
+#: The mean seconds of each round's rollouts, by the engine's name.
 type Times = Mapping[str, Sequence[float]]
 
 

@@ -40,6 +40,7 @@ class Settings:
     #: The script's own values of the paths that we have replaced.
     given_data_source_path = ""
     given_megatron_init_path = ""
+    given_rollout_log_function_path = ""
     given_tis_function_path = ""
     #: With LoRA in cells, the options with which every rank loads the frozen model, also after a restart.
     base_model_options: dict[str, object] | None = None
@@ -51,6 +52,8 @@ class Settings:
     load_options: dict[str, Any] | None = None
     #: The command line's --save, where the dataset position goes even if the roles have their own.
     position_directory = ""
+    #: What is saved in each dump of a rollout, as in `rollouts/run_settings.py`.
+    recorded_options: dict[str, list[str]] | None = None
     resumes_run = False
     samples_are_current = False
     server_awaits_weights = False

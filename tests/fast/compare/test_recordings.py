@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainer_hooks.compare import inert_pickle
+from trainer_hooks.compare.dumps import RunSettings
 from trainer_hooks.compare.recording import read_recording
 from trainer_hooks.stored_samples import store_samples
 from trainer_hooks.trainer import spill
@@ -51,14 +52,43 @@ def test_each_run_of_the_loss_mask_is_a_turn(tmp_path):
         SAMPLE | {"loss_mask": [0, 0, 0, 1, 1]},  # A partial rollout has masked what an earlier one generated.
         SAMPLE | {"loss_mask": [0] * 5, "remove_sample": True},
         SAMPLE | {"response_length": 0},
+        SAMPLE | {"loss_mask": [0] * 5, "rollout_log_probs": [0.0] * 5},  # It was masked for being truncated.
     ]
     recording = read_recording(dump(tmp_path, *samples))
     turns = [[episode.turns for episode in group] for group in recording.groups]
-    assert turns == [[[(2, 4), (5, 6)], [(5, 7)], [(2, 7)]], [[(2, 7)]]]
+    assert turns == [[[(2, 4), (5, 6)], [(5, 7)], [(2, 7)], [(2, 7)]], [[(2, 7)]]]
+    assert recording.groups[0][-1].logprobs is None, "those of a masked answer may be placeholders"
     first = recording.episodes[0]
     assert first.tokens.tolist() == SAMPLE["tokens"]
     np.testing.assert_equal(first.logprobs, [np.nan, np.nan, -0.5, -1.0, np.nan, -2.0, np.nan])
     assert (recording.cached_tokens, recording.prompt_tokens) == (3, 7)
+
+
+def traced(*spans):
+    """Return a sample with slime's trace of these (name, start, end)."""
+    events = [dict(type="span_start", name=name, ts=1e9 + start) for name, start, _ in spans]
+    events += [dict(type="span_end", name=name, ts=1e9 + end) for name, _, end in spans]
+    return SAMPLE | {"trace": {"events": sorted(events, key=lambda event: event["ts"])}}
+
+
+GROUP, REQUEST = "generate_and_rm_group", "sglang_generate"
+
+
+@pytest.mark.parametrize(
+    ("samples", "whole_s", "expected"),
+    [
+        ([traced((GROUP, 0, 50), (REQUEST, 1, 4), (REQUEST, 30, 34), ("reward_model", 34, 50))], 51, 8),
+        ([traced((GROUP, 0, 9), (REQUEST, 0, 5)), traced((GROUP, 0, 9), (REQUEST, 5, 9))], None, 9),
+        ([traced((GROUP, 0, 9), (REQUEST, 0, 9), (GROUP, 100, 103), (REQUEST, 100, 103))], None, 3),
+        ([traced((GROUP, 2, 9))], None, 7),
+        ([SAMPLE | {"non_generation_time": 20.0}, SAMPLE], 51, 31),
+        ([SAMPLE], None, None),
+    ],
+    ids=["tools and rewards", "a queue", "a partial rollout", "no traced request", "Miles", "nothing"],
+)
+def test_the_recorded_time_leaves_out_what_a_replay_lacks(tmp_path, samples, whole_s, expected):
+    settings = whole_s and RunSettings({}, "sglang", whole_s, 0)
+    assert read_recording(dump(tmp_path, *samples), settings=settings).seconds == expected
 
 
 def test_objects_that_the_replay_does_not_need_are_never_created(tmp_path):

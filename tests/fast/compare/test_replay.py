@@ -3,6 +3,10 @@
 import asyncio
 import contextlib
 import json
+import re
+import signal
+from collections import Counter
+from unittest import mock
 
 import pytest
 import torch
@@ -10,6 +14,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from stand_in_server import END, LETTERS, StandIn
 
+from trainer_hooks.compare.budget import Budget
 from trainer_hooks.compare.cli import main
 from trainer_hooks.compare.client import Client, ServerError
 from trainer_hooks.compare.recording import read_recording
@@ -94,7 +99,7 @@ def test_running_servers_get_equal_work_on_a_cold_cache_and_are_not_changed(comp
     a, b = StandIn(), StandIn()
     samples = StandIn().record()
     status, output, report = compare(a, b, "--rollout-top-k", "50", "--prompt-data", "x.jsonl", samples=samples)
-    assert status == 0 and "are ignored: --prompt-data" in output.err
+    assert status == 0 and "does not follow these options: --prompt-data" in output.err
     assert {call["route"] for call in a.calls + b.calls} == {"/health", "/server_info", "/generate"}
     assert {call["body"]["sampling_params"].get("top_k") for call in a.calls if call["body"]} == {50, None}
     rounds = [one for entry in report["engines"].values() for one in entry["rounds"]]
@@ -103,11 +108,91 @@ def test_running_servers_get_equal_work_on_a_cold_cache_and_are_not_changed(comp
     # Each group's second sample finds the prompt. A first one finds at most the first token and the mark.
     assert all(3 * 9 <= one["cached_tokens_by_turn"][0] <= 3 * 9 + 3 * 3 for one in rounds)
     assert [entry["logprob_diff"] < 1e-6 for entry in report["engines"].values()] == [True, True]
-    assert [line.split()[0] for line in report["warnings"]] == ["running"], "one dump gives each round the same prompts"
+    assert report["warnings"] == [] and [one["continuations"] for one in rounds] == [0] * 4
     assert output.out.splitlines()[-2:] == [report["verdict"], report["advice"]]
     shared = json.dumps(report)
     assert not any(text in shared for text in ("SECRET", "127.0.0.1", samples[0]["response"][:8]))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["0.pt", "compare.json"]
+
+
+def generated(server):
+    """Return the calls in which a server has generated tokens."""
+    return [call for call in server.calls if call.get("meta", {}).get("output_token_logprobs")]
+
+
+def test_lengths_are_forced_with_stops_that_never_match(compare):
+    a = StandIn()
+    status, _, report = compare(a, StandIn(), "--rollout-stop", "</a>", "--rollout-stop-token-ids", "3")
+    assert status == 0 and report["forced_lengths"]
+    for sampling in (call["body"]["sampling_params"] for call in generated(a)):
+        assert (sampling["ignore_eos"], sampling["stop_token_ids"], sampling["stop"]) == (
+            True,
+            None,
+            ["</a>\U0010fffd"],
+        )
+
+
+def test_if_one_running_server_drafts_no_timed_answer_goes_past_its_end(compare):
+    a, samples = StandIn(drafts=True), StandIn().record()
+    b = StandIn()  # It has its turn first, and must have it again.
+    status, _, report = compare(a, b, "--flush-cache", samples=samples)
+    assert status == 0 and not report["forced_lengths"] and report["groups_by_round"] == [3, 3]
+    assert any(line.startswith("running servers got the same prompts") for line in report["warnings"])
+    for server in (a, b):
+        flushes = [number for number, call in enumerate(server.calls) if call["route"] == "/flush_cache"]
+        timed = [call["body"] for call in server.calls[flushes[-2] :] if call["route"] == "/generate"]
+        assert len(flushes) == 3 and not any(body["sampling_params"].get("ignore_eos") for body in timed)
+    rounds = [one for entry in report["engines"].values() for one in entry["rounds"]]
+    assert {one["tokens"] for one in rounds} == {sum(sum(sample["loss_mask"]) for sample in samples)}
+
+
+def test_each_episode_has_a_routing_key_of_its_own(compare):
+    a = StandIn()
+    assert compare(a, StandIn(), "--repeats", "1", "--flush-cache", samples=StandIn().record(turns=3))[0] == 0
+    flush = [call["route"] for call in a.calls].index("/flush_cache")
+    keys = Counter(call["key"] for call in a.calls[flush:] if call in generated(a))
+    assert None not in keys and list(keys.values()) == [3] * 6
+
+
+def test_a_rollout_that_overruns_begins_again_with_fewer_groups(compare, monkeypatch):
+    monkeypatch.setattr(Budget, "limit_s", lambda budget, *_: 0.0 if budget.groups == 64 else None)
+    status, output, report = compare(StandIn(), StandIn(), samples=StandIn().record(groups=64, samples=1, turns=1))
+    assert (status, report["groups_by_round"]) == (0, [2, 2])
+    assert "warning: a rollout had only 2 of 64 groups" in output.out
+
+
+def test_options_that_change_the_load_get_a_warning_in_the_report(compare):
+    options = "--partial-rollout --lora-rank 8 --dynamic-sampling-filter-path f --lr 1"
+    names = ["--partial-rollout", "--lora-rank", "--dynamic-sampling-filter-path"]
+    _, output, report = compare(StandIn(), StandIn(), *options.split())
+    assert f"does not follow these options: {' '.join(names)} --lr" in output.err
+    assert [re.findall(r"--[\w-]+", line) for line in report["warnings"]] == [names]
+
+
+class Crowded(StandIn):
+    """After a flush, it answers only once `crowd` requests are there together."""
+
+    def __init__(self, crowd):
+        super().__init__()
+        self._missing, self._crowd, self._all_there = 0, crowd, asyncio.Event()
+
+    async def _handle(self, request):
+        if request.path == "/flush_cache":
+            self._missing = self._crowd
+        elif self._missing:
+            self._missing -= 1
+            if not self._missing:
+                self._all_there.set()
+            await self._all_there.wait()
+        return await super()._handle(request)
+
+
+def test_the_servers_have_the_concurrency_of_over_sampling_and_only_kept_groups_count(compare):
+    samples = StandIn().record(turns=1)
+    options = "--rollout-batch-size 3 --over-sampling-batch-size 12 --flush-cache --repeats 1 --time-budget 300"
+    status, _, report = compare(Crowded(24), Crowded(24), *options.split(), samples=samples)
+    assert (status, report["groups_by_round"]) == (0, [3])
+    assert report["engines"]["a"]["rounds"][0]["tokens"] == report["recording"]["generated_tokens"]
 
 
 def test_no_round_meets_the_cache_of_an_earlier_one_although_the_vocabulary_is_small(compare):
@@ -165,19 +250,50 @@ def test_a_context_that_is_too_short_for_the_recording_is_an_error(compare):
     assert status == 1 and ["HTTP 400" in line for line in errors(output)] == [True]
 
 
-@pytest.mark.parametrize(("error", "expected"), [(ServerError, 1), (OSError, 2), (KeyboardInterrupt, 130)])
-def test_the_finished_rounds_are_reported_at_any_ending(compare, monkeypatch, error, expected):
+@pytest.fixture
+def fail_in_round_2(monkeypatch):
     play = Comparison._round
 
-    async def fail_in_round_2(comparison):
-        if comparison.rounds:
-            raise error("gone")
-        await play(comparison)
+    def arrange(fail):
+        async def round_or_failure(comparison):
+            if comparison.rounds:
+                fail()
+                await asyncio.sleep(600)
+            await play(comparison)
 
-    monkeypatch.setattr(Comparison, "_round", fail_in_round_2)
+        monkeypatch.setattr(Comparison, "_round", round_or_failure)
+
+    return arrange
+
+
+@pytest.mark.parametrize(("error", "expected"), [(ServerError, 1), (OSError, 2), (KeyboardInterrupt, 130)])
+def test_the_finished_rounds_are_reported_at_any_ending(compare, fail_in_round_2, error, expected):
+    fail_in_round_2(mock.Mock(side_effect=error("gone")))
     status, output, report = compare(StandIn(), StandIn())
     assert (status, report["groups_by_round"]) == (expected, [3])
     assert "warning: only 1 of 2 rounds have finished" in output.out
+
+
+def test_the_finished_rounds_are_reported_after_an_unexpected_error(compare, fail_in_round_2, tmp_path):
+    fail_in_round_2(mock.Mock(side_effect=ZeroDivisionError))
+    with pytest.raises(ZeroDivisionError):
+        compare(StandIn(), StandIn())
+    assert json.loads((tmp_path / "compare.json").read_text())["groups_by_round"] == [3]
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_the_finished_rounds_are_reported_after_a_signal(compare, fail_in_round_2, number):
+    def send():
+        assert signal.getsignal(number) != signal.SIG_DFL, "the signal would end pytest"
+        signal.raise_signal(number)
+
+    fail_in_round_2(send)
+    before = signal.signal(number, signal.SIG_DFL)
+    try:
+        status, _, report = compare(StandIn(), StandIn())
+    finally:
+        signal.signal(number, before)
+    assert (status, report["groups_by_round"]) == (128 + number, [3])
 
 
 def test_a_server_that_is_not_there_gets_one_line(tmp_path, capsys):

@@ -1,5 +1,6 @@
 """`compare` starts servers from a script's options, and leaves no process behind."""
 
+import asyncio
 import json
 import signal
 import socket
@@ -13,7 +14,9 @@ import torch
 from dist_utils import wait_for
 
 from megatron_rollout.serve.args import parser as server_parser
+from trainer_hooks.compare.budget import Budget
 from trainer_hooks.compare.cli import main, parser
+from trainer_hooks.compare.client import Client
 from trainer_hooks.compare.engines import by_name, engines_of
 from trainer_hooks.compare.report import shared_text
 from trainer_hooks.compare.servers import free_ports
@@ -127,12 +130,13 @@ def processes_of(directory):
 @pytest.mark.e2e
 def test_engines_take_alternating_turns_and_a_slowed_one_comes_last(command, tmp_path, capsys):
     slowed = "megatron --sglang-token-s 0.05"
-    assert main([*command, "--variant", slowed]) == 0
+    assert main([*command, "--rollouts-per-start", "1", "--variant", slowed]) == 0
     starts = [line.partition(": ")[2] for line in capsys.readouterr().err.splitlines() if " starts " in line]
     order = [line.partition(" starts")[0] for line in starts]
     assert order == [slowed, "megatron", "sglang", "sglang", "megatron", slowed]
     entries = json.loads((tmp_path / "report.json").read_text())["engines"]
     assert min(entries, key=lambda name: entries[name]["ratio"]) == slowed
+    assert not list(tmp_path.glob("*.log"))
     assert processes_of(tmp_path) == []
 
 
@@ -145,6 +149,33 @@ def test_a_server_that_dies_gets_one_line_with_its_error(command, tmp_path, caps
     )
     assert output.err.count("error: megatron") == 1 and output.out == ""
     assert processes_of(tmp_path) == []
+
+
+@pytest.mark.e2e
+def test_a_death_in_the_last_round_leaves_the_earlier_one_and_the_servers_log(command, tmp_path, capsys):
+    assert main([*command, "--sglang-dies-at", "20", "--sglang-dies-with-seed", "1001"]) == 1
+    output, log = capsys.readouterr(), tmp_path / "report-server-0.log"
+    assert "warning: only 1 of 2 rounds have finished" in output.out and str(log) in output.err
+    report = json.loads((tmp_path / "report.json").read_text())
+    assert report["groups_by_round"] == [3]
+    assert [len(entry["rounds"][0]["seconds_by_rollout"]) for entry in report["engines"].values()] == [2, 2]
+    assert log.read_text() == "The stand-in starts.\nRuntimeError: CUDA error: an illegal memory access\n"
+
+
+@pytest.mark.e2e
+def test_a_server_that_hangs_leaves_its_log(command, tmp_path, monkeypatch):
+    """The budget ends when the warm-up begins, however long the start has taken."""
+    timeouts, timeout = [], asyncio.timeout
+    monkeypatch.setattr(asyncio, "timeout", lambda seconds: timeouts.append(timeout(seconds)) or timeouts[-1])
+
+    async def hang(*_, **__):
+        monkeypatch.setattr(Budget, "left_s", 0.0)
+        timeouts[0].reschedule(0)
+        await asyncio.sleep(600)
+
+    monkeypatch.setattr(Client, "replay", hang)
+    assert main(command) == 2
+    assert (tmp_path / "report-server-0.log").read_text() == "The stand-in starts.\n"
 
 
 @pytest.mark.e2e

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks.compare.budget import Budget
+from trainer_hooks.compare.budget import ROLLOUTS_PER_START, ROUNDS, Budget
 from trainer_hooks.compare.engines import Engine
 from trainer_hooks.compare.verdict import judge, speed_ratio
 
@@ -60,45 +60,45 @@ def test_the_interval_has_the_true_ratio_19_times_in_20(rounds):
     assert 930 <= covered <= 970
 
 
-def spend(seconds, start_s, step_s, group_s, slower, guess):
-    """Follow `Comparison`'s loop for 64 groups and two engines. Return the groups of each round that ends in time."""
+def spend(seconds, start_s, step_s, group_s, slower, reported=1.0):
+    """Follow `Comparison`'s loop for 64 groups and two engines. Return each round's groups and rollouts, if it ends in time.
+
+    When a rollout is ended, the finished requests have the share `reported` of the work that was done.
+    """
     clock = SimpleNamespace(now=0.0)
-    budget, finished, planned = Budget(seconds, 64, 3, 2, lambda: clock.now), [], False
-    while len(finished) < budget.rounds:
-        times = []
+    budget, finished, round_s = Budget(seconds, 64, ROUNDS, ROLLOUTS_PER_START, 2, lambda: clock.now), [], 0.0
+    while budget.has_round(len(finished), round_s):
+        began = clock.now
         for turn, factor in enumerate((1.0, slower)):
             clock.now += start_s
-            budget.note_overhead(start_s)
-            if not planned:
-                budget.plan(guess * 64 * group_s, step_s)
-                planned = True
             rollout_s = factor * (step_s + budget.groups * group_s)
-            limit_s = None if finished else budget.limit_s(turn)
-            clock.now += min(rollout_s, math.inf if limit_s is None else limit_s)
-            if clock.now > seconds:
-                return finished
-            if limit_s is not None and rollout_s > limit_s:
-                budget.after_overrun(limit_s)
+            limit_s = (None if finished else budget.limit_s(turn, start_s)) or math.inf
+            clock.now += min(rollout_s, limit_s)
+            if rollout_s > limit_s:
+                budget.after_overrun(reported * limit_s / rollout_s)
                 break
-            times.append(rollout_s)
+            if not finished:
+                budget.after_first_rollout(turn, start_s, rollout_s)
+            clock.now += (budget.rollouts - 1) * rollout_s
         else:
-            finished.append(budget.groups)
-            budget.after_round(len(finished), sum(times) / 2)
+            if clock.now > seconds:
+                break
+            finished.append((budget.groups, budget.rollouts))
+        round_s = clock.now - began
     return finished
 
 
-def test_a_rollout_that_fits_is_not_cut():
-    assert spend(3600, start_s=120, step_s=100, group_s=2, slower=1.5, guess=0.5) == [64, 64, 64]
+@pytest.mark.parametrize(
+    ("rollout_s", "expected"),
+    [(75, [(64, 2)] * 6), (200, [(64, 1)] * 6), (500, [(64, 1)] * 3), (800, [(64, 1)] * 2), (1600, [(8, 1)] * 5)],
+)
+def test_a_short_budget_costs_rollouts_then_rounds_and_only_then_groups(rollout_s, expected):
+    assert spend(3600, start_s=60, step_s=0, group_s=rollout_s / 64, slower=1) == expected
 
 
-def test_a_budget_that_cannot_give_a_spread_is_rejected_before_the_first_rollout():
-    with pytest.raises(ValueError, match=r"--time-budget 3600 is too short.*give 13440 or more"):
-        spend(3600, start_s=120, step_s=1000, group_s=2, slower=1, guess=1)
-
-
-def test_any_rollout_gets_two_rounds_although_the_estimate_is_wrong():
+def test_any_rollout_gets_two_rounds():
     rng = random.Random(0)
     for _ in range(2000):
         case = dict(start_s=rng.uniform(0, 150), step_s=rng.uniform(0, 100), group_s=2 ** rng.uniform(-2, 6))
-        case |= dict(slower=rng.uniform(0.5, 2), guess=2 ** rng.uniform(-2, 1))
+        case |= dict(slower=rng.uniform(0.5, 2), reported=rng.random())
         assert len(spend(3600, **case)) >= 2, case

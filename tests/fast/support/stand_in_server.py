@@ -22,11 +22,11 @@ END = len(LETTERS)
 class StandIn:
     """`drift` moves the logits from those of other stand-ins. The server exits at its request number `dies_at`."""
 
-    def __init__(self, *, token_s=0.0, drift=0.0, letters=LETTERS, dies_at=None, context=999):
+    def __init__(self, *, token_s=0.0, drift=0.0, letters=LETTERS, dies_at=None, context=999, drafts=False):
         rng = np.random.default_rng(0)
         self.logits = 2 * rng.normal(size=(VOCABULARY, VOCABULARY)) + drift * rng.normal(size=(VOCABULARY, VOCABULARY))
         self.logits[:, END] = 3.0
-        self.calls, self.context = [], context
+        self.calls, self.context, self._drafts = [], context, drafts
         self._token_s, self._letters, self._dies_at = token_s, [*letters, ""], dies_at
         self._rng = np.random.default_rng(1)
         self._cache = set()
@@ -68,7 +68,7 @@ class StandIn:
 
     async def _handle(self, request):
         body = await request.json() if request.method == "POST" else None
-        call = {"route": request.path, "body": body}
+        call = {"route": request.path, "body": body, "key": request.headers.get("X-SMG-Routing-Key")}
         self.calls.append(call)
         if len(self.calls) == self._dies_at:
             print("RuntimeError: CUDA error: an illegal memory access", flush=True)
@@ -76,7 +76,7 @@ class StandIn:
         if request.path == "/flush_cache":
             self._cache.clear()
         if request.path != "/generate":
-            return web.json_response({"version": "0.1", "vocab_size": VOCABULARY, "api_key": "SECRET"})
+            return web.json_response({"version": "0.1", "vocab_size": VOCABULARY, "api_key": "SECRET", "dp_size": 2})
         prompt, new = len(body["input_ids"]), body["sampling_params"]["max_new_tokens"]
         if prompt >= self.context - 6 or not 0 <= new <= self.context - prompt:
             return web.json_response({"error": {"message": "It exceeds the context."}}, status=400)
@@ -93,6 +93,8 @@ class StandIn:
         self._cache.update(tuple(tokens[:length]) for length in range(len(tokens)))
         reason = "length" if len(entries) == room else "stop"
         meta = {"output_token_logprobs": entries, "cached_tokens": cached, "finish_reason": {"type": reason}}
+        if self._drafts and entries:
+            meta["spec_verify_ct"] = 1
         if (start := body.get("logprob_start_len")) is not None:
             rows = [self.logprobs(token) for token in prompt[start:-1]]
             scores = [None, *(row[token] for row, token in zip(rows, prompt[start + 1 :], strict=True))]
@@ -131,11 +133,16 @@ async def _main():
     parser.add_argument("--port", type=int)
     parser.add_argument("--token-s", type=float, default=0.0)
     parser.add_argument("--dies-at", type=int)
+    parser.add_argument("--random-seed", type=int)
+    parser.add_argument("--dies-with-seed", type=int, help="Other starts ignore --dies-at.")
     args, _ = parser.parse_known_args()
+    if args.dies_with_seed not in (None, args.random_seed):
+        args.dies_at = None
     if args.m.startswith("sglang_router"):
         os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
     # Like SGLang's scheduler, this child does not end with its parent.
     subprocess.Popen(["/bin/sh", "-c", "sleep 600; :", *sys.argv])
+    print("The stand-in starts.", flush=True)
     await StandIn(token_s=args.token_s, dies_at=args.dies_at).listen(args.port)
     await asyncio.sleep(600)
 

@@ -53,6 +53,7 @@ from trainer_hooks.frameworks.launcher.args import (
 from trainer_hooks.frameworks.launcher.nccl import check_nccl
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.launcher.versions import check_version
+from trainer_hooks.frameworks.rollouts.run_settings import record_settings
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -171,7 +172,10 @@ def install(framework: Framework) -> None:
         with _explained(framework):
             args, parsed = framework.read(lambda: original(add, **more))
         if framework.parsers is not None:
-            refuse_unknown(sys.argv[1:], args, [*seen, *framework.parsers()], framework.name)
+            seen += framework.parsers()
+            refuse_unknown(sys.argv[1:], args, seen, framework.name)
+        if is_tested:
+            record_settings(framework.name, args, seen, sys.argv[1:])
         if args.max_rollouts_ahead:
             use_rollouts_ahead(framework.name, args, is_tested)
         if (has_engines := option(args, "starts_inference_engines")) is None:

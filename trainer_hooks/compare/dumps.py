@@ -1,0 +1,80 @@
+"""Find the dumps of a recording, and read the settings that the launcher has saved in them."""
+
+from __future__ import annotations
+
+import json
+import re
+import zipfile
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from trainer_hooks.formats import RUN_SETTINGS_FORMAT, check_format
+from trainer_hooks.frameworks.rollouts.run_settings import COMMENT_KEY, Options, is_setting
+
+#: Where a directory may have dumps: those of slime and Miles, and the built-in trainer's. The first match counts.
+_PLACES = ("*[0-9].pt", "rollout_data/*[0-9].pt", "*[0-9].jsonl", "*/*[0-9].pt")
+_NUMBER = re.compile(r"(\d+)")
+
+
+@dataclass(frozen=True)
+class RunSettings:
+    """What the launcher knew about one rollout.
+
+    Attributes:
+        backend: The kind of engine that generated it.
+        seconds: Its time, with tools and rewards.
+        dropped_groups: How many finished groups a dynamic filter has dropped.
+    """
+
+    options: Options
+    backend: str
+    seconds: float
+    dropped_groups: int
+
+
+def find_dumps(paths: Sequence[Path]) -> list[Path]:
+    """Replace each directory with the dumps in or below it. Raises ValueError unless it has exactly one recording."""
+    return [dump for path in paths for dump in (_dumps_in(path) if path.is_dir() else [path])]
+
+
+def _dumps_in(directory: Path) -> list[Path]:
+    for pattern in _PLACES:
+        found = _in_order(path for path in directory.glob(pattern) if not re.search(r"eval_\d+", path.name))
+        # The paths of one recording differ only in the rollout's number.
+        first_of_each = {_NUMBER.sub("", str(path)): path for path in reversed(found)}
+        if len(first_of_each) > 1:
+            examples = " and ".join(sorted(map(str, first_of_each.values()))[:3])
+            raise ValueError(f"{directory}: it has several recordings, such as {examples}; give the dumps of one")
+        if found:
+            return found
+    raise ValueError(f"{directory}: it has no dumps; record some rollouts with --save-debug-rollout-data")
+
+
+def _in_order(paths: Iterable[Path]) -> list[Path]:
+    return sorted(paths, key=lambda path: [int(number) for number in _NUMBER.findall(str(path))])
+
+
+def read_settings(dump: Path) -> RunSettings | None:
+    """Return None if `dump` has no settings. Raises ValueError if they cannot be used."""
+    try:
+        with zipfile.ZipFile(dump) as archive:
+            comment = archive.comment
+    except (OSError, zipfile.BadZipFile):  # Reading its samples explains that.
+        return None
+    if COMMENT_KEY.encode() not in comment:
+        return None
+    try:
+        saved = json.loads(comment)[COMMENT_KEY]
+        check_format(saved["format"], RUN_SETTINGS_FORMAT, "their record")
+        options = {name: list(map(str, values)) for name, values in saved["options"].items()}
+        for name, values in options.items():
+            # A recording may come from anyone, so it must not choose a program to run or a file to write.
+            has_option = len(values) > 1 and any(value.startswith("--") for value in values)
+            if name == "--sglang-python" or not is_setting(name) or has_option:
+                raise ValueError(f"{name} is not a setting of a run")
+        return RunSettings(options, str(saved["backend"]), float(saved["seconds"]), int(saved["dropped_groups"]))
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        problem = f"they lack {error}" if isinstance(error, KeyError) else error
+        remedy = "or give --no-recorded-settings and your script's options"
+        raise ValueError(f"{dump}: its settings cannot be used: {problem}; {remedy}") from error

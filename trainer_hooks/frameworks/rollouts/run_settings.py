@@ -1,0 +1,173 @@
+"""Save a run's resolved settings in each rollout that it dumps, so that `compare` need not guess its load.
+
+The settings are options of a script, by name. The framework derives many from others, so they are read after its parser.
+A dump is a ZIP archive, and they become its comment. Its samples stay as they are, and its directory gets no other file.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import pkgutil
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from megatron_rollout.config import ENGINE_FLAGS
+from trainer_hooks.failures import optional_file
+from trainer_hooks.formats import RUN_SETTINGS_FORMAT
+from trainer_hooks.frameworks.settings import Settings, option
+
+#: The key of the settings in a dump's comment, which is JSON.
+COMMENT_KEY = "megatron_rollout_settings"
+#: Options that change the servers' load, but that a replay cannot follow.
+NOT_FOLLOWED = (
+    *("--partial-rollout", "--max-rollouts-ahead", "--fully-async", "--use-miles-router"),
+    *("--lora-rank", "--fp16", "--use-rollout-indexer-replay"),
+)
+#: These are saved even with their default values, which differ between the frameworks or may change.
+_ALWAYS = (
+    *("--hf-checkpoint", "--rollout-num-gpus", "--rollout-num-gpus-per-engine", "--sglang-server-concurrency"),
+    *("--rollout-batch-size", "--over-sampling-batch-size"),
+    *("--rollout-temperature", "--rollout-top-p", "--rollout-top-k"),
+    *("--router-policy", "--router-balance-abs-threshold", "--router-balance-rel-threshold"),
+)
+_IF_SET = (
+    *("--rollout-stop", "--rollout-stop-token-ids", "--use-rollout-routing-replay", "--sglang-router-policy"),
+    *("--rollout-pipeline-model-parallel-size", "--prefill-num-servers", *NOT_FOLLOWED),
+    *(name for flag in ENGINE_FLAGS if "launcher" in flag.only for name in flag.names("launcher").split()),
+)
+#: The starts of options that say where a run's servers listen or store data, and who may call them.
+_ABOUT_ADDRESSES = (
+    *("--sglang-router-", "--sglang-host", "--sglang-api-key", "--sglang-admin-api-key", "--sglang-ssl-"),
+    *("--router-api-key", "--router-control-plane-", "--router-tls-", "--router-client-", "--router-prometheus-"),
+    *("--router-history-backend", "--router-oracle-", "--router-postgres-", "--router-redis-"),
+)
+#: The size of a server follows from --rollout-num-gpus-per-engine.
+_SIZES = ("sglang_tp_size", "sglang_tensor_parallel_size")
+#: The record that ends a ZIP archive. Its last two bytes are the length of the comment that follows.
+_ZIP_END, _ZIP_END_BYTES = b"PK\x05\x06", 22
+_DROPS = "rollout/dynamic_filter/drop_"
+
+#: Options by name, each with its values.
+type Options = dict[str, list[str]]
+
+
+def by_name(words: Sequence[str]) -> Options:
+    """Group the words of a command line. Words before the first option get the name ""."""
+    options: Options = {}
+    name = ""
+    for word in words:
+        if word.startswith("--"):
+            name, has_value, value = word.partition("=")
+            options[name] = [value] if has_value else []
+        else:
+            options.setdefault(name, []).append(word)
+    return options
+
+
+def is_passed_on(name: str) -> bool:
+    """Return whether an option of the script goes to the servers or to their router."""
+    return name.startswith(("--sglang-", "--router-")) and not name.startswith(_ABOUT_ADDRESSES)
+
+
+def is_setting(name: str) -> bool:
+    """Return whether a recording may have this option."""
+    return name in _ALWAYS or name in _IF_SET or is_passed_on(name)
+
+
+def record_settings(
+    framework: str, args: argparse.Namespace, parsers: Iterable[argparse.ArgumentParser], argv: Sequence[str]
+) -> None:
+    """Make a run that generates and dumps rollouts save its settings too. Call this before they are adapted."""
+    if not option(args, "save_debug_rollout_data") or option(args, "load_debug_rollout_data"):
+        return
+    given = by_name(argv)
+    options = {name: values for parser in parsers for name, values in _resolved(parser, args, given)}
+    # --debug-rollout-only has reset `colocate`, but the comparison is about the real run.
+    if option(args, "colocate") or "--colocate" in given:
+        options = _without_prefill_graphs(framework, args) | options
+    if os.path.exists(args.hf_checkpoint or ""):
+        options["--hf-checkpoint"] = [os.path.abspath(args.hf_checkpoint)]
+    Settings(args).recorded_options = options
+    Settings(args).given_rollout_log_function_path = args.custom_rollout_log_function_path or ""
+    args.custom_rollout_log_function_path = f"{__name__}.log_rollout"
+
+
+def log_rollout(
+    rollout_id: int, args: argparse.Namespace, samples: object, metrics: Mapping[str, Any] | None, seconds: float
+) -> bool:
+    """Add the settings to the dump that the rollout manager has just written. Then call the script's own function."""
+    dump = Path(args.save_debug_rollout_data.format(rollout_id=rollout_id))
+    with optional_file(dump.with_name("the settings for compare")):
+        saved = {
+            "format": RUN_SETTINGS_FORMAT,
+            "backend": args.rollout_backend or "sglang",
+            "seconds": seconds,
+            "dropped_groups": sum(count for name, count in (metrics or {}).items() if name.startswith(_DROPS)),
+            "options": Settings(args).recorded_options,
+        }
+        add_comment(dump, json.dumps({COMMENT_KEY: saved}))
+    path = Settings(args).given_rollout_log_function_path
+    return bool(path and pkgutil.resolve_name(path)(rollout_id, args, samples, metrics, seconds))
+
+
+def add_comment(archive: Path, text: str) -> None:
+    """Give a ZIP archive a comment. `zipfile` would rewrite its directory, and so lose it on a full disk."""
+    comment = text.encode()
+    length = len(comment).to_bytes(2, "little")
+    with open(archive, "r+b") as file:
+        end = file.seek(-_ZIP_END_BYTES, os.SEEK_END) + _ZIP_END_BYTES
+        if not file.read().startswith(_ZIP_END):
+            raise ValueError(f"{archive} is not a ZIP archive without a comment")
+        file.write(comment)
+        file.flush()  # Readers pass over these bytes until the length names them.
+        file.seek(end - len(length))
+        file.write(length)
+
+
+def _resolved(
+    parser: argparse.ArgumentParser, args: argparse.Namespace, given: Options
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield the options of `parser` that give `args` its settings."""
+    actions = defaultdict(list)
+    for action in parser._actions:
+        if any(map(is_setting, action.option_strings)) and action.dest not in _SIZES:
+            actions[action.dest].append(action)
+    for attribute, own in actions.items():
+        value = vars(args).get(attribute)
+        names = {name: action for action in own for name in action.option_strings}
+        # A default that the framework has set is not SGLang's.
+        is_needed = value != parser.get_default(attribute) or attribute in parser._defaults or names.keys() & {*_ALWAYS}
+        if typed := [name for name in given if name in names]:
+            yield typed[-1], _words(names[typed[-1]], value) or given[typed[-1]]
+        elif value is not None and is_needed:
+            for name, action in names.items():
+                if (words := _words(action, value)) or _sets(action, name, value):
+                    yield name, words
+                    break
+
+
+def _words(action: argparse.Action, value: object) -> list[str]:
+    """Return `value` as the words after an option, or none if it is not made of strings and numbers."""
+    values = value if action.nargs in ("+", "*") and isinstance(value, list | tuple) else [value]
+    is_plain = action.nargs != 0 and all(type(one) in (str, int, float) for one in values)
+    return list(map(str, values)) if is_plain else []
+
+
+def _sets(action: argparse.Action, name: str, value: object) -> bool:
+    """Return whether the option `name` is a switch that gives `value`."""
+    if isinstance(action, argparse.BooleanOptionalAction):
+        return value is not name.startswith("--no-")
+    return action.nargs == 0 and action.const == value
+
+
+def _without_prefill_graphs(framework: str, args: argparse.Namespace) -> Options:
+    """Return the option with which the framework turns off SGLang's prefill graphs in a colocated run."""
+    if "sglang_cuda_graph_backend_prefill" in args:
+        return {"--sglang-cuda-graph-backend-prefill": ["disabled"]}
+    if framework == "miles" and "sglang_disable_piecewise_cuda_graph" in args:
+        return {"--sglang-disable-piecewise-cuda-graph": []}
+    return {}
