@@ -62,7 +62,8 @@ class Memory:
 class Example:
     """One script. `problems` lists unsupported features, and `failure` says why the script could not be checked.
 
-    `inexact` lists the further problems with --true-on-policy.
+    `inexact` lists the further problems with --true-on-policy. `cells` is the largest number of trainer cells, or the
+    problems with a single one.
     """
 
     script: str
@@ -71,6 +72,7 @@ class Example:
     failure: str = ""
     memory: Memory | None = None
     inexact: Sequence[str] = ()
+    cells: int | list[str] = 1
 
 
 def estimate_memory(args):
@@ -111,6 +113,7 @@ def _memory(args, model, tp, pp, attention_dp):
 def render(examples, framework, commit):
     accepted = [one for one in examples if not one.problems and not one.failure]
     serving = [one.memory for one in accepted if one.memory]
+    single = sum(one.cells == 1 for one in accepted)
     fitting = " and ".join(
         f"**{sum(bool(m.on(size).kv_tokens(size)) for m in serving)}** on {gpu}" for gpu, size in GPUS.items()
     )
@@ -135,9 +138,23 @@ the trainer's memory and per-group settings in `--sglang-config` are not include
 [INT4 checkpoints](../models.md) run in bfloat16, so they need more memory than in SGLang.
 If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
 
+"Most cells" is the largest `--num-trainer-cells` that the script's GPUs, parallel sizes and options allow.
+[Memory](../fault_tolerance.md#choosing-the-number-of-trainer-cells) can lower it. **{single}** scripts allow only one cell,
+and so [return to a checkpoint](../checkpoints.md#a-run-with-one-cell) when a trainer GPU fails.
+
 """
-    header = ["Script", "Model type", "GPUs per server", "Weights per GPU", *(f"Fits {gpu}" for gpu in GPUS)]
-    rows = [[one.script, one.model_type, *_memory_columns(one.memory), _exact_column(one)] for one in accepted]
+    header = [
+        "Script",
+        "Model type",
+        "Most cells",
+        "GPUs per server",
+        "Weights per GPU",
+        *(f"Fits {gpu}" for gpu in GPUS),
+    ]
+    rows = [
+        [one.script, one.model_type, _cells_column(one.cells), *_memory_columns(one.memory), _exact_column(one)]
+        for one in accepted
+    ]
     rows = [[*row, checked(row[0], framework)] for row in rows]
     text += _table([*header, "`--true-on-policy`", "Checked"], rows)
     on_largest = {one.script: one.memory.on(max(GPUS.values())) for one in accepted if one.memory}
@@ -174,6 +191,12 @@ def _reason(problems):
     for problem in problems:
         by_option.setdefault(problem.partition(": ")[0], problem)
     return "; ".join(by_option.values())
+
+
+def _cells_column(cells):
+    if isinstance(cells, int):
+        return str(cells)
+    return "none: " + "; ".join(dict.fromkeys(problem.partition(": ")[0] for problem in cells))
 
 
 def _exact_column(example):

@@ -40,6 +40,7 @@ from megatron_rollout.config import ConfigError, EngineConfig  # noqa: E402
 from megatron_rollout.model.families import FAMILIES  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
+from trainer_hooks.frameworks.launcher.args import trainer_cell_problems  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
 
 LIMIT_S = 60
@@ -291,6 +292,23 @@ def exact_problems(directory: str) -> list[str]:
     return []
 
 
+def most_cells(args: argparse.Namespace) -> int | list[str]:
+    """Return the largest number of trainer cells that the launcher accepts, or its problems with one."""
+
+    def problems(cells: int) -> list[str]:
+        own = argparse.Namespace(**vars(args) | {"num_trainer_cells": cells})
+        found = trainer_cell_problems(own)
+        if FRAMEWORK == "miles" and not found:
+            try:
+                importlib.import_module("trainer_hooks.frameworks.miles.options").check_trainer_cells(own)
+            except ConfigError as error:
+                return [line.partition("cannot run this: ")[2] or line for line in error.problems]
+        return found
+
+    gpus = args.actor_num_nodes * args.actor_num_gpus_per_node
+    return problems(1) or max(cells for cells in range(1, gpus + 1) if gpus % cells == 0 and not problems(cells))
+
+
 def _parse_args() -> argparse.Namespace:
     return framework_module("utils.arguments").parse_args(lambda parser: parser.set_defaults(**SGLANG) or parser)
 
@@ -324,7 +342,9 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             ours = model_problems(f"{directory}/model", 1, 1, None) if model["model_type"] else []
             problems = [_short(line, directory) for line in ours]
             return Example(script, model["model_type"], problems, "" if problems else _describe(error))
-        return Example(script, model["model_type"], [], "", estimate_memory(args), exact_problems(directory))
+        return Example(
+            script, model["model_type"], [], "", estimate_memory(args), exact_problems(directory), most_cells(args)
+        )
 
 
 def _raise_error(_: argparse.ArgumentParser, message: str) -> None:
