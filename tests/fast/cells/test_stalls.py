@@ -53,7 +53,7 @@ def test_the_schedules_differ_from_the_readmes_command_only_as_listed():
 @pytest.mark.parametrize("name", HANGS)
 def test_a_hang_costs_minutes_and_one_kill(name):
     stall = stall_of(HANGS[name])
-    assert stall.detection_s <= 60 * (16 if "save" in name else 6) and not stall.ends_run
+    assert stall.detection_s <= 60 * (15 if "save" in name else 6) and not stall.ends_run
     kills = kills_in(stall.events)
     assert len(kills) == (name != "stopped router")
     assert all(event["stacks"] for event in kills if event.get("side") == "trainer")
