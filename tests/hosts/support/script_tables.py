@@ -196,7 +196,8 @@ def _reason(problems):
 def _cells_column(cells):
     if isinstance(cells, int):
         return str(cells)
-    return "none: " + "; ".join(dict.fromkeys(problem.partition(": ")[0] for problem in cells))
+    reasons = "; ".join(dict.fromkeys(problem.partition(": ")[0] for problem in cells))
+    return "none: " + reasons.replace("--num-trainer-cells 1", "its parallel sizes do not fit its GPUs")
 
 
 def _exact_column(example):
