@@ -120,10 +120,18 @@ class Scheduler(DynamicInferenceEngine):
         """How many samples were preempted for lack of memory."""
         return self._counters.preemptions
 
+    @preemptions.setter
+    def preemptions(self, count: int) -> None:
+        self._counters.preemptions = count
+
     @property
     def prefill_counts(self) -> PrefillCounts:
         """The prefilled tokens so far, and the requests that the latest step held back."""
         return self._counters.prefill
+
+    @prefill_counts.setter
+    def prefill_counts(self, counts: PrefillCounts) -> None:
+        self._counters.prefill = counts
 
     def add(self, sample: Sample) -> None:
         """Queue a new sample. A short one passes long ones that came just before it, so health checks do not starve."""

@@ -53,3 +53,27 @@ def test_start_host_can_still_be_overridden():
             return "released"
 
     assert Released.__new__(Released).start_actors() == "released"
+
+
+def test_the_counts_of_the_engine_and_its_scheduler_can_still_be_assigned():
+    from megatron_rollout.engine.counters import Counters
+    from megatron_rollout.engine.engine import Engine
+    from megatron_rollout.engine.scheduler import Scheduler
+    from megatron_rollout.types import DraftCounts, PrefillCounts
+
+    released = {
+        Engine: {"tokens_generated": 7, "draft_counts": DraftCounts(1, 2, 3)},
+        Scheduler: {"preemptions": 7, "prefill_counts": PrefillCounts(1, 2, 3, 4, 5, 6)},
+    }
+    for kind, values in released.items():
+        owner = kind.__new__(kind)
+        owner._counters = Counters()
+        for name, value in values.items():
+            setattr(owner, name, value)
+        assert {name: getattr(owner, name) for name in values} == values
+
+
+def test_attempt_s_still_bounds_the_waits_of_the_driver():
+    from trainer_hooks.cells.supervision.health import CellTimeouts
+
+    assert (CellTimeouts(attempt_s=60).outage_s, CellTimeouts().outage_s) == (60, 4 * 3600)

@@ -47,6 +47,7 @@ class CellTimeouts:
         last_cell_s: How long a cell may be silent or stalled when no responsive cell could take over its state.
         save_stall_s: How long a save may write nothing before another cell takes it over.
         outage_s: How long an outage of the storage or the network is waited out, and a step in which no cell advances.
+            It is at most `attempt_s`.
         progress_margin_s: The margin of the learned limits below `progress_s`. Infinity turns them off.
         save_margin_s: The same for `save_stall_s`.
     """
@@ -68,6 +69,9 @@ class CellTimeouts:
     outage_s: float = 14400.0
     progress_margin_s: float = math.inf
     save_margin_s: float = math.inf
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "outage_s", min(self.outage_s, self.attempt_s))
 
     @property
     def detection_s(self) -> float:
