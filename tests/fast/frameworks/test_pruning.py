@@ -51,6 +51,13 @@ def test_a_checkpoint_that_another_run_has_overwritten_stays(tmp_path):
     assert kept(run.save) == [0, 1, 2]
 
 
+def test_a_complete_checkpoint_whose_writer_cannot_be_read_stays(tmp_path, monkeypatch):
+    monkeypatch.setattr(pruning, "identity_of", lambda *_: None)
+    run = Experiment(tmp_path, "a", save_retain_interval=100)
+    run.launch(3)
+    assert kept(run.save) == [0, 1, 2]
+
+
 class Role:
     """The cells of one role, whose asynchronous saves end when the test says so."""
 

@@ -13,7 +13,7 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 
 from megatron_rollout.threads import in_daemon_thread
-from trainer_hooks.frameworks.checkpoints.directories import mark_incomplete, path_of
+from trainer_hooks.frameworks.checkpoints.directories import is_complete, mark_incomplete, path_of
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
 
 logger = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ class Pruner:
     """
 
     def __init__(self, temporary: Iterable[int] = (), identities: Iterable[str] = ()) -> None:
-        self._identities: set[str | None] = {None, *identities}  # An unfinished save may have none yet.
+        self._identities = set(identities)
         self._earlier = set(temporary)
         self._directories: dict[str, str] = {}
         self._temporary: dict[str, set[int]] = {}
@@ -77,13 +77,18 @@ class Pruner:
         """Return whether a checkpoint may be deleted. It then stops counting as complete, before any other file goes."""
         path = path_of(directory, rollout)
         try:
-            if not path.is_dir() or path.is_symlink() or identity_of(directory, rollout) not in self._identities:
+            if not path.is_dir() or path.is_symlink() or not self._is_ours(directory, rollout):
                 return False
             mark_incomplete(directory, rollout)
         except OSError as error:
             logger.warning("The old checkpoint %s was not deleted: %s", path, error)
             return False
         return True
+
+    def _is_ours(self, directory: str, rollout: int) -> bool:
+        """An unfinished save may have no identity yet. A complete one whose identity cannot be read may be anyone's."""
+        identity = identity_of(directory, rollout)
+        return not is_complete(directory, rollout) if identity is None else identity in self._identities
 
     def finish(self) -> None:
         """Wait for the deletions that are under way."""
