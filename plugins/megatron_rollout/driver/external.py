@@ -7,7 +7,7 @@ Weights are transferred through a shared directory and `/update_weights_from_dis
 from __future__ import annotations
 
 import base64
-import contextlib
+import logging
 import os
 import time
 from collections.abc import Callable, Mapping
@@ -22,6 +22,8 @@ from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.ray_utils import own_host, ray
 from megatron_rollout.threads import take_all, wait_until
 from megatron_rollout.types import CellFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
+
+logger = logging.getLogger(__name__)
 
 _POLL_S = 0.05
 _CONTROL_S = 600.0
@@ -90,8 +92,15 @@ class ExternalEngine:
             time.sleep(0.5)
 
     def _read_step_limit(self) -> None:
-        with contextlib.suppress(httpx.HTTPError, ValueError):
-            self._step_s = float(self._client.get("/get_server_info").json().get("watchdog_timeout") or 0.0)
+        try:
+            info = self._client.get("/get_server_info", timeout=_HEALTH_S).raise_for_status().json()
+            self._step_s = float(info.get("watchdog_timeout") or 0.0)
+        except (httpx.HTTPError, ValueError) as error:
+            logger.warning(
+                "%s did not tell its --watchdog-timeout, so one failed health check counts as its death: %r",
+                self.url,
+                error,
+            )
 
     def beat(self) -> tuple[int, str, str]:
         """Return a heartbeat that counts finished samples. `collect` detects a dead server."""

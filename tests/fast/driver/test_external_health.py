@@ -18,7 +18,7 @@ def seconds_until_failed(monkeypatch, info, status_at):
 
     def answer(request):
         if request.url.path == "/get_server_info":
-            return httpx.Response(200, json=info)
+            return httpx.Response(500 if info is None else 200, json=info)
         if (status := status_at(now)) is None:
             raise httpx.ReadTimeout("timed out")
         return httpx.Response(status)
@@ -40,6 +40,11 @@ def seconds_until_failed(monkeypatch, info, status_at):
 )
 def test_a_server_that_answers_gets_as_long_as_its_longest_step(monkeypatch, info, status, expected_s):
     assert seconds_until_failed(monkeypatch, info, lambda now: status if now else 200) == expected_s
+
+
+def test_a_server_that_does_not_tell_its_limit_is_named(monkeypatch, caplog):
+    assert seconds_until_failed(monkeypatch, None, lambda now: 503 if now else 200) == 70
+    assert "did not tell its --watchdog-timeout" in caplog.text
 
 
 def test_long_steps_do_not_add_up(monkeypatch):

@@ -4,7 +4,7 @@ import pytest
 from simulated_servers import START_TIMEOUT_S, ServerWorld, SimulatedServer
 
 from trainer_hooks.cells.supervision.hardware import Slot
-from trainer_hooks.frameworks.servers.states import ALL_MEMORY, SILENCE_S
+from trainer_hooks.frameworks.servers.states import ALL_MEMORY, SILENCE_S, Probe
 
 
 def started(**options):
@@ -69,6 +69,14 @@ def test_a_server_that_answers_nothing_leaves_the_router(restarts):
     world.until(lambda: stopped.url not in world.router.workers, SILENCE_S + 5.0)
     assert world.now > SILENCE_S
     assert "--rollout-silence-timeout" in world.supervisor.events[0].cause
+
+
+@pytest.mark.parametrize("timed_out", [True, False])
+def test_only_a_failure_that_took_a_limit_to_find_counts_as_a_stall(timed_out):
+    world = started()
+    world.processes[1].probe = lambda _: world.later(0.3, lambda: Probe("it generates nothing", timed_out=timed_out))
+    world.until(world.events, 30.0)
+    assert world.supervisor.servers[1].restarts.stalls == timed_out
 
 
 def test_silences_below_the_limit_and_a_pause_of_the_supervisor_cost_no_server():

@@ -180,7 +180,7 @@ class ActorServer:
     def probe(self, with_version: bool) -> Future[Probe]:
         # The supervisor asks for the version only between weight updates, and while the server has all of its memory.
         hang = self._check_generation() if with_version else ""
-        return self._launcher.background(lambda: Probe(hang) if hang else self._probe(with_version))
+        return self._launcher.background(lambda: Probe(hang, timed_out=True) if hang else self._probe(with_version))
 
     def _check_generation(self) -> str:
         if self._is_megatron or not self.url or self._group.args.rollout_external:

@@ -38,6 +38,7 @@ class Probe(NamedTuple):
         silent: Whether it has yet to answer a request that needs no engine step.
         non_finite: Whether it has exited because it computed NaN or infinity.
         stacks: Those of its ranks, if it has exited because they hung.
+        timed_out: Whether the failure showed only when a limit ran out.
     """
 
     failure: str = ""
@@ -45,6 +46,7 @@ class Probe(NamedTuple):
     silent: bool = False
     non_finite: bool = False
     stacks: str = ""
+    timed_out: bool = False
 
 
 @dataclass

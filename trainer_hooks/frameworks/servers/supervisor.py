@@ -303,7 +303,7 @@ class ServerSupervisor:
 
     def _judge(self, server: SupervisedServer, probe: Probe) -> None:
         if cause := probe.failure or self._wrong_version(server, probe.version):
-            self._stop(server, cause, stacks=probe.stacks)
+            self._stop(server, cause, timed_out=probe.timed_out, stacks=probe.stacks)
             if probe.non_finite and self._restarts is not None:
                 self._suspect_weights(server)
         elif cause := server.silence.check(probe.silent, self._clock(), self._silence_s):
