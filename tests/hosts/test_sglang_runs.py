@@ -33,8 +33,9 @@ from trainer_hooks.log import read_events
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 EOS = 1
 SGLANG = " ".join(sglang_servers.OPTIONS)
-#: A stopped process is noticed within a minute instead of five. Each server gets requests, and so meets its faults.
-IMPATIENT = "--rollout-silence-timeout 15 --sglang-watchdog-timeout 20 --router-policy round_robin"
+#: A stopped process is noticed within a minute instead of five. As by default, a server's silence, which counts from its
+#: next ping, reaches its limit well before the watchdog does. Each server gets requests, and so meets its faults.
+IMPATIENT = "--rollout-silence-timeout 15 --sglang-watchdog-timeout 30 --router-policy round_robin"
 
 
 async def reward(args, sample):

@@ -15,6 +15,7 @@ The exit status is 1 if a step of any tier has failed, or if one of the release 
 it is about the chosen steps, and --only needs a pass of each.
 
 Several processes may run at once, each with its own --only and --work. The steps slow-* and simulated-gpu-* use two cores.
+The frameworks give SGLang the ports from 15,000 on, so run only one step with a real SGLang at a time.
 """
 
 from __future__ import annotations
