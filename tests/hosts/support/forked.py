@@ -215,6 +215,8 @@ def _get(references: Any, timeout: float | None = None) -> Any:
     if isinstance(references, list):
         done, waiting = wait([r for r in references if isinstance(r, Future)], timeout, return_when=ALL_COMPLETED)
         if waiting:
+            for call in done:
+                call.result()  # Ray raises a call's error without waiting for the others, which may wait for that rank.
             raise ray.exceptions.GetTimeoutError(f"{len(waiting)} of {len(references)} calls")
         return [r.result() if isinstance(r, Future) else r for r in references]
     return _get([references], timeout)[0]
