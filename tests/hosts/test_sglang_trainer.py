@@ -23,10 +23,11 @@ from trainer_hooks.log import read_events
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 SERVERS = 3
+#: A server that dies in an update counts as dead only after the retries, so that fault comes before the long ones.
 FAULTS = [
+    "1-update-SIGKILL-scheduler",
     *(f"2-generate-SIGKILL-{part}" for part in sglang_faults.PARTS),
     *(f"3-generate-SIGSTOP-{part}" for part in sglang_faults.PARTS),
-    "4-update-SIGKILL-scheduler",
 ]
 #: The trainer keeps each sample's tokens only in its reward function.
 REWARD = """
