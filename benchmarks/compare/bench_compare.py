@@ -5,15 +5,23 @@
 slime records three rollouts of docs/recipes/tool_agent.py. They are replayed on three servers. `first` and `second` are
 equal. `changed` is stopped for half of each tenth of a second, and its weights are three Adam steps of 1e-6 away.
 
-The targets are an `equal_interval` around 1 and no `winner`, a `slowed_interval` around 0.5, `changed_is_reported`, and
-`cached_tokens_by_turn` equal to `recorded_cached_tokens_by_turn`, for each round. slime keeps the cache between
-these rollouts, so the later ones have found one more block of the system prompt in their first turn. The last line is JSON.
+The exit status is 1, and `wrong` says why, unless these known answers are found:
+
+- The equal servers have no `winner`. As with any 95 % interval, chance breaks this in up to one run of twenty.
+- `slowed_ratio` is near 0.5, and its interval lies below 1.
+- `changed_is_reported`, and the other servers' logprobs are the recorded ones.
+- The replay has the recorded time, and no continuations.
+- `cached_tokens_by_turn` is `recorded_cached_tokens_by_turn`. slime keeps the cache between these rollouts, so the later
+  ones have found one more block of the system prompt in their first turn.
+
+The last line is JSON.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import shutil
@@ -40,6 +48,7 @@ from trainer_hooks.compare import cli
 from trainer_hooks.compare.servers import Process
 
 _ROLLOUTS, _PROMPTS, _SAMPLES = 3, 3, 2
+_BLOCK_TOKENS = 16
 _CACHE = "--rollout-kv-cache-gb", "0.25"
 _ANIMALS = ("goats", "hens", "cows", "ducks", "sheep", "geese", "pigs", "horses", "rabbits")
 _QUESTION = (
@@ -146,7 +155,7 @@ def measure(model: Path, directory: Path) -> dict[str, Any]:
         wait_until(lambda: all(is_healthy(*one) for one in servers.values()), 600, 0.5)
         threading.Thread(target=halve_speed, args=(servers["changed"][0],), daemon=True).start()
         urls = [f"--url={name}={url}" for name, (_, url) in servers.items()]
-        if status := cli.main([*map(str, dumps), *urls, "--flush-cache", "--report", f"{directory}/compare.json"]):
+        if status := cli.main([str(directory), *urls, "--flush-cache", "--report", f"{directory}/compare.json"]):
             sys.exit(status)
     report = json.loads((directory / "compare.json").read_text())
     engines = report["engines"]
@@ -160,11 +169,34 @@ def measure(model: Path, directory: Path) -> dict[str, Any]:
         "changed_is_reported": any(line.startswith("the logprobs of changed differ") for line in report["warnings"]),
         "cached_tokens_by_turn": [one["cached_tokens_by_turn"] for one in engines["first"]["rounds"]],
         "recorded_cached_tokens_by_turn": [recorded_cached_tokens(dump) for dump in dumps],
+        "replay_to_recorded_time": engines["first"]["rollout_s"] / report["recording"]["rollout_s"],
+        "mismatches": report["mismatches"],
+        "continuations": sum(one["continuations"] for entry in engines.values() for one in entry["rounds"]),
         "report": report,
     }
 
 
-def main() -> None:
+def wrong_answers(result: dict[str, Any]) -> list[str]:
+    """Return the keys of `result` that contradict what is known."""
+    rounds = zip(result["cached_tokens_by_turn"], itertools.cycle(result["recorded_cached_tokens_by_turn"]))
+    is_right = {
+        "winner": result["winner"] is None,
+        "equal_ratio": 0.8 < result["equal_ratio"] < 1.25,
+        # On a busy machine, a process that was stopped gets some of its time back.
+        "slowed_ratio": 0.35 < result["slowed_ratio"] < 0.75,
+        "slowed_interval": result["slowed_interval"] is not None and result["slowed_interval"][1] < 1,
+        "changed_is_reported": result["changed_is_reported"],
+        "logprob_diff": max(result["logprob_diff"]["first"], result["logprob_diff"]["second"]) < 1e-3,
+        "mismatches": not result["mismatches"],
+        "continuations": result["continuations"] == 0,
+        "cached_tokens_by_turn": all(
+            own[1:] == recorded[1:] and 0 <= recorded[0] - own[0] <= _BLOCK_TOKENS for own, recorded in rounds
+        ),
+    }
+    return [name for name, right in is_right.items() if not right]
+
+
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--model", type=Path, help="a copy of HuggingFaceTB/SmolLM2-135M-Instruct (default: download it)"
@@ -178,9 +210,11 @@ def main() -> None:
         args.model = Path(local_checkpoint("HuggingFaceTB/SmolLM2-135M-Instruct"))
     with tempfile.TemporaryDirectory(prefix="bench-compare-") as temporary:
         result = measure(args.model.resolve(), (args.keep or Path(temporary)).resolve())
+    result["wrong"] = wrong_answers(result)
     args.output.write_text(json.dumps(result | {"machine": machine(), "commit": commit()}, indent=1) + "\n")
     print(json.dumps({name: value for name, value in result.items() if name != "report"}))
+    return 1 if result["wrong"] else 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

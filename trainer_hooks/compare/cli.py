@@ -120,7 +120,7 @@ async def _until_signal(comparison: Comparison) -> int:
     """Run the comparison until a scheduler or a closed terminal ends it. Return the exit status."""
     task = asyncio.current_task()
     assert task is not None
-    received = []
+    received: list[int] = []
 
     def end(number: int) -> None:
         received.append(number)
