@@ -80,4 +80,6 @@ def test_a_recording_has_the_settings_of_the_real_run(experts, tmp_path):
     router = sglang.router_command(["http://127.0.0.1:3"], 4, 5)
     router = router[router.index("sglang_router.launch_router") + 1 :]
     assert "manual" in router
-    assert scripts.alone(differences, experts, more, list(sglang.flags), router) == {}
+    # The servers always collect metrics, as those of all frameworks but miles-rl do.
+    expected = {"enable_metrics": (True, False)} if HERE_IS == "miles-rl" else {}
+    assert scripts.alone(differences, experts, more, list(sglang.flags), router) == expected
