@@ -45,6 +45,7 @@ from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.threads import wait_until
 from trainer_hooks.chaos.slime import Slime
 from trainer_hooks.compare import cli
+from trainer_hooks.compare.budget import ROUNDS
 from trainer_hooks.compare.servers import Process
 
 _ROLLOUTS, _PROMPTS, _SAMPLES = 3, 3, 2
@@ -147,7 +148,7 @@ def halve_speed(process: Process) -> None:
                 time.sleep(0.05)
 
 
-def measure(model: Path, directory: Path) -> dict[str, Any]:
+def measure(model: Path, directory: Path, rounds: int) -> dict[str, Any]:
     dumps = record(model, directory)
     models = {"first": model, "second": model, "changed": update(model, dumps[0], directory / "updated")}
     with contextlib.ExitStack() as stack:
@@ -155,9 +156,13 @@ def measure(model: Path, directory: Path) -> dict[str, Any]:
         wait_until(lambda: all(is_healthy(*one) for one in servers.values()), 600, 0.5)
         threading.Thread(target=halve_speed, args=(servers["changed"][0],), daemon=True).start()
         urls = [f"--url={name}={url}" for name, (_, url) in servers.items()]
-        if status := cli.main([str(directory), *urls, "--flush-cache", "--report", f"{directory}/compare.json"]):
+        options = ["--flush-cache", "--repeats", str(rounds), "--report", f"{directory}/compare.json"]
+        if status := cli.main([str(directory), *urls, *options]):
             sys.exit(status)
-    report = json.loads((directory / "compare.json").read_text())
+    return figures(json.loads((directory / "compare.json").read_text()), dumps)
+
+
+def figures(report: dict[str, Any], dumps: list[Path]) -> dict[str, Any]:
     engines = report["engines"]
     return {
         "equal_ratio": engines["second"]["ratio"],
@@ -196,12 +201,27 @@ def wrong_answers(result: dict[str, Any]) -> list[str]:
     return [name for name, right in is_right.items() if not right]
 
 
+def save(result: dict[str, Any], path: Path) -> int:
+    """Add `result` to the file, which keeps its earlier ones. Return the exit status."""
+    result["wrong"] = wrong_answers(result)
+    earlier = []
+    if path.exists():
+        last = json.loads(path.read_text())
+        earlier = [*last.pop("earlier", ()), last]
+    path.write_text(
+        json.dumps(result | {"machine": machine(), "commit": commit(), "earlier": earlier}, indent=1) + "\n"
+    )
+    print(json.dumps({name: value for name, value in result.items() if name != "report"}))
+    return 1 if result["wrong"] else 0
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--model", type=Path, help="a copy of HuggingFaceTB/SmolLM2-135M-Instruct (default: download it)"
     )
     parser.add_argument("--keep", type=Path, help="keep and reuse the recording and the changed weights here")
+    parser.add_argument("--repeats", type=int, default=ROUNDS, help="the rounds of the comparison")
     parser.add_argument("--output", type=Path, default=RESULTS / "compare-cpu.json")
     args = parser.parse_args()
     if args.model is None:
@@ -209,11 +229,8 @@ def main() -> int:
 
         args.model = Path(local_checkpoint("HuggingFaceTB/SmolLM2-135M-Instruct"))
     with tempfile.TemporaryDirectory(prefix="bench-compare-") as temporary:
-        result = measure(args.model.resolve(), (args.keep or Path(temporary)).resolve())
-    result["wrong"] = wrong_answers(result)
-    args.output.write_text(json.dumps(result | {"machine": machine(), "commit": commit()}, indent=1) + "\n")
-    print(json.dumps({name: value for name, value in result.items() if name != "report"}))
-    return 1 if result["wrong"] else 0
+        result = measure(args.model.resolve(), (args.keep or Path(temporary)).resolve(), args.repeats)
+    return save(result, args.output)
 
 
 if __name__ == "__main__":
