@@ -52,6 +52,7 @@ from trainer_hooks.frameworks.launcher.args import (
 )
 from trainer_hooks.frameworks.launcher.nccl import check_nccl
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
+from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.launcher.versions import check_version
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
 from trainer_hooks.frameworks.settings import Settings, option
@@ -170,7 +171,7 @@ def install(framework: Framework) -> None:
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
         with _explained(framework):
-            args, parsed = framework.read(lambda: original(add, **more))
+            args, parsed = framework.read(lambda: parse_into_scratch(module, lambda: original(add, **more)))
         if framework.parsers is not None:
             seen += framework.parsers()
             refuse_unknown(sys.argv[1:], args, seen, framework.name)

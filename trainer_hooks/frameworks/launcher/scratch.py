@@ -1,0 +1,174 @@
+"""--scratch-dir: run a script from its beginning, with its real inputs and with all its outputs in one directory.
+
+The options move twice. The framework's validation decides from --load whether the run resumes, so that must be settled
+before it. It then derives further outputs and applies --custom-config-path, so they move again after it.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import logging
+import os
+import re
+import sys
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from megatron_rollout.config import ConfigError
+from megatron_rollout.directories import write_atomically
+from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.failures import needed_directory
+from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
+from trainer_hooks.frameworks.launcher.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
+from trainer_hooks.frameworks.settings import option
+
+logger = logging.getLogger(__name__)
+
+FLAG = "--scratch-dir"
+#: Marks a directory whose files a later run may overwrite.
+_MARK = ".scratch"
+#: Miles takes the content of a file in place of its path.
+_INLINE = "base64:"
+#: Miles' dumper takes its settings as KEY=VALUE, and `dir` among them overrides --dumper-dir.
+_DUMPER_SETTINGS = ("dumper_inference", "dumper_fwd_only", "dumper_fwd_bwd")
+
+#: Options by their names in `args`: those of the command line, or the overrides of a role or of a group of servers.
+type _Options = dict[str, Any]
+
+
+def parse_into_scratch[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
+    """Call `parse`, which is the `parse_args` of the module `arguments`, and apply --scratch-dir if it is given."""
+    given = [text.partition("=")[0] for text in sys.argv[1:]]
+    if not any(len(text) > len("--s") and FLAG.startswith(text) for text in given):  # argparse accepts a prefix.
+        return parse()
+
+    def validate(original: Original, args: Namespace, *more: object, **named: object) -> object:
+        """Move the outputs of a run with --scratch-dir."""
+        if args.scratch_dir is None:
+            return original(args, *more, **named)
+        scratch = _claim(args.scratch_dir)
+        _start_over(args, scratch)
+        _move_outputs(args, scratch)
+        result = original(args, *more, **named)
+        _move_outputs(args, scratch)
+        _check_the_rest(args)
+        logger.warning("This run writes its outputs to %s, and not where its options say.", scratch)
+        return result
+
+    with contextlib.ExitStack() as patches:
+        wrapper_of(arguments, ("slime_validate_args", "miles_validate_args"), until=patches)(validate)
+        return parse()
+
+
+def _claim(directory: str) -> Path:
+    """Create the scratch directory. One with other files may be a real run's, so it is refused."""
+    scratch = Path(os.path.abspath(directory))  # Ray's actors may start elsewhere.
+    if not directory or re.search("[{}]", str(scratch)):
+        raise ConfigError([f"{FLAG} {directory!r}: name a directory without braces, which the frameworks fill in"])
+    try:
+        with needed_directory(FLAG, scratch):
+            scratch.mkdir(parents=True, exist_ok=True)
+            if not (scratch / _MARK).exists() and (found := sorted(os.listdir(scratch))):
+                raise ConfigError([f"{FLAG} {directory} has other files, such as {found[0]}; choose a new directory"])
+            (scratch / _MARK).touch()
+    except OSError as error:
+        raise ConfigError([str(error)]) from None
+    return scratch
+
+
+def _start_over(args: Namespace, scratch: Path) -> None:
+    """Leave out the real run's own checkpoints, and move the outputs that YAML files give to roles and servers."""
+    import yaml
+
+    files = {name: yaml.safe_load(_text_of(path)) for name in OVERRIDE_FILES if (path := option(args, name))}
+    groups = {name: list(_overrides_in(content)) for name, content in files.items()}
+    everyone = [vars(args), *(overrides for found in groups.values() for _, overrides in found)]
+    saves = [own[name] for own in everyone for name in ("save", "critic_save") if own.get(name)]
+    saves += [f"{path.rstrip('/')}_critic" for path in saves]  # Miles' default for the critic.
+    can_start_over = bool(args.ref_load) or option(args, "megatron_to_hf_mode") == "bridge"
+    if can_start_over:
+        vars(args).update(dict.fromkeys(_resuming_options(vars(args), saves)))
+    for name, content in files.items():
+        before = yaml.safe_dump(content, sort_keys=False)
+        for owner, overrides in groups[name]:
+            for key in _resuming_options(overrides, saves) if can_start_over else ():
+                del overrides[key]  # The role then has the command line's.
+            _move(overrides, scratch / owner)
+        if (text := yaml.safe_dump(content, sort_keys=False)) != before:
+            write_atomically(path := scratch / f"{name}.yaml", text)
+            setattr(args, name, str(path))
+
+
+def _text_of(path: str) -> str:
+    return base64.b64decode(path.removeprefix(_INLINE)).decode() if path.startswith(_INLINE) else Path(path).read_text()
+
+
+def _overrides_in(node: object) -> Iterator[tuple[str, _Options]]:
+    """Yield each set of overrides in a YAML file, after the name of its folder in the scratch directory."""
+    if isinstance(node, dict):
+        for key in ("overrides", "args"):
+            if isinstance(node.get(key), dict):
+                yield node["role"] if node.get("role") in ("actor", "critic") else "servers", node[key]
+        node = list(node.values())
+    for child in node if isinstance(node, list) else ():
+        yield from _overrides_in(child)
+
+
+def _resuming_options(options: _Options, saves: Sequence[str]) -> list[str]:
+    """Return the names of the options with which the script would resume from a checkpoint that it has saved itself.
+
+    That checkpoint changes while the real run goes on, and its rollout may be beyond --num-rollout.
+    """
+    names = []
+    for name in ("load", "critic_load"):
+        path = options.get(name)
+        if tracked(path) is not None and any(is_same_directory(path, save) for save in saves):
+            logger.warning("%s: the run does not resume from its own checkpoints in %s, but starts over.", FLAG, path)
+            names.append(name)
+    return names + [name for name in ("ckpt_step", "start_rollout_id") if "load" in names and name in options]
+
+
+def _move_outputs(args: Namespace, scratch: Path) -> None:
+    _move(vars(args), scratch)
+    args.output_dir = str(scratch)
+    if option(args, "use_wandb"):
+        args.wandb_dir = str(scratch)
+        args.wandb_mode = "disabled" if args.wandb_mode == "disabled" else "offline"
+
+
+def _move(options: _Options, scratch: Path) -> None:
+    """Point the outputs among `options` into `scratch`. Doing so again changes nothing."""
+    for key, value in options.items():
+        name = listed_name(key.replace("-", "_"))
+        if not value:
+            continue
+        if name in WRITTEN and isinstance(value, list):  # SGLang's request log has several targets.
+            options[key] = [one if one == "stdout" else _moved(name, one, scratch) for one in value]
+        elif name in WRITTEN:
+            options[key] = _moved(name, str(value), scratch)
+        elif name in _DUMPER_SETTINGS:
+            options[key] = [one for one in value if not one.startswith("dir=")]
+        elif name in TURNED_OFF:
+            logger.warning("%s turns off --%s.", FLAG, key.replace("_", "-"))
+            options[key] = False
+
+
+def _moved(name: str, path: str, scratch: Path) -> str:
+    fields = "_".join(dict.fromkeys(re.findall(r"\{[^{}]*\}", path)))
+    return str(scratch / WRITTEN[name].replace("*", fields or "latest"))
+
+
+def _check_the_rest(args: Namespace) -> None:
+    """Refuse, or warn about, what the run may still change outside the scratch directory."""
+    if option(args, "multi_lora"):
+        raise ConfigError([f"{FLAG} cannot move the `save` of each adapter with multi-LoRA; try a single adapter"])
+    if (option(args, "rollout_external") or option(args, "sglang_router_ip")) and not option(args, "debug_train_only"):
+        logger.warning("%s: the run changes its external servers or router. No other run may be using them.", FLAG)
+    for key, value in vars(args).items():
+        is_path = isinstance(value, str) and value.startswith(("/", "./", "../", "~/")) and not key.endswith("endpoint")
+        if is_path and listed_name(key) not in READ | WRITTEN.keys() | {"scratch_dir"}:
+            logger.warning("%s does not know the option %s, and leaves it at %s.", FLAG, key, value)
