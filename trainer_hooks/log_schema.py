@@ -11,6 +11,7 @@ from typing import Any
 SIDES = ("trainer", "rollout")
 DECISIONS = ("commit", "discard")
 OUTCOMES = ("serving", "failed", "cut_off", "stopped", "abandoned", "unreachable", "cleared")
+PHASES = ("generate", "offload", "train", "save", "update")
 SAMPLES = "a list of sample ids"
 
 _STEP: dict[str, Any] = {"role": str, "rollout_id": int, "step_index": int}
@@ -50,6 +51,12 @@ KINDS: dict[str, Kind] = {
         "logged later. tokens: those that were generated for the samples that it returned.",
         {"rollout_id": int, "evaluation": bool, "seconds": float, "at": float},
         {"tokens": int},
+    ),
+    "phase": Kind(
+        "A part of a step in slime or Miles has ended after `seconds`. at: as in `generation_ended`. `generate` also "
+        "covers the conversion of the samples. `offload` is a move of the servers' or the trainer's memory in either "
+        "direction, and may lie within another phase.",
+        {"phase": PHASES, "seconds": float, "at": float},
     ),
     "accepted": Kind(
         "Samples entered the batch of a rollout. Each of `roles` must train each of them once. reward, response_length: "

@@ -8,8 +8,11 @@ import torch
 
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
+from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.rank import state as rank_state
+from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
+from trainer_hooks.log import EventLog, read_events
 
 
 class Framework:
@@ -83,3 +86,18 @@ def test_a_replacement_ends_its_heal_like_its_source(start, source_is_awake, mon
     replacement.heal("", 1, 1, lambda: replacement.load_state(sent))
     last = [] if source_is_awake else ["offload"]
     assert (source.moves, replacement.moves) == (["offload", "onload", *last], last)
+
+
+def test_the_driver_logs_each_move_of_the_rank_that_reports(start, tmp_path):
+    rank = start(replacement=False)
+    rank.args, rank.tracker = None, RankTracker(Mock())
+    rank.wake_up(), rank.wake_up(), rank.sleep()
+    actor = Mock(**{"exchange_metrics.remote": rank.exchange_metrics})
+    group = Mock(live=[Mock(index=0)], by_cell=lambda cells, call, timeout_s: ({0: [call(cells[0], actor)]}, {}))
+    with EventLog(tmp_path / "events.jsonl") as log:
+        tracker = RunTracker(log)
+        for rollout in range(2):
+            rank.tracker.record(rollout, {"train/loss": 1.0}, "train/step")
+            tracker.report(group, rollout)
+    assert [event["phase"] for event in read_events(log.path)] == ["offload"] * len(rank.moves) == ["offload"] * 3
+    assert "phase" not in (tmp_path / "metrics.jsonl").read_text()

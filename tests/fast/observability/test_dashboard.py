@@ -279,6 +279,54 @@ def test_the_generation_of_a_framework_is_drawn_on_the_servers_that_were_ready(t
     assert "rollout manager no answer stacks before the kill generate b.py:9 not back" in text
 
 
+def framework_page(directory, monkeypatch, calls):
+    """Render three rollouts of a framework. `calls` has each one's (phase, start, end), and its step ends at 7 of 10 s."""
+    now = SimpleNamespace(seconds=1_700_000_000)
+    monkeypatch.setattr(log, "time", SimpleNamespace(time=lambda: now.seconds))
+    with log.EventLog(directory / "events.jsonl") as events:
+        events.append("run_started", run="demo", trainer_cells=1, rollout_cells=0, generates=False)
+        for rollout in range(3):
+            began = 1_700_000_000 + 10 * rollout
+            now.seconds = began + 7
+            step = dict(role="actor", rollout_id=rollout, step_index=0, quorum_id=1, attempt=0)
+            events.append("committed", **step, samples=[rollout], version=rollout + 1)
+            now.seconds = began + 10  # Phases may be logged late.
+            for phase, start, end in calls:
+                fields = dict(seconds=end - start, at=began + end)
+                if phase == "evaluate":
+                    events.append("generation_ended", rollout_id=rollout, evaluation=True, **fields)
+                else:
+                    events.append("phase", phase=phase, **fields)
+    server = serve(Starlette(routes=view.routes(directory)), bind_socket("127.0.0.1", 0))
+    try:
+        return rendered(server.url, directory / "profile")
+    finally:
+        server.stop()
+
+
+@pytest.mark.e2e
+@needs_chromium
+def test_each_second_of_a_colocated_step_belongs_to_one_phase(tmp_path, monkeypatch):
+    calls = [("generate", 0, 4), ("offload", 4, 4.5), ("train", 4.5, 8), ("offload", 4.5, 5), ("offload", 7.5, 8)]
+    calls += [("save", 8, 8.4), ("update", 8.5, 9.3), ("evaluate", 9.3, 10)]
+    page, text = framework_page(tmp_path, monkeypatch, calls)
+    assert "rollouts 1 to 2, 10 s each phase" in text
+    shares = (
+        "generation 4 s 40.0% evaluation 0.7 s 7.0% training 2.5 s 25.0% saves 0.4 s 4.0% weight updates 0.8 s 8.0%"
+    )
+    assert f"{shares} offloads 1.5 s 15.0% other 0.1 s 1.0%" in text
+    lane = page.partition(">step<")[2].partition("</tr>")[0]
+    assert sorted(re.findall(r'<i class="(\w+)"', lane)) == sorted(3 * [phase for phase, _, _ in calls])
+
+
+@pytest.mark.e2e
+@needs_chromium
+def test_generation_beside_training_counts_for_both(tmp_path, monkeypatch):
+    _, text = framework_page(tmp_path, monkeypatch, [("generate", 0, 9), ("train", 1, 8), ("update", 9, 10)])
+    assert "phases overlap" in text
+    assert "generation 9 s 90.0% training 7 s 70.0% weight updates 1 s 10.0% other 0 s 0.0%" in text
+
+
 def test_damaged_log_is_reported_in_one_line(run, tmp_path, capsys):
     damaged = tmp_path / "damaged"
     damaged.mkdir()

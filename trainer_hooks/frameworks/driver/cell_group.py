@@ -213,6 +213,12 @@ class FrameworkCells:
         self, rollout_id: int, rollout_data_ref: object, external_data: Sequence[ObjectRef] | None = None
     ) -> list[ObjectRef]:
         """Train on a rollout until all its steps are committed. Return references to a critic's values, by rank."""
+        with self.run.timed("train"):
+            return self._train(rollout_id, rollout_data_ref, external_data)
+
+    def _train(
+        self, rollout_id: int, rollout_data_ref: object, external_data: Sequence[ObjectRef] | None
+    ) -> list[ObjectRef]:
         self.run.may_start[self.role].set()
         self.run.begin(rollout_id)
         self.run.faults.point("idle")
@@ -317,7 +323,7 @@ class FrameworkCells:
         raise NotImplementedError
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
-        with self.run.trainers, self.run.saving(self.args, self.role, rollout_id) as restarts:
+        with self.run.trainers, self.run.saving(self.args, self.role, rollout_id) as restarts, self.run.timed("save"):
             return self.saver.save(rollout_id, force_sync or restarts)
 
     @property
@@ -341,17 +347,20 @@ class FrameworkCells:
     def export_hf(self, rollout_id: int, path: str) -> None:
         """Let one cell export the model in the Hugging Face format. Only Miles' actors have this method."""
         export = _remote_call("export_hf", rollout_id=rollout_id, path=path)
-        with self.run.trainers:
+        with self.run.trainers, self.run.timed("save"):
             self.cells.save_on_one(lambda cell: list(map(export, cell.actors)), [path])
 
     def onload(self) -> list[object]:
-        return self._all("wake_up")
+        with self.run.timed("offload"):
+            return self._all("wake_up")
 
     def offload(self) -> list[object]:
-        return self._all("sleep")
+        with self.run.timed("offload"):
+            return self._all("sleep")
 
     def clear_memory(self) -> list[object]:
-        return self._all("clear_memory")
+        with self.run.timed("offload"):
+            return self._all("clear_memory")
 
     def set_rollout_manager(self, rollout_manager: ActorHandle) -> list[object] | None:
         self._manager = rollout_manager

@@ -22,6 +22,7 @@ from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.checkpoints.resume import History, ledger_of_earlier_logs
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
+from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import EventLog
 from trainer_hooks.run_base import RunBase
@@ -82,6 +83,10 @@ class Run(RunBase[TrainGroup]):
             self.log.append("checkpoint", checkpoint=checkpoint, steps=steps, version=history.version)
         lost = sorted(rollout for rollout in history.accepted if rollout >= next_rollout)
         self.arbiter.restore(checkpoint, steps, history.version, lost)
+
+    def timed(self, phase: str) -> contextlib.AbstractContextManager[None]:
+        """Log the block as a part of the step."""
+        return timed(phase, lambda fields: self.log.append("phase", **fields))
 
     def log_refits(self, version: int, engines_by_cell: Mapping[int, Sequence[int]]) -> None:
         """Log a weight update that has succeeded."""

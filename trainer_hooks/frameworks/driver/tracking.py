@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.frameworks.phases import PHASES
 from trainer_hooks.frameworks.server_status import ServerStatus
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.log import Event, EventLog
@@ -29,6 +30,7 @@ class RunTracker:
     """Follows the event log in the driver, and writes one line of `metrics.jsonl` per rollout next to it."""
 
     def __init__(self, log: EventLog) -> None:
+        self._log = log
         self._path = log.path.with_name("metrics.jsonl")
         self._health = RunHealth()
         self._status = ServerStatus()
@@ -61,6 +63,8 @@ class RunTracker:
                 [cell], lambda _, actor: actor.exchange_metrics.remote(rollout_id, health), group.timeouts.progress_s
             )
             if means := next(filter(None, results.get(cell.index, ())), None):
+                for fields in means.pop(PHASES, ()):
+                    self._log.append("phase", **fields)
                 self._row.update(means)
             if results:
                 break

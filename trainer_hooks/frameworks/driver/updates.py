@@ -39,7 +39,7 @@ class UpdatingCells(FrameworkCells):
         """Send the weights to all live servers. See `WeightUpdate.send` for the errors."""
         if self.args.debug_train_only:
             return
-        with self.run.trainers:
+        with self.run.trainers, self.run.timed("update"):
             if self.run.pool is None:
                 self.run.pool = self._pool
                 self._pool.watch(self._rescue)

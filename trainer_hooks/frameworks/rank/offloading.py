@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from trainer_hooks.frameworks.phases import PhaseFields, timed
 
 
 @dataclass
@@ -14,11 +17,13 @@ class Offloading:
     Attributes:
         defers: Whether a replacement skips the offloads around its heal, which comes before the GPUs are due.
         sleeps_after_heal: Whether the model is offloaded at the end of the running or the next heal.
+        timings: Those of the latest moves that the driver has not fetched. It asks only one cell.
     """
 
     defers: bool = True
     awake: bool = True
     sleeps_after_heal: bool = False
+    timings: deque[PhaseFields] = field(default_factory=lambda: deque(maxlen=16))
 
     def sleep(self, offload: Callable[[], object], *, awaits_heal: bool) -> object:
         """Call `offload` if the model is on the GPU, unless a heal would onload it again."""
@@ -26,14 +31,16 @@ class Offloading:
         if self.sleeps_after_heal or not self.awake:
             return None
         self.awake = False
-        return offload()
+        with timed("offload", self.timings.append):
+            return offload()
 
     def wake_up(self, onload: Callable[[], object]) -> object:
         """Call `onload` if the model is offloaded."""
         if self.awake:
             return None
         self.awake = True
-        return onload()
+        with timed("offload", self.timings.append):
+            return onload()
 
     @contextlib.contextmanager
     def healing(self, sleep: Callable[[], None]) -> Iterator[None]:

@@ -30,6 +30,7 @@ from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
+from trainer_hooks.frameworks.phases import PHASES
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
@@ -264,9 +265,16 @@ class FrameworkRank(StatefulRank):
         self.sum_over_cells([statistics])
         statistics[-1:].clamp_(min=1)
 
-    def exchange_metrics(self, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
-        """Log the run's health to the framework's trackers, and return the rollout's mean training metrics."""
-        return self.tracker.exchange(self.args, rollout_id, health)
+    def exchange_metrics(self, rollout_id: int, health: Mapping[str, float]) -> dict[str, Any]:
+        """Log the run's health to the framework's trackers, and return the rollout's mean training metrics.
+
+        They include `PHASES`, because the frameworks offload within their calls, where the driver cannot time it.
+        """
+        means: dict[str, Any] = self.tracker.exchange(self.args, rollout_id, health)
+        if means and self.offloading.timings:
+            means[PHASES] = list(self.offloading.timings)
+            self.offloading.timings.clear()
+        return means
 
     def finish_wandb(self) -> None:
         """Write out the metrics that W&B has buffered in this process."""

@@ -6,11 +6,13 @@ import asyncio
 import time
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 from megatron_rollout.process import CellProcess
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.generation_time import GenerationTimer
+from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link
@@ -67,19 +69,26 @@ class SupervisingManager(WatchingManager):
         return self._service.link()
 
     def offload(self, tags: Sequence[str] | None = None) -> None:
-        self._service.offload(tags)
+        with self._phase("offload"):
+            self._service.offload(tags)
 
     def onload(self, tags: Sequence[str] | None = None) -> None:
-        self._service.onload(tags)
+        with self._phase("offload"):
+            self._service.onload(tags)
 
     def onload_weights(self) -> None:
-        self._service.onload(["weights"])
+        with self._phase("offload"):
+            self._service.onload(["weights"])
 
     def onload_kv(self) -> None:
-        self._service.onload(["kv_cache", "cuda_graph"])
+        with self._phase("offload"):
+            self._service.onload(["kv_cache", "cuda_graph"])
 
     def recover_updatable_engines(self) -> None:
         """Do nothing, because the supervisor restarts servers."""
+
+    def _phase(self, phase: str) -> AbstractContextManager[None]:
+        return timed(phase, lambda fields: self._service.log("phase", fields))
 
     def _start_timer(self, rollout_id: int, evaluation: bool = False) -> GenerationTimer:
         timer = GenerationTimer(rollout_id, evaluation)
@@ -97,7 +106,8 @@ class BlockingManager(SupervisingManager):
     """For a manager whose `generate` and `eval` are plain methods."""
 
     def generate(self, rollout_id: int) -> object:
-        return self._generating(super().generate, rollout_id)  # type: ignore[misc]
+        with self._phase("generate"):
+            return self._generating(super().generate, rollout_id)  # type: ignore[misc]
 
     def eval(self, rollout_id: int) -> object:
         timer = self._start_timer(rollout_id, evaluation=True)
@@ -127,7 +137,8 @@ class AsyncManager(SupervisingManager):
     """For a manager whose `generate` and `eval` are coroutines."""
 
     async def generate(self, rollout_id: int) -> object:
-        return await self._generating(super().generate(rollout_id))  # type: ignore[misc]
+        with self._phase("generate"):
+            return await self._generating(super().generate(rollout_id))  # type: ignore[misc]
 
     async def eval(self, rollout_id: int, *more: object, **named: object) -> object:
         evaluation = super().eval(rollout_id, *more, **named)  # type: ignore[misc]

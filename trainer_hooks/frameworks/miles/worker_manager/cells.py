@@ -140,7 +140,8 @@ class WorkerCells(ObjectStoreCells):
             self.run.log_refits(self._version, {cell: [numbers[i] for i in own] for cell, own in pairs.items()})
             return None
 
-        repeat_update(send, has_died=lambda: True)
+        with self.run.timed("update"):
+            repeat_update(send, has_died=lambda: True)
         self.run.begin(self.next_rollout)
         return self._version
 

@@ -1,0 +1,20 @@
+"""Time the parts of a step in slime or Miles for the event `phase`, from which the dashboard derives their shares."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+
+#: The entry of a rank's metrics that holds its `phase` events, because only the driver writes the log.
+PHASES = "phases"
+
+type PhaseFields = dict[str, object]
+
+
+@contextlib.contextmanager
+def timed(phase: str, log: Callable[[PhaseFields], object]) -> Iterator[None]:
+    """Pass the fields of a `phase` event to `log` when the block has ended without an error."""
+    began = time.monotonic()
+    yield
+    log({"phase": phase, "seconds": time.monotonic() - began, "at": time.time()})
