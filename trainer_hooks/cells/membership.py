@@ -200,7 +200,7 @@ class Membership(Fleet):
 
     def _heal(self, cell: Cell, source: Cell) -> None:
         """Probe the link and transfer the state in a group of two, so that a failure does not break the quorum."""
-        began = time.monotonic()
+        began, earlier_cost_s = time.monotonic(), cell.cost_s
         self._served[source.index] += 1
         self.on_heal(cell, source)
 
@@ -229,6 +229,8 @@ class Membership(Fleet):
         logger.warning("cell %d did not heal from cell %d: %s", cell.index, source.index, cause)
         self._note("heal_failed", cell, source=source.index, cause=cause)
         cell.misses += 1
+        if not source.alive:  # The run has waited for the source, and not for this cell.
+            cell.cost_s = earlier_cost_s
         stalled = source.alive and time.monotonic() - began > probe_limit_s(self.timeouts.collective_s)
         if stalled or cell.misses >= _TRIES:
             own, other = (diagnose(errors.get(one.index)) for one in (cell, source))

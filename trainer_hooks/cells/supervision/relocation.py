@@ -125,7 +125,9 @@ class Relocation:
                     return True
                 return ledger.may_return(owner, place_of(failed_on), other)
 
-            spare = self._next_place(owner, table, old, may_use, may_request)
+            # Ray replaces all lost GPUs at once, so a single one that is taken on suspicion can keep whole cells out.
+            is_its_turn = must_leave or all(slot.node for slot in slots)
+            spare = self._next_place(owner, table, old, may_use, may_request and is_its_turn)
             if spare is not None:
                 _swap(table, indices, spare)
                 logger.warning("%s cell %d leaves %s, and tries other GPUs.", *owner, _name(old))
@@ -183,9 +185,10 @@ class Relocation:
         return best
 
     def _free_unused_spares(self) -> None:
-        """Give back the GPUs that Ray has found for merely suspect places, because another cell has none at all."""
+        """Give back the GPUs that Ray has found for merely suspect places or lost ones, because a cell has none at all."""
         for owner, request in list(self._requests.items()):
-            if self.ledger.proved.isdisjoint(place_of(request.instead_of)) and is_placed(request.slots):
+            is_suspect = self.ledger.proved.isdisjoint(place_of(request.instead_of))
+            if (is_suspect or has_lost_node(request.instead_of)) and is_placed(request.slots):
                 self._withdraw(owner)
 
     def _withdraw(self, owner: Owner) -> None:
