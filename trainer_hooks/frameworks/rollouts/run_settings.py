@@ -137,7 +137,7 @@ def _resolved(
         if any(map(is_setting, action.option_strings)) and action.dest not in _SIZES:
             actions[action.dest].append(action)
     for attribute, own in actions.items():
-        value = vars(args).get(attribute)
+        value = option(args, attribute)
         names = {name: action for action in own for name in action.option_strings}
         # A default that the framework has set is not SGLang's.
         is_needed = value != parser.get_default(attribute) or attribute in parser._defaults or names.keys() & {*_ALWAYS}
