@@ -28,6 +28,7 @@ ENDS = {
 @pytest.mark.e2e
 def test_the_death_of_a_real_actor_is_located(tmp_path, monkeypatch):
     monkeypatch.setattr("trainer_hooks.cells.supervision.exits._NODE_S", 120.0)
+    monkeypatch.setattr("trainer_hooks.cells.supervision.health._CAUSE_S", 120.0)
 
     class Rank(CellProcess):
         def beat(self):

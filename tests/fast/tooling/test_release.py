@@ -19,8 +19,9 @@ import verdicts  # noqa: E402
 STEPS = """
 CHECKOUTS = {"SLIME_ROOT": Framework("--slime", "slime", "TESTED")}
 ENVIRONMENTS = {"project": "true", "slime": 'mkdir -p "$ENVS/slime" && ls "$SLIME_ROOT"'}
+LIMIT = 0.03 if "sleep" in open("../behavior").read() else 1
 STEPS = (
-    Step("unit", 0.03, "echo $SEED >>../seeds; source ../behavior", Tier.RELEASE),
+    Step("unit", LIMIT, "echo $SEED >>../seeds; source ../behavior", Tier.RELEASE),
     Step("host", 1, 'ls "$ENVS/slime/"', Tier.RELEASE),
     *(Step(f"long-{name}", 1, f"echo {name} >>../order; source ../behavior") for name in "abc"),
 )

@@ -59,6 +59,7 @@ def start(checkpoint: Path, log: Path, port: int, *flags: str) -> subprocess.Pop
     """Start a server without waiting for it. Killing the result ends all of its processes."""
     command = [sys.executable, "-m", "sglang.launch_server", "--model-path", checkpoint, *_FLAGS.split(), *flags]
     command += ["--host", "127.0.0.1", "--port", str(port), "--skip-server-warmup"]
+    command += ["--nccl-port", str(free_port())]  # SGLang would take one that the kernel may give away again.
     with log.open("a") as output:
         return subprocess.Popen(command, stdout=output, stderr=output, env=os.environ | server_variables())
 

@@ -23,6 +23,8 @@ from trainer_hooks.cells.supervision.limits import LearnedLimit, without_pause
 
 #: The timeout in seconds for fetching a finished heartbeat.
 _BEAT_S = 1.0
+#: How long Ray gets to say why a process is gone.
+_CAUSE_S = 0.2
 #: (host name, process id)
 Identity = tuple[str, int]
 
@@ -345,7 +347,7 @@ class Heartbeat:
         if gone:  # Ask Ray for the cause, which may be its memory monitor.
             self._turn = gone[0]
             self._asked = self._actors[self._turn].beat.remote()
-        done, _ = ray.wait([self._asked], timeout=0.2 if gone else 0)
+        done, _ = ray.wait([self._asked], timeout=_CAUSE_S if gone else 0)
         try:
             beat: Beat | None = ray.get(done[0], timeout=_BEAT_S) if done else None
         except ray.exceptions.GetTimeoutError:
