@@ -23,8 +23,8 @@ class RecordedTime:
     def add(self, sample: Mapping[str, Any]) -> None:
         self._longest_pause = max(self._longest_pause, float(sample.get("non_generation_time") or 0))
         trace = sample.get("trace")
-        events = trace.get("events") if isinstance(trace, dict) else None
-        events = [one for one in events or () if isinstance(one, dict) and isinstance(one.get("ts"), int | float)]
+        traced = trace.get("events") if isinstance(trace, dict) else None
+        events = [one for one in traced or () if isinstance(one, dict) and isinstance(one.get("ts"), int | float)]
         if not events:
             return
 

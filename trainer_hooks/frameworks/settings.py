@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from typing import Any
 
 from trainer_hooks.compat._adapters import plain_settings
@@ -13,6 +14,12 @@ SETTINGS = "megatron_rollout_settings"
 def option(args: object, name: str) -> Any:
     """Return an option that a framework or a version may lack, or None. A test finds each name in their parsers."""
     return getattr(args, name, None)
+
+
+def load_function(path: str) -> Any:
+    """Import the function or class that an option names. As in the frameworks, its folders may have hyphens."""
+    module, _, name = path.rpartition(".")
+    return getattr(importlib.import_module(module), name)
 
 
 def roles(args: object) -> tuple[str, ...]:

@@ -30,9 +30,11 @@ from trainer_hooks.frameworks.rollouts.run_settings import (
     COMMENT_KEY,
     add_comment,
     by_name,
+    is_setting,
     log_rollout,
     record_settings,
 )
+from trainer_hooks.frameworks.settings import Settings
 
 SAMPLES = StandIn().record(groups=32, turns=1)
 
@@ -95,6 +97,42 @@ def record(script, derived=(), seconds=(90.0, 10.0, 11.0), metrics=None, samples
 )
 def test_a_node_gets_its_share_of_the_groups_of_a_plain_dump(options, groups):
     assert plain(options).whole == groups
+
+
+def test_a_log_function_may_lie_in_a_folder_with_a_hyphen(tmp_path, monkeypatch):
+    (tmp_path / "search-r1").mkdir()
+    (tmp_path / "search-r1/log.py").write_text("def log(rollout_id, *_):\n    return rollout_id == 1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert record(["--custom-rollout-log-function-path", "search-r1.log.log"]) == [False, True, False]
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["sglang-crash-dump-folder", "sglang-export-metrics-to-file", "sglang-delete-ckpt-after-loading", "router-log-dir"],
+)
+def test_a_recording_has_no_option_that_changes_files(name):
+    assert not is_setting(f"--{name}")
+
+
+@pytest.mark.parametrize(
+    ("script", "without_graphs"),
+    [
+        ("", ()),
+        ("--colocate", ("slime", "miles")),
+        ("--colocate --no-offload-rollout", ("miles",)),
+        ("--offload-rollout", ("slime",)),
+    ],
+)
+@pytest.mark.parametrize("framework", ["slime", "miles"])
+def test_sglang_loses_its_prefill_graphs_only_where_the_framework_takes_them(framework, script, without_graphs):
+    args = argparse.Namespace(
+        save_debug_rollout_data="a",
+        hf_checkpoint=None,
+        custom_rollout_log_function_path=None,
+        sglang_cuda_graph_backend_prefill=None,
+    )
+    record_settings(framework, args, [], script.split())
+    assert bool(Settings(args).recorded_options) == (framework in without_graphs)
 
 
 def test_a_recording_needs_no_options():

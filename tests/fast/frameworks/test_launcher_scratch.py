@@ -52,7 +52,7 @@ def test_the_tables_list_real_options_and_each_once():
 @pytest.mark.parametrize("derived", [False, True])
 def test_every_output_moves_and_no_input_does(parse, scratch, derived):
     outputs = {prefix + name: f"/real/{name}" for name in WRITTEN for prefix in ("", "sglang_", "eval_sglang_")}
-    inputs = {name: f"/real/{name}" for name in READ - set(OVERRIDE_FILES)}
+    inputs = {name: f"/real/{name}" for name in READ - {*OVERRIDE_FILES, "custom_config_path"}}
     found = vars(parse(outputs, **inputs) if derived else parse(**outputs, **inputs))
     assert [name for name in outputs if not Path(found[name]).is_relative_to(scratch)] == []
     assert {name: found[name] for name in inputs} == inputs
@@ -113,6 +113,15 @@ def test_the_overrides_of_roles_and_servers_move_in_a_copy_of_their_file(parse, 
     ]
     assert f"crash-dump-folder: {scratch}/servers/crash_dump_folder" in Path(args.sglang_config).read_text()
     assert path.read_text() == text
+
+
+@pytest.mark.parametrize("name", ["load", "critic_load", *OVERRIDE_FILES])
+def test_a_custom_config_may_set_outputs_but_nothing_that_is_needed_earlier(parse, scratch, tmp_path, name):
+    (path := tmp_path / "custom.yaml").write_text("save: /real")
+    assert parse({"save": "/real"}, custom_config_path=str(path)).save == f"{scratch}/save"
+    path.write_text(f"{name}: /real")
+    with pytest.raises(ConfigError, match=f"cannot follow --{name.replace('_', '-')} in --custom-config-path"):
+        parse({name: "/real"}, custom_config_path=str(path))
 
 
 def test_only_a_new_directory_or_an_earlier_trials_is_accepted(parse, scratch, tmp_path):

@@ -7,7 +7,6 @@ import copyreg
 import io
 import logging
 import pickle
-import pkgutil
 import threading
 import weakref
 from argparse import Namespace
@@ -23,7 +22,7 @@ from trainer_hooks.compat.open_samples import migrate_open_samples
 from trainer_hooks.failures import optional_file
 from trainer_hooks.formats import OPEN_SAMPLES_FORMAT, check_format
 from trainer_hooks.frameworks.checkpoints.directories import path_of
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings, load_function, option
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +50,7 @@ def keep_open_samples(args: Namespace) -> None:
 
 def data_source(args: Namespace) -> KeepsOpenSamples:
     """Build the script's data source, with `KeepsOpenSamples` in front."""
-    given = pkgutil.resolve_name(Settings(args).given_data_source_path)
+    given = load_function(Settings(args).given_data_source_path)
     return type(given.__name__, (KeepsOpenSamples, given), {})(args)
 
 

@@ -50,6 +50,7 @@ def parse_into_scratch[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
         """Move the outputs of a run with --scratch-dir."""
         if args.scratch_dir is None:
             return original(args, *more, **named)
+        _check_custom_config(args)
         scratch = _claim(args.scratch_dir)
         _start_over(args, scratch)
         _move_outputs(args, scratch)
@@ -62,6 +63,17 @@ def parse_into_scratch[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
     with contextlib.ExitStack() as patches:
         wrapper_of(arguments, ("slime_validate_args", "miles_validate_args"), until=patches)(validate)
         return parse()
+
+
+def _check_custom_config(args: Namespace) -> None:
+    """Refuse the options that must be settled before the validation, if only the validation would set them."""
+    import yaml
+
+    path = option(args, "custom_config_path")
+    config = yaml.safe_load(_text_of(path)) if path else None
+    if late := [name for name in ("load", "critic_load", *OVERRIDE_FILES) if name in (config or {})]:
+        flags = " and ".join(f"--{name.replace('_', '-')}" for name in late)
+        raise ConfigError([f"{FLAG} cannot follow {flags} in --custom-config-path; move that to the command line"])
 
 
 def _claim(directory: str) -> Path:

@@ -6,7 +6,6 @@ import asyncio
 import copy
 import importlib
 import math
-import pkgutil
 import warnings
 from argparse import Namespace
 from contextlib import suppress
@@ -19,7 +18,7 @@ import torch
 
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.rollouts.staleness import ahead_records
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings, load_function, option
 from trainer_hooks.response_end import ResponseEnd
 
 if TYPE_CHECKING:
@@ -54,7 +53,7 @@ async def finish_sample(args: Namespace, sample: Sample, sampling_params: dict[s
 
 def tis_with_sample_size(args: Namespace, **given: Any) -> tuple[torch.Tensor, object, dict[str, torch.Tensor]]:
     """Call the script's TIS function, and add the metric `ess`: the effective sample size within a micro-batch."""
-    loss, masks, metrics = pkgutil.resolve_name(Settings(args).given_tis_function_path)(args=args, **given)
+    loss, masks, metrics = load_function(Settings(args).given_tis_function_path)(args=args, **given)
     log_ratio = torch.cat(given["train_log_probs"]).detach() - torch.cat(given["rollout_log_probs"])
     weights = log_ratio.float().exp().clamp(args.tis_clip_low, args.tis_clip)
     ess = (weights.mean().square() / weights.square().mean()).nan_to_num()

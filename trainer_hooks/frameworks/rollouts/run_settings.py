@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import os
-import pkgutil
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -18,7 +18,10 @@ from typing import Any
 from megatron_rollout.config import ENGINE_FLAGS
 from trainer_hooks.failures import optional_file
 from trainer_hooks.formats import RUN_SETTINGS_FORMAT
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.launcher.path_options import TURNED_OFF, WRITTEN, listed_name
+from trainer_hooks.frameworks.settings import Settings, load_function, option
+
+logger = logging.getLogger(__name__)
 
 #: The key of the settings in a dump's comment, which is JSON.
 COMMENT_KEY = "megatron_rollout_settings"
@@ -44,6 +47,7 @@ _ABOUT_ADDRESSES = (
     *("--sglang-router-", "--sglang-host", "--sglang-api-key", "--sglang-admin-api-key", "--sglang-ssl-"),
     *("--router-api-key", "--router-control-plane-", "--router-tls-", "--router-client-", "--router-prometheus-"),
     *("--router-history-backend", "--router-oracle-", "--router-postgres-", "--router-redis-"),
+    "--sglang-export-metrics-to-file",
 )
 #: The size of a server follows from --rollout-num-gpus-per-engine.
 _SIZES = ("sglang_tp_size", "sglang_tensor_parallel_size")
@@ -74,8 +78,9 @@ def is_passed_on(name: str) -> bool:
 
 
 def is_setting(name: str) -> bool:
-    """Return whether a recording may have this option."""
-    return name in _ALWAYS or name in _IF_SET or is_passed_on(name)
+    """Return whether a recording may have this option. With an output's, `compare` would change the real run's files."""
+    is_output = listed_name(name.removeprefix("--").replace("-", "_")) in {*WRITTEN, *TURNED_OFF}
+    return name in _ALWAYS or name in _IF_SET or (is_passed_on(name) and not is_output)
 
 
 def record_settings(
@@ -86,9 +91,19 @@ def record_settings(
         return
     given = by_name(argv)
     options = {name: values for parser in parsers for name, values in _resolved(parser, args, given)}
-    # --debug-rollout-only has reset `colocate`, but the comparison is about the real run.
-    if option(args, "colocate") or "--colocate" in given:
+    # --debug-rollout-only has reset these two, but the comparison is about the real run.
+    is_colocated = option(args, "colocate") or "--colocate" in given
+    asks_to_offload = given.keys() & {"--offload", "--offload-rollout"}
+    offloads = (
+        option(args, "offload_rollout") or asks_to_offload or (is_colocated and "--no-offload-rollout" not in given)
+    )
+    if offloads if framework == "slime" else is_colocated:
         options = _without_prefill_graphs(framework, args) | options
+    if framework == "miles" and is_colocated and option(args, "debug_rollout_only") and "--rollout-num-gpus" in given:
+        logger.warning(
+            "With --debug-rollout-only, Miles obeys --rollout-num-gpus, which a colocated run ignores. For a recording "
+            "of that run's load, leave it out."
+        )
     if os.path.exists(args.hf_checkpoint or ""):
         options["--hf-checkpoint"] = [os.path.abspath(args.hf_checkpoint)]
     Settings(args).recorded_options = options
@@ -111,7 +126,7 @@ def log_rollout(
         }
         add_comment(dump, json.dumps({COMMENT_KEY: saved}))
     path = Settings(args).given_rollout_log_function_path
-    return bool(path and pkgutil.resolve_name(path)(rollout_id, args, samples, metrics, seconds))
+    return bool(path and load_function(path)(rollout_id, args, samples, metrics, seconds))
 
 
 def add_comment(archive: Path, text: str) -> None:
@@ -165,7 +180,7 @@ def _sets(action: argparse.Action, name: str, value: object) -> bool:
 
 
 def _without_prefill_graphs(framework: str, args: argparse.Namespace) -> Options:
-    """Return the option with which the framework turns off SGLang's prefill graphs in a colocated run."""
+    """Return the option with which the framework turns off SGLang's prefill graphs where it offloads its servers."""
     if "sglang_cuda_graph_backend_prefill" in args:
         return {"--sglang-cuda-graph-backend-prefill": ["disabled"]}
     if framework == "miles" and "sglang_disable_piecewise_cuda_graph" in args:
