@@ -19,6 +19,10 @@ class ConfigError(ValueError):
         self.problems = list(problems)
         super().__init__("; ".join(self.problems))
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """By default, another process would get each character of the message as a problem."""
+        return type(self), (self.problems,), vars(self)
+
 
 def raise_if(problems: Iterable[str]) -> None:
     """Raise a ConfigError with all `problems`, if there are any."""

@@ -5,7 +5,9 @@ The frameworks derive flags from their options and from the fields of their SGLa
 
 import asyncio
 import dataclasses
+import genericpath
 import inspect
+import os
 import shlex
 import sys
 import tempfile
@@ -16,6 +18,7 @@ import pytest
 import scripts
 from framework_modules import framework_module
 
+from megatron_rollout.config import ConfigError
 from megatron_rollout.serve import args as server_args
 from trainer_hooks.chaos.testbed.job import options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
@@ -90,7 +93,11 @@ def unasked(args):
     if args.debug_train_only:
         return None
     asked = MEMORY | {name for word in sys.argv for name in ASKS.get(word.partition("=")[0], "").split()}
-    script = server_args.parse(command_of(lambda: server_of_script(args)))
+    os.path.exists = genericpath.exists  # For the script, every path has existed, and so no name was one of the Hub.
+    try:
+        script = server_args.parse(command_of(lambda: server_of_script(args)))
+    except ConfigError as error:
+        return {"rejected": error.problems}
     with mock.patch.object(server_args, "model_problems", return_value=[]):  # The benchmark's one GPU may not suit it.
         benchmark = server_args.parse([*command_of(server_of_benchmark), "--model-path", script.model_path])
     vars(benchmark).update({name: getattr(script, name) for name in PLACE})
@@ -141,6 +148,7 @@ def test_a_server_that_follows_the_derived_flag_is_noticed(experts, monkeypatch)
 def test_every_accepted_script_gets_the_benchmarks_engine(monkeypatch):
     monkeypatch.setattr(scripts, "estimate_memory", unasked)  # It gets the options of each accepted script.
     monkeypatch.setattr(scripts, "exact_problems", lambda _: [])
+    monkeypatch.setattr(scripts, "most_cells", lambda _: 1)
     checkout = Path(framework_module("utils").__path__[0]).parents[1]
     found = {one.script: one.memory for one in scripts.examples(checkout) if one.memory is not None}
     assert (

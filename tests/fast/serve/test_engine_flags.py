@@ -1,6 +1,7 @@
 """A flag that `EngineConfig` declares reaches its field from every entry point that has it."""
 
 import argparse
+import pickle
 from dataclasses import dataclass, fields
 
 import pytest
@@ -120,3 +121,8 @@ def test_the_servers_help_does_not_show_the_token(monkeypatch, capsys):
     with pytest.raises(SystemExit):
         parse(["--help"])
     assert "--api-key" in (shown := capsys.readouterr().out) and "swordfish" not in shown
+
+
+def test_the_problems_of_an_error_reach_another_process():
+    copy = pickle.loads(pickle.dumps(ConfigError(["one", "another"])))
+    assert (copy.problems, str(copy)) == (["one", "another"], "one; another")
