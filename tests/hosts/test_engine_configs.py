@@ -94,8 +94,8 @@ def unasked(args):
         return None
     asked = MEMORY | {name for word in sys.argv for name in ASKS.get(word.partition("=")[0], "").split()}
     os.path.exists = genericpath.exists  # For the script, every path has existed, and so no name was one of the Hub.
-    try:
-        script = server_args.parse(command_of(lambda: server_of_script(args)))
+    try:  # --sglang-config may name the model again, by a path of the script's author.
+        script = server_args.parse([*command_of(lambda: server_of_script(args)), "--model-path", args.hf_checkpoint])
     except ConfigError as error:
         return {"rejected": error.problems}
     with mock.patch.object(server_args, "model_problems", return_value=[]):  # The benchmark's one GPU may not suit it.
