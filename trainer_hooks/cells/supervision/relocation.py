@@ -126,7 +126,7 @@ class Relocation:
                 return ledger.may_return(owner, place_of(failed_on), other)
 
             # Ray replaces all lost GPUs at once, so a single one that is taken on suspicion can keep whole cells out.
-            is_its_turn = must_leave or all(slot.node for slot in slots)
+            is_its_turn = must_leave or not any(slot.address and not slot.node for slot in slots)
             spare = self._next_place(owner, table, old, may_use, may_request and is_its_turn)
             if spare is not None:
                 _swap(table, indices, spare)
