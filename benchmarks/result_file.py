@@ -39,6 +39,11 @@ def write_json(path: Path, entries: dict[str, Any]) -> None:
     partial.replace(path)
 
 
+def update_json(path: Path, entries: dict[str, Any]) -> None:
+    """Set these keys of a JSON file, and keep its others."""
+    write_json(path, (json.loads(path.read_text()) if path.exists() else {}) | entries)
+
+
 class Results:
     """The results and commit of each part of a benchmark, stored in `path` unless that is None.
 

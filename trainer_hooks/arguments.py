@@ -11,6 +11,7 @@ from typing import Any
 
 from megatron_rollout.config import ENGINE_FLAGS
 from megatron_rollout.flags import EntryPoint, Number, count, natural, option_group, positive
+from trainer_hooks.zero_advantages import SKIP
 
 BACKENDS = ("megatron", "sglang")
 amount = Number(float, "a finite number >= 0", lambda x: math.isfinite(x) and x >= 0)
@@ -51,6 +52,12 @@ def add_engine_arguments(
         later = "Later rollouts that generate while one finishes, and thus the most updates that a token is old"
         option_group(parser, "Rollouts ahead")("--max-rollouts-ahead", natural, later, 0)
     return parser
+
+
+def add_skipping_argument(parser: argparse.ArgumentParser) -> None:
+    """Add `--skip-zero-advantages`, which the training loop has to implement."""
+    skip = "Do not compute samples whose advantage is zero. The gradient stays the same"
+    option_group(parser, "Samples without a gradient")(SKIP, None, skip)
 
 
 def ahead_problems(args: argparse.Namespace) -> list[str]:

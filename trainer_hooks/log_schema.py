@@ -60,9 +60,9 @@ KINDS: dict[str, Kind] = {
     ),
     "accepted": Kind(
         "Samples entered the batch of a rollout. Each of `roles` must train each of them once. reward, response_length: "
-        "their means.",
+        "their means. zero_advantage_share: the share of their tokens that are in samples whose advantage is zero.",
         {"rollout_id": int, "samples": SAMPLES, "roles": list},
-        {"reward": float, "response_length": float},
+        {"reward": float, "response_length": float, "zero_advantage_share": float},
     ),
     "abandoned": Kind(
         "Generated work that was not used: a request re-run elsewhere, a sample filtered out.",
@@ -87,9 +87,10 @@ KINDS: dict[str, Kind] = {
     ),
     "committed": Kind(
         "The step of these samples was applied by at least one live cell. version: of the weights after it. gradient: "
-        "its sketch (see `faults.sketch`). inexact: as in `quorum`, because the shares had rotated after an error.",
+        "its sketch (see `faults.sketch`). inexact: as in `quorum`, because the shares had rotated after an error. "
+        "skipped: further samples of the step, which no cell has trained because their advantage is zero.",
         {**_ATTEMPT, "samples": SAMPLES},
-        {"version": int, "loss": float, "gradient": list, "inexact": bool},
+        {"version": int, "loss": float, "gradient": list, "inexact": bool, "skipped": SAMPLES},
         durable=True,
     ),
     "weights": Kind(

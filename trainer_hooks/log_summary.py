@@ -96,8 +96,8 @@ class LogSummary:
         if kind in _HIDDEN_KINDS or (kind == "decision" and event["decision"] == "commit"):
             return
         fields: Any = event.fields  # Nobody else has this dictionary.
-        if "samples" in fields:
-            fields["samples"] = len(fields["samples"])
+        for name in fields.keys() & {"samples", "skipped"}:
+            fields[name] = len(fields[name])
         if kind in _TIMELINE_KINDS or self._is_routine_refit(event):
             self._timeline.append(event)
             return

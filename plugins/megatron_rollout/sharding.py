@@ -88,7 +88,12 @@ class Shard(dict[str, Any]):
 
 @adapted(_old.split_with_schema_or_samples)
 def split_train_data_by_dp(
-    args: Any, data: Mapping[str, Any], *, dp_size: int, weights: Sequence[float] | None = None
+    args: Any,
+    data: Mapping[str, Any],
+    *,
+    dp_size: int,
+    weights: Sequence[float] | None = None,
+    skip: Set[int] = frozenset(),
 ) -> list[Shard]:
     """Split a batch into `dp_size` shards, one per cell.
 
@@ -100,6 +105,7 @@ def split_train_data_by_dp(
             balances the sample counts. See `plan_steps` for the step options.
         data: The batch. It is not modified.
         weights: Relative token count of each shard, for cells of unequal speed. It overrides the balance options.
+        skip: Samples that are in no shard. They still count in the plan of the steps and in `global_batch_sizes`.
 
     Returns:
         The shards. Each has every input column, even if it has no rows, and also:
@@ -134,7 +140,7 @@ def split_train_data_by_dp(
     partitions: list[list[int]] = [[] for _ in range(num_shards)]
     step_rows: list[list[list[int]]] = [[] for _ in range(num_shards)]
     assigned = 0
-    for step in steps:
+    for step in ([i for i in planned if i not in skip] for planned in steps):
         if weights is None:
             parts = _split_step(args, step, lengths, num_shards)
         else:

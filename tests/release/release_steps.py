@@ -170,6 +170,7 @@ STEPS = (
             f"-m benchmarks.goodput.bench_goodput {_SLIME} --runs separate separate_fault_free --minutes 2 {_TO_FILE}",
         )
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_host_cells --quick'
+        + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_zero_advantages --rounds 3'
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_driver --quick',
     ),
     Step(

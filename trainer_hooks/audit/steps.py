@@ -1,4 +1,4 @@
-"""Audit rules that every accepted sample is trained exactly once, and every step is committed exactly once."""
+"""Audit rules that every accepted sample is trained or skipped exactly once, and every step is committed exactly once."""
 
 from __future__ import annotations
 
@@ -128,6 +128,9 @@ class StepRules(Rules):
             yield f"{attempt}: trained in more than one shard: {', '.join(twice[:5])}"
         if trained.keys() != set(samples) or len(trained) != len(samples):
             yield f"{attempt}: {len(samples)} samples are committed, its shards held {len(trained)} distinct ones"
+        if skipped := event.get("skipped"):
+            self.counts["samples skipped"] += len(skipped)
+            samples = [*samples, *skipped]
         for sample in samples:
             yield from self._commit(sample, step)
         self._steps[step.role][step.position] = self._lists.put(samples)

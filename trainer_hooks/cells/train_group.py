@@ -58,12 +58,15 @@ class Share:
         samples: The IDs of the samples that it trains, one list per step.
         tokens: The total number of tokens, for straggler detection. 0 if unknown.
         stop_points: How often the cell can abandon its share while it trains on it (see `early_stop`). 0 if unknown.
+        skipped: The IDs of samples that belong to each step, but that no cell trains because they have no gradient. Only
+            one share lists them.
     """
 
     data: Any
     samples: Sequence[Sequence[Any]]
     tokens: int = 0
     stop_points: int = 0
+    skipped: Sequence[Sequence[Any]] = ()
 
 
 class _Discard(NamedTuple):
@@ -281,6 +284,9 @@ class TrainGroup(Membership):
             extra: dict[str, Any] = {} if gradient is None else {"gradient": list(gradient)}
             if self.wait and self._retries.rotation % len(members):
                 extra["inexact"] = True
+            for share, _ in shares.values():
+                if share.skipped and (skipped := share.skipped[step.step_index - first]):
+                    extra["skipped"] = list(skipped)
             everything = [sample for trained in samples.values() for sample in trained]
             self.log.append("committed", **done.to_dict(), samples=everything, **extra)
         answers = self.work(finished, lambda _, actor: running[actor], self.timeouts.progress_s, again=last_result)

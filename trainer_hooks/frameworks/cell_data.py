@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 
 from trainer_hooks.cells.supervision.health import CellTimeouts
+
+#: A mean, or (sum, count).
+type Metric = float | tuple[float, float]
+#: The frameworks average these over all tokens of a rank, including those of padding.
+_UNMASKED_MEANS = ("entropy", "kl")
 
 
 @dataclass(frozen=True)
@@ -24,6 +29,46 @@ class CellPlace:
 
 
 @dataclass(frozen=True)
+class Skipped:
+    """The samples that --skip-zero-advantages leaves out of a rollout. It is the same for all cells.
+
+    Attributes:
+        rows: Their rows in each step.
+        weights: What they count in each step's loss: tokens with --calculate-per-token-loss, and otherwise episodes.
+        trained_shares: The share of each step's count that the other samples have.
+        episodes: The number of episodes in all steps, of which `trained_episodes` are not skipped.
+        statistics: The rewards and lengths of all samples, by the names under which the framework logs them.
+    """
+
+    rows: Sequence[Sequence[int]]
+    weights: Sequence[int]
+    trained_shares: Sequence[float]
+    episodes: int
+    trained_episodes: int
+    statistics: Mapping[str, float]
+
+    def correct(self, log: Mapping[str, Metric], has_samples: bool = True) -> dict[str, Metric]:
+        """Correct a rank's part of the framework's `rollout/` or `multi_turn/` metrics.
+
+        Rewards and lengths cover all samples. The means over tokens cover the trained ones, and are left out if there are
+        none. A rank that has only padding gives `has_samples` as False.
+        """
+        found: dict[str, Metric] = {}
+        for name, value in log.items():
+            if name in self.statistics:
+                found[name] = self.statistics[name]
+            elif isinstance(value, tuple) and isinstance(value[1], float):  # It counts the rank's part of all episodes.
+                if self.trained_episodes:
+                    found[name] = value[0], value[1] * self.trained_episodes / self.episodes
+            elif isinstance(value, tuple) and name in _UNMASKED_MEANS:
+                if self.trained_episodes:
+                    found[name] = value if has_samples else (0.0, 0)
+            else:
+                found[name] = value
+        return found
+
+
+@dataclass(frozen=True)
 class CellData:
     """One cell's share of a rollout.
 
@@ -34,6 +79,7 @@ class CellData:
         parts: For each step, the cell's micro-batches over the mean number of real ones in a cell. This weights auxiliary
             losses, which are averaged over micro-batches.
         micro_batches: The rows of each micro-batch by data-parallel rank, if `boxes` does not contain them.
+        skipped: The samples that no cell trains, if there are any.
     """
 
     boxes: Sequence[object]
@@ -41,3 +87,4 @@ class CellData:
     fillers: Sequence[Sequence[int]]
     parts: Sequence[float] = ()
     micro_batches: Sequence[Sequence[Sequence[int]]] = ()
+    skipped: Skipped | None = None

@@ -23,6 +23,7 @@ from ray import ObjectRef
 from megatron_rollout.patches import Original, patched, wrapper_of
 from megatron_rollout.patches.checked import Overlay
 from megatron_rollout.sharding import BATCH_WIDE
+from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
 if TYPE_CHECKING:
@@ -31,7 +32,9 @@ if TYPE_CHECKING:
 #: The entry of a stored batch that holds its `StoredSamples`.
 STORED = "stored_samples"
 #: The columns that the driver reads, besides the lengths.
-_DRIVER_COLUMNS = ("rollout_ids", "response_lengths", "raw_reward")
+_DRIVER_COLUMNS = ("rollout_ids", "response_lengths", "raw_reward", "rewards", "truncated", "round_number")
+#: The column of a stored batch that holds the number of unmasked tokens in each row.
+MASK_SUMS = "mask_sums"
 #: The entries of a framework's shard that depend on which cells are alive.
 _SCHEDULE = ("partition", "micro_batch_indices", "num_microbatches", "global_batch_sizes")
 _NUMPY_DTYPES = (torch.int64, torch.int32, torch.int16, torch.uint8, torch.float32)
@@ -72,13 +75,14 @@ class StoredSamples:
         return Shard([self.samples[row] for row in rows], self.batch_wide, {"partition": list(rows), **schedule})
 
 
-def store_batch(batch: Batch, package: Callable[[Batch, Put], None]) -> Batch:
+def store_batch(batch: Batch, package: Callable[[Batch, Put], None], args: object = None) -> Batch:
     """Put each sample into the object store. The samples live as long as this process and any reference to them.
 
     Args:
         batch: The framework's training batch. If it is already stored, it is returned as it is.
         package: `package(batch, put)` splits a batch with the framework's own code into one shard per sample, and calls
             `put` on each in order.
+        args: The run's options. With --skip-zero-advantages, the result has `MASK_SUMS`.
 
     Returns:
         A small batch for the driver, in which each row of "tokens" is a range of the same length.
@@ -105,6 +109,8 @@ def store_batch(batch: Batch, package: Callable[[Batch, Put], None]) -> Batch:
     package(padded, put)
     stored = StoredSamples(samples, lengths, padded["rollout_ids"], ray.put(batch_wide))
     columns = {name: batch[name] for name in _DRIVER_COLUMNS if name in batch}
+    if option(args, "skip_zero_advantages"):
+        columns[MASK_SUMS] = [int(mask.sum() if hasattr(mask, "sum") else sum(mask)) for mask in batch["loss_masks"]]
     return columns | {"tokens": [range(length) for length in lengths[:filler]], STORED: stored}
 
 

@@ -1,4 +1,4 @@
-"""Warnings about runs that are valid, but unlikely to learn what was intended."""
+"""Warnings about runs that are valid, but unlikely to learn what was intended, or slower than they could be."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from trainer_hooks.trainer.data import PromptData, Sample, prompt_ids, response_text
+from trainer_hooks.trainer.options import skip_problems
 from trainer_hooks.trainer.rewards import by_type
+from trainer_hooks.zero_advantages import SavingAdvice, StepTimes
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +69,18 @@ def warn_about_prompts(args: argparse.Namespace, tokenizer: Any, data: PromptDat
                 remedy = f"Give --label-key one of {', '.join(f'{parent}.{key}' for key in answer):.200}."
             logger.warning("%s: repeating the label %.80r earns only %g. %s", data.option, prompt.label, reward, remedy)
             return
+
+
+def saving_advice(args: argparse.Namespace) -> SavingAdvice:
+    """Return the advice on passes that do not change this run's gradient."""
+    can_skip = not (getattr(args, "skip_zero_advantages", False) or any(skip_problems(args)))
+    return SavingAdvice(lambda: can_skip, args.use_kl_loss and not (args.kl_loss_coef or args.kl_coef))
+
+
+def step_times(row: Mapping[str, float]) -> StepTimes:
+    """Read a rollout's times from its row of metrics.jsonl."""
+    passes_s = row["seconds/freeze"] + row["seconds/train"]
+    return StepTimes(row["seconds/total"], row["seconds/generate"], passes_s, row.get("seconds/reference", 0.0))
 
 
 class SignalWatch:

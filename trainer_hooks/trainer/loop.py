@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from itertools import compress
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -14,6 +15,7 @@ from megatron_rollout.patches import Original, PatchError, wrapper_of
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.failures import save_traceback
+from trainer_hooks.trainer.advice import saving_advice, step_times
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
 from trainer_hooks.trainer.initial_policy import keep_initial_policy
@@ -29,10 +31,13 @@ from trainer_hooks.trainer.rollout import (
     mask_stale,
     optimizer_steps,
     rollout_metrics,
+    zero_advantages,
 )
 from trainer_hooks.trainer.runtime import Runtime
 from trainer_hooks.trainer.setup import Job
+from trainer_hooks.trainer.step.driver import SKIPPED
 from trainer_hooks.trainer.waiting import waiting_for
+from trainer_hooks.zero_advantages import SHARE
 
 
 def run(job: Job) -> int:
@@ -91,6 +96,7 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
     keep_initial_policy(args, runtime.group)
 
     rollout_id, refitted = start, False
+    advice = saving_advice(args)
     while True:
         try:
             if not refitted:
@@ -104,6 +110,7 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
             if ends:
                 break
             one_rollout(job, runtime, checkpoints, report, rollout_id)
+            advice.note_rollout(step_times(report.rows[-1]), report.rows[-1][SHARE])
             checkpoints.maybe_save(rollout_id)
             rollout_id += 1
         except NoLiveCells as cause:
@@ -144,6 +151,10 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
         data = convert_samples_to_train_data(args, samples)
         report.add(rollout_metrics(data))
         report.signal.see(samples, data)
+        zeros, lengths = zero_advantages(args, data), list(map(len, data["tokens"]))
+        report.add({SHARE: sum(compress(lengths, zeros)) / max(1, sum(lengths))})
+        if getattr(args, "skip_zero_advantages", False):
+            data[SKIPPED] = zeros
     with report.phase("freeze"):
         data, frozen = freeze(args, runtime.groups, data)
         report.add(frozen)

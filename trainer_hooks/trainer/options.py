@@ -25,15 +25,24 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.packing import packing_problems
 from trainer_hooks import arguments
-from trainer_hooks.arguments import BACKENDS, add_cell_arguments, add_engine_arguments, amount, fraction, out_of_range
+from trainer_hooks.arguments import (
+    BACKENDS,
+    add_cell_arguments,
+    add_engine_arguments,
+    add_skipping_argument,
+    amount,
+    fraction,
+    out_of_range,
+)
 from trainer_hooks.failures import reject_usage
 from trainer_hooks.faults import parse_fault
 from trainer_hooks.trainer.prompt_files import FOLDER_RULE, files_of, skipped_in
 from trainer_hooks.trainer.rewards import REWARDS
-from trainer_hooks.trainer.step.advantages import ADVANTAGE_ESTIMATORS
+from trainer_hooks.trainer.step.advantages import ADVANTAGE_ESTIMATORS, GROUP_ESTIMATORS
 from trainer_hooks.trainer.step.losses import KL_LOSS_TYPES
 from trainer_hooks.trainer.task import PPO_RECIPE, RECIPE
 from trainer_hooks.trainer.tiny_checkpoint import KINDS
+from trainer_hooks.zero_advantages import SKIP
 
 share = Number(float, "in (0, 1]", lambda x: 0 < x <= 1)
 decay = Number(float, "in [0, 1)", lambda x: 0 <= x < 1)
@@ -76,6 +85,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_run(parser)
     add_engine_arguments(parser, entry_point="trainer")
     add_cell_arguments(parser)
+    add_skipping_argument(parser)
     _add_rollout_cells(parser)
     parser._action_groups.sort(key=lambda group: (group.title or "").startswith("Advanced"))
     return parser
@@ -280,6 +290,17 @@ def needs_reference(args: argparse.Namespace) -> bool:
     return bool(args.use_kl_loss or args.kl_loss_coef > 0 or args.kl_coef > 0)
 
 
+def skip_problems(args: argparse.Namespace) -> Iterator[str]:
+    """Yield each option that gives a gradient to the samples of a group with equal rewards."""
+    if args.advantage_estimator not in GROUP_ESTIMATORS:
+        yield f"--advantage-estimator {args.advantage_estimator}: equal rewards have an advantage there; use grpo"
+    if args.normalize_advantages:
+        yield "--normalize-advantages: it gives those samples a gradient; leave it out"
+    for name in ("kl-coef", "kl-loss-coef", "entropy-coef"):
+        if value := getattr(args, name.replace("-", "_")):
+            yield f"--{name} {value:g}: it gives those samples a gradient; set it to 0"
+
+
 def training_dtype(args: argparse.Namespace) -> str:
     """Return the dtype of weights and activations for both training and generation."""
     return "bfloat16" if args.bf16 or (on_gpu() and not args.fp32) else "float32"
@@ -397,6 +418,8 @@ def _conflicts(args: argparse.Namespace) -> Iterator[str]:
         yield from (f"--max-rollouts-ahead: {line}" for line in arguments.ahead_problems(args))
         if args.rollout_stop and args.rollout_backend == "sglang":
             yield "--max-rollouts-ahead: SGLang would miss a --rollout-stop across two steps; use stop token ids"
+    if getattr(args, "skip_zero_advantages", False):
+        yield from (f"{SKIP} cannot run this: {line}" for line in skip_problems(args))
     if args.n_samples_per_prompt == 1 and estimator == "grpo" and not (args.kl_loss_coef or args.entropy_coef):
         yield (
             "--n-samples-per-prompt 1: --advantage-estimator grpo learns from how the samples of one prompt differ, so "

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -82,13 +83,14 @@ class Report:
         self._row.update(metrics)
 
     def add_steps(self, steps: Sequence[Mapping[str, float]], *, mismatch_moves: bool = False) -> None:
-        """Add the mean of each metric over the rollout's optimizer steps, under `train/`.
+        """Add the mean of each metric over the rollout's optimizer steps that have it, under `train/`.
 
         With `mismatch_moves`, the logprob mismatch includes the updates of earlier steps, so only the first counts.
         """
-        for name in steps[0]:
+        for name in dict.fromkeys(chain(*steps)):
             own = steps[:1] if mismatch_moves and name in _MISMATCH_METRICS else steps
-            self._row[f"train/{name}"] = sum(step[name] for step in own) / len(own)
+            if values := [step[name] for step in own if name in step]:
+                self._row[f"train/{name}"] = sum(values) / len(values)
         count, first, second = (self._row.pop(f"train/ess_moment_{power}", 0.0) for power in range(3))
         if second:
             self._row["train/ess"] = first**2 / (count * second)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import time
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
@@ -24,8 +25,8 @@ from trainer_hooks.audit.staleness import find_stale
 from trainer_hooks.response_end import ResponseEnd
 from trainer_hooks.trainer.data import Sample, prompt_ids, response_text
 from trainer_hooks.trainer.setup import Job
-from trainer_hooks.trainer.step.advantages import freeze_columns, grpo_rewards
-from trainer_hooks.trainer.step.driver import ModelGroup
+from trainer_hooks.trainer.step.advantages import GROUP_ESTIMATORS, freeze_columns, grpo_rewards
+from trainer_hooks.trainer.step.driver import SKIPPED, ModelGroup
 from trainer_hooks.trainer.step.losses import loss_weights
 
 Batch = dict[str, Any]
@@ -244,7 +245,7 @@ def _routed_experts(args: argparse.Namespace, sample: Sample) -> np.ndarray:
 
 def _shaped_rewards(args: argparse.Namespace, samples: Sequence[Sample]) -> list[float]:
     raw = [s.reward for s in samples]
-    if args.advantage_estimator not in ("grpo", "reinforce_plus_plus_baseline"):
+    if args.advantage_estimator not in GROUP_ESTIMATORS:
         return raw
     std = args.advantage_estimator == "grpo" and not args.disable_grpo_std_normalization
     # A removed or failed sample gets its own group, so that it does not shift the baseline of its prompt.
@@ -267,22 +268,33 @@ def rollout_metrics(data: Batch) -> dict[str, float]:
     }
 
 
+def zero_advantages(args: argparse.Namespace, data: Batch) -> list[bool]:
+    """Return for each sample whether its reward, relative to its group, is zero."""
+    return [args.advantage_estimator in GROUP_ESTIMATORS and reward == 0 for reward in data["rewards"]]
+
+
 def freeze(args: argparse.Namespace, groups: Mapping[str, ModelGroup], data: Batch) -> tuple[Batch, dict[str, float]]:
     """Add the old and reference logprobs, values, advantages and returns to a rollout's batch. Also return metrics."""
     actor, critic = groups["actor"], groups.get("critic")
     with Threads(1) as pool:
         values = pool.submit(critic.values, data) if critic is not None else None
-        data = _with_logprobs(args, actor, data)
+        data, times = _with_logprobs(args, actor, data)
     columns, metrics = freeze_columns(args, data, None if values is None else values.result())
-    return {**data, **columns}, {f"rollout/{name}": value for name, value in metrics.items()}
+    return {**data, **columns}, {f"rollout/{name}": value for name, value in metrics.items()} | times
 
 
-def _with_logprobs(args: argparse.Namespace, group: ModelGroup, data: Batch) -> Batch:
-    """Add the old and reference logprobs. Without `--kl-coef`, the first step gets its old ones from its own forward."""
+def _with_logprobs(args: argparse.Namespace, group: ModelGroup, data: Batch) -> tuple[Batch, dict[str, float]]:
+    """Add the old and reference logprobs, and also return the time of the latter as a metric.
+
+    Without `--kl-coef`, the first step gets its old logprobs from its own forward pass.
+    """
     size = len(data["tokens"])
 
     def logprobs(rows: Sequence[int], *, reference: bool = False) -> list[Any]:
-        """Return the logprobs of `rows`, with None for all other rows."""
+        """Return the logprobs of `rows`, with None for all other rows and for skipped ones."""
+        rows = [row for row in rows if not _is_skipped(data, row)]
+        if not rows:
+            return [None] * size
         names = ["tokens", "response_lengths"]
         if "rollout_routed_experts" in data and not reference:
             names.append("rollout_routed_experts")
@@ -291,21 +303,27 @@ def _with_logprobs(args: argparse.Namespace, group: ModelGroup, data: Batch) -> 
         by_row = {row: _like(data["tokens"][row], x) for row, x in zip(rows, found, strict=True)}
         return [by_row.get(row) for row in range(size)]
 
-    columns = {}
+    columns, times = {}, {}
     if args.use_rollout_logprobs:
         columns["log_probs"] = data["rollout_log_probs"]
     elif later := range(size) if args.kl_coef > 0 else list(chain(*plan_steps(args, data)[1:])):
         columns["log_probs"] = logprobs(later)
     if group.spec.with_reference:
+        began = time.monotonic()
         columns["ref_log_probs"] = logprobs(range(size), reference=True)
-    return {**data, **columns}
+        times["seconds/reference"] = time.monotonic() - began
+    return {**data, **columns}, times
+
+
+def _is_skipped(data: Batch, row: int) -> bool:
+    return SKIPPED in data and data[SKIPPED][row]
 
 
 def optimizer_steps(args: argparse.Namespace, data: Batch) -> Iterator[Batch]:
     """Yield the batch of each optimizer step of a rollout."""
     for rows in plan_steps(args, data):
         step = {name: [column[row] for row in rows] for name, column in data.items()}
-        if any(row is None for row in step.get("log_probs", ())):
+        if any(old is None and not _is_skipped(step, row) for row, old in enumerate(step.get("log_probs", ()))):
             del step["log_probs"]
         yield as_step(step, per_token=args.calculate_per_token_loss)
 

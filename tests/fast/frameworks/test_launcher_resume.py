@@ -267,6 +267,7 @@ def test_a_checkpoint_counts_if_a_role_trains_fewer_samples_than_were_accepted(a
     save(args, 0)
     assert covered() == set()  # The log may lack a second step.
     assert covered(("checkpoint", dict(steps={"actor": [0, 0], "critic": None}))) == {0}
+    assert covered(("committed", dict(role="actor", rollout_id=0, step_index=1, samples=[], skipped=["0.1"]))) == {0}
     assert covered(("accepted", dict(rollout_id=1, samples=["1.0"], roles=["actor"]))) == {0}
 
 

@@ -76,9 +76,9 @@ def test_no_option_is_read_with_an_unchecked_default():
 def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule):
     def problems(value):
         # These options meet the condition of every rule.
-        others = dict(
-            colocate=False, debug_train_only=False, num_trainer_cells=2, context_parallel_size=2, use_opd=True
-        )
+        others = dict(colocate=False, debug_train_only=False, num_trainer_cells=2, context_parallel_size=2)
+        others |= dict(use_opd=feature == rules.CELLS, moe_router_bias_update_rate=0.001)
+        others["fp8"] = rule.name == "fp8_recipe"
         args = Namespace(**others | {"update_weight_transport": "disk", rule.name: value})
         return rule_problems(args, feature, framework)
 

@@ -147,6 +147,20 @@ def test_a_run_with_failures_is_clean(tmp_path: Path, capsys: pytest.CaptureFixt
     assert "clean" in capsys.readouterr().out
 
 
+def test_skipped_samples_are_accounted_for_through_a_rollback(tmp_path: Path) -> None:
+    run = failures(tmp_path / "log")
+    for kind, fields in run.events:
+        if kind in ("trained", "committed"):
+            skipped = [sample for sample in fields["samples"] if sample.endswith("/0")]
+            fields["samples"] = [sample for sample in fields["samples"] if sample not in skipped]
+            fields |= {"skipped": skipped} if kind == "committed" else {}
+    report = audit(read_events(run.write()))
+    assert report.problems == [] and report.counts["samples committed"] == 17
+    change(run.events, "committed", -1, skipped=[])
+    run.path = tmp_path / "other"
+    assert audit(read_events(run.write())).problems == ["accepted and not committed: '3/0' for actor (1 in all)"]
+
+
 def drop(events: Events, kind: str, which: int = 0) -> None:
     del events[[i for i, (one, _) in enumerate(events) if one == kind][which]]
 
@@ -170,6 +184,8 @@ BROKEN: dict[str, tuple[Callable[[Events], None], str]] = {
         lambda e: change(e, "committed", 1, samples=["1/0", "1/1", "1/2", "1/3", "1/3"]),
         "'1/3' is committed 2 times",
     ),
+    "sample trained and skipped": (lambda e: change(e, "committed", 0, skipped=["0/3"]), "'0/3' is committed 2 times"),
+    "unknown sample skipped": (lambda e: change(e, "committed", 0, skipped=["0/9"]), "'0/9' is committed but not acc"),
     "sample of another rollout": (lambda e: change(e, "accepted", 1, rollout_id=7), "rollout 7 for actor is committed"),
     "accepted twice": (lambda e: repeat(e, "accepted"), "'0/0' is accepted a second time"),
     "never generated": (lambda e: drop(e, "generated"), "'0/0' is accepted but was never generated"),

@@ -332,3 +332,20 @@ def test_bfloat16_columns_are_split() -> None:
         "scale": torch.ones((), dtype=torch.bfloat16),
     }
     assert same(merged(split_train_data_by_dp(Namespace(), data, dp_size=3), data), data)
+
+
+@settings(max_examples=40, derandomize=True, deadline=None)
+@given(
+    st.lists(st.tuples(st.integers(1, 50), st.booleans()), min_size=4, max_size=24), st.integers(1, 4), st.booleans()
+)
+def test_skipped_samples_change_no_step_and_the_others_are_balanced(rows, cells, is_weighted):
+    args, data = Namespace(balance_data=True, global_batch_size=4), batch_of([length for length, _ in rows])
+    skip = {row for row, (_, is_skipped) in enumerate(rows) if is_skipped}
+    shards = split_train_data_by_dp(args, data, dp_size=cells, weights=[1] * cells if is_weighted else None, skip=skip)
+    steps = plan_steps(args, data)
+    assert all(shard["global_batch_sizes"] == [4] * len(steps) for shard in shards)
+    for number, step in enumerate(steps):
+        parts = [[shard["partition"][row] for row in shard["step_rows"][number]] for shard in shards]
+        assert sorted(sum(parts, [])) == [row for row in step if row not in skip]
+        loads = [sum(rows[row][0] for row in part) for part in parts]
+        assert max(loads) - min(loads) <= max((rows[row][0] for row in step if row not in skip), default=0)

@@ -73,6 +73,8 @@ class Comparison:
         trial = self.trial
         if rollout >= RESTART and trial["save"] == "no optimizer":
             return "lr-pg" in name
+        if trial["samples"] == "some without advantage":  # The other means cover only the trained samples.
+            return name in ("train/loss", "train/pg_loss", "train/grad_norm") or "lr-pg" in name
         if "mtp" in name:  # It is logged as a mean over micro-batches.
             return trial["batching"] == "single"
         return "clipfrac" not in name or trial["dtype"] == "float32"  # It counts tokens on either side of a limit.

@@ -94,7 +94,7 @@ OPTIONS = {
         "no rng": "--no-save-rng",
         "no optimizer": "--no-save-optim",
     },
-    "samples": {"all trained": "", "some masked": ""},
+    "samples": {"all trained": "", "some masked": "", "some without advantage": "--skip-zero-advantages"},
     "cells": {"2": "", "3": ""},
     "death": {moment: "" for moment in ("forward", "before_reduce", "before_vote", "after_step")},
     "victim": {"0": "", "1": ""},
@@ -144,12 +144,16 @@ def _is_comparable(trial: Trial, framework: str) -> bool:
     needs_tokens = mtp or trial["estimator"] == "reinforce++"
     # Megatron cannot load these checkpoints of its precision-aware optimizer.
     unreadable = {"reshardable"} if _has_slimes_patch() else OPTIONS["save"].keys() - {"no optimizer"}
+    # These give a sample without an advantage a gradient or an effect. The MoE model updates its routers' biases.
+    needs_all_samples = moe or mtp or trial["estimator"] not in ("grpo", "gspo", "cispo")
+    needs_all_samples |= trial["loss"] in ("entropy", "kl loss", "kl reward")
     return not any(
         (
             by_micro_batch and trial["batching"] != "single",
             not moe and (trial["router loss"] != "none" or trial["layout"] == "ep"),
             trial["layout"].startswith(("dp", "ep")) and trial["batching"] == "pairs",  # Three pairs for two ranks.
             needs_tokens and trial["samples"] == "some masked",
+            needs_all_samples and trial["samples"] == "some without advantage",
             _PRECISION_AWARE in trial.options and trial["dtype"] == "float32",
             _PRECISION_AWARE in trial.options and trial["save"] in unreadable,
             trial["estimator"] == "ppo" and mtp,

@@ -42,6 +42,19 @@ def test_cells_train_as_the_framework_alone(make, case):
     assert differences(make(Trial(CASES[case]))) == []
 
 
+@pytest.mark.only("slime")
+@pytest.mark.parametrize(
+    "choices",
+    [
+        {"layout": "tp", "average": "by token", "loss": "tis", "batching": "dynamic", "death": "after_step"},
+        {"layout": "pp", "estimator": "gspo", "memory": "offloaded", "optimizer": "clipped", "cells": "3"},
+    ],
+    ids=lambda choices: choices["layout"],
+)
+def test_skipping_zero_advantages_changes_no_state(make, choices):
+    assert differences(make(Trial(choices | {"samples": "some without advantage"}))) == []
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_drawn_options_in_bfloat16(make, seed):
     trial = Trial(draw(seed, FRAMEWORK).choices | {"dtype": "bfloat16"})

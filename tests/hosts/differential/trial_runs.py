@@ -36,6 +36,8 @@ from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 State = dict[tuple[str, str], np.ndarray]
 
 _ANSWERS = 3
+#: Half of the first step and of the last one, and all of the third.
+_EQUAL_GROUPS = (0, 4, 5, 7)
 _TIMEOUT_S = 60.0
 _LOCAL_LAYERS = "--transformer-impl local --spec trainer_hooks.chaos.testbed.layers spec"
 _WITHOUT_FUSIONS = ("--no-rope-fusion", "--no-bias-swiglu-fusion", "--no-gradient-accumulation-fusion")
@@ -45,7 +47,7 @@ _COMMON = (
     f"--global-batch-size {BATCH} --adam-eps 1e-3 --data-pad-size-multiplier 1 --attention-softmax-in-fp32"
 )
 #: These change no result. With the last one, both frameworks alone fail an assertion in their second rollout.
-_ONLY_IN_CELLS = ("--async-save", "--colocate", "--overlap-grad-reduce")
+_ONLY_IN_CELLS = ("--async-save", "--colocate", "--skip-zero-advantages", "--overlap-grad-reduce")
 #: What every rank would import while it starts.
 _PRELOAD = ["trial_runs", "torch._dynamo", "transformers.models.qwen3", "transformers.models.auto.tokenization_auto"]
 
@@ -149,6 +151,8 @@ class Job:
             for row in range(STEPS[rollout] * BATCH):
                 sample = job._sample(rng, sum(STEPS[:rollout]) * BATCH + row)
                 masked = trial["samples"] == "some masked" and row % BATCH > 0 and rng.random() < 0.3
+                if trial["samples"] == "some without advantage" and sample["index"] // _ANSWERS in _EQUAL_GROUPS:
+                    sample["reward"] = 1.0
                 samples.append(sample | {"group_index": sample["index"] // _ANSWERS, "remove_sample": masked})
             torch.save({"rollout_id": rollout, "samples": samples}, directory / f"{rollout}.pt")
         return cls(trial, model_directory(root, trial["model"], 2 if trial["layout"] == "pp" else 1), directory)

@@ -25,6 +25,7 @@ from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport
 from trainer_hooks.log import read_events
+from trainer_hooks.zero_advantages import SKIP
 
 
 @dataclass
@@ -147,6 +148,7 @@ def cells_of(
     injected = [word for fault in faults for word in ("--inject-fault", fault)]
     given = ["--num-trainer-cells", str(cells), "--output-dir", str(output), *injected]
     given += ["--on-cell-failure", "wait"] if wait else []
+    given += [SKIP] if SKIP in more else []
     for name, value in vars(parser.parse_args(given)).items():
         setattr(args, name, value)
     args.data_parallel_size = args.world_size = cells * size
@@ -164,12 +166,13 @@ def cells_of(
                 group = getattr(module, kind)(host.args_of(role), 1, cells * size, places, **given)
                 if without:
                     group.actor_class = _without(without, group.actor_class)
-                group.args.start_rollout_id = group.create(manager)[0]
                 groups.append(group)
+                group.args.start_rollout_id = group.create(manager)[0]
             yield groups
         finally:
             for group in reversed(groups):
-                group._end()
+                if hasattr(group, "cells"):
+                    group._end()
 
 
 def whole_batch(host: Any, rollout: int) -> dict[str, Any]:

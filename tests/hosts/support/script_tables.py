@@ -63,7 +63,7 @@ class Example:
     """One script. `problems` lists unsupported features, and `failure` says why the script could not be checked.
 
     `inexact` lists the further problems with --true-on-policy. `cells` is the largest number of trainer cells, or the
-    problems with a single one.
+    problems with a single one. `unskippable` lists the further problems with --skip-zero-advantages.
     """
 
     script: str
@@ -73,6 +73,7 @@ class Example:
     memory: Memory | None = None
     inexact: Sequence[str] = ()
     cells: int | list[str] = 1
+    unskippable: Sequence[str] = ()
 
 
 def estimate_memory(args):
@@ -141,6 +142,7 @@ If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem
 "Most cells" is the largest `--num-trainer-cells` that the script's GPUs, parallel sizes and options allow.
 [Memory](../fault_tolerance.md#choosing-the-number-of-trainer-cells) can lower it. **{single}** scripts allow only one cell,
 and so [return to a checkpoint](../checkpoints.md#a-run-with-one-cell) when a trainer GPU fails.
+**{sum(_skip_column(one) == "yes" for one in accepted)}** accept [`--skip-zero-advantages`](../zero_advantages.md).
 
 """
     header = [
@@ -152,11 +154,13 @@ and so [return to a checkpoint](../checkpoints.md#a-run-with-one-cell) when a tr
         *(f"Fits {gpu}" for gpu in GPUS),
     ]
     rows = [
-        [one.script, one.model_type, _cells_column(one.cells), *_memory_columns(one.memory), _exact_column(one)]
+        [
+            *(one.script, one.model_type, _cells_column(one.cells), *_memory_columns(one.memory)),
+            *(_exact_column(one), _skip_column(one), checked(one.script, framework)),
+        ]
         for one in accepted
     ]
-    rows = [[*row, checked(row[0], framework)] for row in rows]
-    text += _table([*header, "`--true-on-policy`", "Checked"], rows)
+    text += _table([*header, "`--true-on-policy`", "`--skip-zero-advantages`", "Checked"], rows)
     on_largest = {one.script: one.memory.on(max(GPUS.values())) for one in accepted if one.memory}
     if slower := [(script, *memory.slowdowns) for script, memory in on_largest.items() if memory.slowdowns[0]]:
         text += f"""
@@ -209,6 +213,12 @@ def _exact_column(example):
         for p in example.inexact
     )
     return f"no: {'; '.join(names)}" if example.inexact else "yes"
+
+
+def _skip_column(example):
+    names = [problem.split()[0].rstrip(":") for problem in example.unskippable]
+    names += [] if isinstance(example.cells, int) else ["it has no cells"]
+    return f"no: {'; '.join(names)}" if names else "yes"
 
 
 def _quoted(remedy):

@@ -42,6 +42,7 @@ from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
 from trainer_hooks.frameworks.launcher.args import trainer_cell_problems  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
+from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems  # noqa: E402
 
 LIMIT_S = 60
 LAUNCHER = importlib.import_module(f"trainer_hooks.{FRAMEWORK}")
@@ -342,9 +343,9 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             ours = model_problems(f"{directory}/model", 1, 1, None) if model["model_type"] else []
             problems = [_short(line, directory) for line in ours]
             return Example(script, model["model_type"], problems, "" if problems else _describe(error))
-        return Example(
-            script, model["model_type"], [], "", estimate_memory(args), exact_problems(directory), most_cells(args)
-        )
+        unskippable = skip_problems(argparse.Namespace(**vars(args) | {"num_trainer_cells": 1}))
+        found = estimate_memory(args), exact_problems(directory), most_cells(args), unskippable
+        return Example(script, model["model_type"], [], "", *found)
 
 
 def _raise_error(_: argparse.ArgumentParser, message: str) -> None:

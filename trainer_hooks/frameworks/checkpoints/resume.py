@@ -106,7 +106,7 @@ class History:
                 self._uncommitted = Counter({event["rollout_id"]: len(event["samples"]) * len(event["roles"])})
             elif event.kind == "committed":
                 self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
-                self._uncommitted[event["rollout_id"]] -= len(event["samples"])
+                self._uncommitted[event["rollout_id"]] -= len(event["samples"]) + len(event.get("skipped", ()))
             elif event.kind == "checkpoint":
                 self.has_checkpoint = True
                 for step in filter(None, event["steps"].values()):  # A role may train fewer samples than were accepted.

@@ -13,6 +13,7 @@ import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import chain
 from math import isfinite
 from numbers import Real
 from pathlib import Path
@@ -41,11 +42,15 @@ from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.saves import Saver
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
+from trainer_hooks.frameworks.driver.skipping import SKIPPED, token_share, without, zero_advantage_rows
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
+from trainer_hooks.frameworks.launcher.args import raise_if
+from trainer_hooks.frameworks.launcher.zero_advantages import has_idle_reference
 from trainer_hooks.frameworks.settings import option, roles_in
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
+from trainer_hooks.zero_advantages import SKIP, SavingAdvice
 
 
 @renamed_method(old="start_host", new="start_actors")
@@ -81,6 +86,8 @@ class FrameworkCells:
         #: The last rollout that these cells have finished, and its last step.
         self.trained: int | None = None
         self._last_step: Position | None = None
+        self._skips = bool(option(args, "skip_zero_advantages"))
+        self._advice = SavingAdvice(lambda: not (self._skips or self._skip_problems()), has_idle_reference(args))
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
         """Start all cells, and return the first rollout ID of each rank."""
@@ -109,6 +116,8 @@ class FrameworkCells:
         if self.role == "actor" and args.control_port is not None:
             self.run.start_control_api(args)
         self._config = self._one("parallel_config")[0]
+        if self._skips:
+            raise_if(self._skip_problems(), SKIP)
         report_memory(self.role, self.cells.on_all(lambda actor: actor.memory_use.remote(), self.timeouts.progress_s))
         self._check_state()
         self._give_gpus_back()
@@ -124,6 +133,11 @@ class FrameworkCells:
         """If a dead cell is to be healed, end the run now unless that can succeed."""
         if self.args.num_trainer_cells > 1 and self.args.max_cell_restarts > 0:
             self._all("check_state")
+
+    def _skip_problems(self) -> list[str]:
+        """Ask the ranks, because a role's own options and the model's configuration can differ from the command line."""
+        with self.run.trainers:
+            return list(dict.fromkeys(chain(*self._one("skip_problems"))))
 
     def _stop_if_state_is_lost(self) -> None:
         """Start no more replacements once no cell is left to heal them. The launcher restarts the whole run."""
@@ -230,11 +244,17 @@ class FrameworkCells:
         batch = self.store(self.fetch(rollout_data_ref))
         self.run.faults.point("convert")
         steps = plan_steps(self.args, _counted(batch))
+        zeros = zero_advantage_rows(self.args, batch)
+        zero_share = token_share(batch, zeros)
         if (rollout_id, self.role) not in self.run.accepted:
-            self._accept(rollout_id, [row for rows in steps for row in rows], batch)
+            self._accept(rollout_id, [row for rows in steps for row in rows], batch, zero_share)
+        skipped = zeros if self._skips else frozenset()
+        batch = without(self.args, batch, steps, skipped)
         if self.args.offload_train:  # Offloaded ranks have left the cross-cell process group.
             self.cells.disconnect()
-        self.cells.pace.begin_batch(max(map(len, batch["tokens"])))
+        self.cells.pace.begin_batch(
+            max(len(tokens) * (row not in skipped) for row, tokens in enumerate(batch["tokens"]))
+        )
         self.cells.train(
             [Step(self.role, rollout_id, index) for index in range(len(steps))],
             (rollout_id, batch),
@@ -251,6 +271,7 @@ class FrameworkCells:
         self._give_gpus_back()
         if self.role == "actor":
             self.run.advisor.note_rollout(self.args, len(self.run.groups))
+            self._advice.note_rollout(self.run.tracker.step_times(), zero_share)
         return publish_values(self.cells.results, *filler_rows(batch))
 
     def fetch(self, rollout_data_ref: Any) -> Batch:
@@ -272,12 +293,13 @@ class FrameworkCells:
                 if not self.cells.coming(soon=True):
                     self.run.may_start[self.role].clear()
 
-    def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch) -> None:
+    def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch, zero_share: float) -> None:
         roles = list(roles_in(self.args, rollout_id))
         columns = {"reward": batch.get("raw_reward", ()), "response_length": batch["response_lengths"]}
         # Custom rewards need not be numbers.
         numbers = {name: [x for x in column if isinstance(x, Real) and isfinite(x)] for name, column in columns.items()}
         means = {name: fmean(column) for name, column in numbers.items() if column}
+        means["zero_advantage_share"] = zero_share
         self.run.log.append("accepted", rollout_id=rollout_id, samples=_ids(rollout_id, rows), roles=roles, **means)
         if dropped := sorted(set(range(len(batch["tokens"]))) - set(rows)):
             cause = "the framework drops rollouts that fill no step"
@@ -290,7 +312,10 @@ class FrameworkCells:
         batch = self.store(batch)
         options = copy.copy(self.args)
         options.balance_data = True
-        shards = split_train_data_by_dp(options, _counted(batch), dp_size=cells, weights=weights)
+        skipped = batch.get(SKIPPED)
+        skipped_rows = skipped.rows if skipped else ()
+        skip = frozenset(chain(*skipped_rows))
+        shards = split_train_data_by_dp(options, _counted(batch), dp_size=cells, weights=weights, skip=skip)
         filler = len(batch["tokens"])
         if STORED not in batch:
             batch, filler = with_filler(batch)
@@ -302,7 +327,9 @@ class FrameworkCells:
             cell_data = self.build_micro_batches(batch, padded_steps, shard["global_batch_sizes"], filler)
             samples = [_ids(rollout_id, rows) for rows in steps]
             tokens = sum(len(batch["tokens"][row]) for row in shard[PARTITION])
-            shares.append(Share(cell_data, samples, tokens, count_stop_points(self.args, cell_data.counts)))
+            stop_points = count_stop_points(self.args, cell_data.counts)
+            shares.append(Share(replace(cell_data, skipped=skipped), samples, tokens, stop_points))
+        shares[0] = replace(shares[0], skipped=[_ids(rollout_id, rows) for rows in skipped_rows])
         return _with_loss_weights(shares)
 
     def build_micro_batches(
@@ -409,9 +436,9 @@ def _remote_call(name: str, *arguments: object, **options: object) -> Callable[[
 
 
 def _with_loss_weights(shares: Sequence[Share]) -> list[Share]:
-    """Set each cell's `CellData.parts` from its micro-batches and the real ones of all cells in each step."""
+    """Set each cell's `CellData.parts` from its micro-batches and the real ones of all cells in each step, if any."""
     totals = [
-        sum(share.data.counts[step] - fmean(share.data.fillers[step]) for share in shares)
+        sum(share.data.counts[step] - fmean(share.data.fillers[step]) for share in shares) or 1.0
         for step in range(len(shares[0].data.counts))
     ]
     weighted = []

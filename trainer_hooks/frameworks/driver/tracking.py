@@ -15,11 +15,12 @@ from contextlib import suppress
 from typing import Any
 
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks.phases import PHASES
+from trainer_hooks.frameworks.phases import PHASES, TRAINER_TIMES
 from trainer_hooks.frameworks.server_status import ServerStatus
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
+from trainer_hooks.zero_advantages import SHARE, StepTimes
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +37,8 @@ class RunTracker:
         self._status = ServerStatus()
         self._lock = threading.Lock()
         self._row: dict[str, float] = {}
+        self._times: dict[str, float] = {}
+        self._generation_s = 0.0
         self._roles: set[str] = set()
         self._servers: dict[int, Hashable] = {}
         for event in log.recovered:
@@ -58,6 +61,8 @@ class RunTracker:
         self._roles.discard(group.role)
         with self._lock:
             health = {} if self._roles else self._health.metrics()
+        if health and SHARE in self._row:
+            health[SHARE] = self._row[SHARE]
         for cell in group.live:
             results, _ = group.by_cell(
                 [cell], lambda _, actor: actor.exchange_metrics.remote(rollout_id, health), group.timeouts.progress_s
@@ -65,6 +70,7 @@ class RunTracker:
             if means := next(filter(None, results.get(cell.index, ())), None):
                 for fields in means.pop(PHASES, ()):
                     self._log.append("phase", **fields)
+                self._times = {name: means.pop(name) for name in TRAINER_TIMES if name in means}
                 self._row.update(means)
             if results:
                 break
@@ -74,6 +80,11 @@ class RunTracker:
                     file.write(json.dumps({"rollout_id": rollout_id, **self._row, **health}) + "\n")
             except OSError as error:
                 logger.warning("Could not write the metrics of rollout %d to %s: %s", rollout_id, self._path, error)
+
+    def step_times(self) -> StepTimes:
+        """Return the times of the last reported rollout by the framework's own timers. What it has not logged is 0."""
+        step_s, reference_s, *others = (self._times.get(name, 0.0) for name in TRAINER_TIMES)
+        return StepTimes(step_s, self._generation_s, reference_s + sum(others), reference_s)
 
     def rollout_status(self) -> dict[str, Any]:
         """Return the servers' part of the control API's status. It is safe to call from any thread."""
@@ -90,7 +101,10 @@ class RunTracker:
             self._status.see(event)
         if event.kind == "accepted":
             self._roles = set(event["roles"])
-            self._row = {f"rollout/{key}": event[key] for key in ("reward", "response_length") if key in event.fields}
+            means = "reward", "response_length", "zero_advantage_share"
+            self._row = {f"rollout/{key}": event[key] for key in means if key in event.fields}
+        elif event.kind == "generation_ended" and not event["evaluation"]:
+            self._generation_s = event["seconds"]
 
 
 def finish_wandb_on_ranks(group: TrainGroup, timeout_s: float = _FINISH_S) -> None:

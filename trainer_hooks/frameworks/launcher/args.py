@@ -17,7 +17,7 @@ from megatron_rollout.flags import natural, option_group, positive
 from megatron_rollout.model.hf_config import Architecture, read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
-from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, out_of_range
+from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, add_skipping_argument, out_of_range
 from trainer_hooks.frameworks.auth import NO_TOKEN, token_of
 from trainer_hooks.frameworks.launcher.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, option, roles
@@ -36,6 +36,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     """Add the options of Megatron rollouts and trainer cells to the framework's parser."""
     add_engine_arguments(parser, entry_point="launcher")
     add_cell_arguments(parser)
+    add_skipping_argument(parser)
     for action in parser._actions:
         if getattr(action, "needs", "") == "--use-fault-tolerance":  # Here, trainer cells always replace what dies.
             action.needs = ""  # type: ignore[attr-defined]

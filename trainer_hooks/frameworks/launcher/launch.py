@@ -54,8 +54,10 @@ from trainer_hooks.frameworks.launcher.nccl import check_nccl
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.launcher.versions import check_version
+from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
 from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.zero_advantages import SKIP
 
 logger = logging.getLogger(__name__)
 
@@ -177,6 +179,8 @@ def install(framework: Framework) -> None:
             refuse_unknown(sys.argv[1:], args, seen, framework.name)
         if is_tested:
             record_settings(framework.name, args, seen, sys.argv[1:])
+        if args.skip_zero_advantages:
+            raise_if(skip_problems(args), SKIP)
         if args.max_rollouts_ahead:
             use_rollouts_ahead(framework.name, args, is_tested)
         if (has_engines := option(args, "starts_inference_engines")) is None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from trainer_hooks.frameworks.settings import option
+from trainer_hooks.zero_advantages import SKIP
 
 ROLLOUTS = "--rollout-backend megatron"
 CELLS = "--num-trainer-cells"
@@ -15,6 +16,9 @@ AHEAD = "--max-rollouts-ahead"
 TOKEN = "--rollout-http-token"
 #: The framework of the rules that hold in both.
 BOTH = ""
+#: The estimators that give every token its sample's reward, relative to its group, as the advantage.
+GROUP_ESTIMATORS = ("grpo", "gspo", "cispo")
+_HAS_GRADIENT = "it gives those samples a gradient"
 _NO_TOKEN = f"its requests would lack {TOKEN}; leave one of them out"
 
 
@@ -165,6 +169,33 @@ RULES: dict[tuple[str, str], list[Rule]] = {
         Rule("--partial-rollout", "running ahead replaces it; choose one"),
         Rule("--update-weights-interval", "each rollout must be followed by a weight update; use 1", (1,)),
         Rule("--recompute-logprobs-via-prefill", "it would hide the older weights' logprobs; leave it out"),
+    ],
+    (SKIP, BOTH): [
+        Rule("--advantage-estimator", "equal rewards have an advantage there; use grpo", GROUP_ESTIMATORS),
+        Rule("--loss-type", "only the policy loss is known to be 0 without an advantage", ("policy_loss",)),
+        *_all("--kl-coef --entropy-coef", f"{_HAS_GRADIENT}; set it to 0"),
+        *_all("--normalize-advantages --use-opd --enable-mtp-training", f"{_HAS_GRADIENT}; leave it out"),
+        Rule(
+            "--moe-router-enable-expert-bias",
+            "their tokens move the routers' biases; set --moe-router-bias-update-rate 0",
+            when=lambda args: option(args, "moe_router_bias_update_rate"),
+        ),
+        Rule(
+            "--moe-router-load-balancing-type",
+            "their tokens change the routing of the others; use none",
+            allowed=("none", "aux_loss", "seq_aux_loss"),
+        ),
+        Rule("--moe-expert-capacity-factor", "their tokens displace those of the others; leave it out"),
+        Rule(
+            "--fp8-recipe delayed",
+            "with FP8, their activations set the scales of later steps; use blockwise or tensorwise",
+            when=lambda args: option(args, "fp8"),
+        ),
+        Rule("--qk-clip", "their attention logits change the weights; leave it out"),
+        *_all("--ci-test --log-correct-samples", "it expects every sample in the trainer; leave it out"),
+    ],
+    (SKIP, "slime"): [
+        Rule("--use-score-centering", "it is not known to be 0 without an advantage; leave it out"),
     ],
     (TOKEN, BOTH): [
         *_all("--use-distributed-post --sglang-api-key --sglang-admin-api-key --use-miles-router", _NO_TOKEN),

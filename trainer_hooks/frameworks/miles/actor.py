@@ -12,15 +12,13 @@ from miles.backends.megatron_utils.ft.types import TrainStepOutcome
 from miles.utils.replay_base import all_replay_managers
 
 from megatron_rollout.patches import Original, patch, wrapper_of
+from trainer_hooks.frameworks.cell_data import Metric
 from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.miles.lora_rank import LoraRank
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
-
-#: A mean, or (sum, count).
-_Metric = float | tuple[float, float]
 
 
 def install(rank: FrameworkRank) -> None:
@@ -47,10 +45,11 @@ def install(rank: FrameworkRank) -> None:
         name: str,
         args: Namespace,
         rollout_id: int,
-        log: dict[str, _Metric],
+        log: dict[str, Metric],
         reduction_by_key: dict[str, str] | None = None,
     ) -> Any:
         """Average the rollout metrics across cells. Minima and maxima remain those of the first cell."""
+        log = rank.correct_log(log)
         extremes = reduction_by_key or {}
         names = [key for key in log if key not in extremes]
         pairs = torch.tensor([_pair(log[key], rank.num_cells) for key in names], dtype=torch.float64)
@@ -78,7 +77,7 @@ def install(rank: FrameworkRank) -> None:
     patch(distributed_utils, "GeneralPGUtil", whitening, reason="Whiten the advantages across cells.")
 
 
-def _pair(value: _Metric, cells: int) -> tuple[float, float]:
+def _pair(value: Metric, cells: int) -> tuple[float, float]:
     """Return one cell's (sum, count) of a metric, for an all-reduce over `cells` cells."""
     if not isinstance(value, tuple):
         return value / cells, 1 / cells

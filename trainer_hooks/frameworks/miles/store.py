@@ -30,7 +30,7 @@ def store(args: Namespace, batch: Batch) -> Batch:
         for shard in package_shards(args, padded, [[row] for row in range(len(padded["tokens"]))]):
             put(shard)
 
-    return store_batch(batch, package)
+    return store_batch(batch, package, args)
 
 
 def store_samples_separately(args: Namespace) -> None:

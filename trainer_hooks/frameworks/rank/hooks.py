@@ -69,6 +69,8 @@ def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
         if num_tokens is not None and mpu.is_pipeline_last_stage(ignore_virtual=True):
             # The frameworks count one token for each fully masked sample, which includes padding samples.
             num_tokens -= rank.fillers
+            if rank.skipped_samples and rank.leads and mpu.get_data_parallel_rank(with_context_parallel=False) == 0:
+                num_tokens += rank.skipped_samples.weights[rank.step[1]]
         rank.finalize(original, chunks, num_tokens, **options)
         if new_bias:
             finalizing._update_router_expert_bias(chunks, get_model_config(chunks[0]))
@@ -104,7 +106,12 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
         elif not divides_by_all_tokens():
             value = value * rank.part
         if rank.padding.is_running:  # The logged values begin with the number of samples or tokens.
-            return value * 0, normalizer, log | {"values": torch.zeros_like(log["values"])}
+            value, log = value * 0, log | {"values": torch.zeros_like(log["values"])}
+        if (
+            data := rank.data
+        ) and data.skipped:  # Each micro-batch counts a part of them, so that no rank divides by 0.
+            step = rank.step[1]
+            log["values"][0] += data.skipped.weights[step] / (data.counts[step] * len(data.boxes) * rank.num_cells)
         return value, normalizer, log
 
     for scaler in (MoEAuxLossAutoScaler, MTPLossAutoScaler):

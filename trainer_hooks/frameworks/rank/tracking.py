@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from statistics import fmean
 
+from trainer_hooks.frameworks.phases import TRAINER_TIMES
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import LogMetrics
 
@@ -26,8 +27,9 @@ class RankTracker:
         self._values: dict[str, list[float]] = defaultdict(list)
 
     def record(self, rollout_id: int, metrics: Mapping[str, float], step_key: str) -> None:
-        """Keep the finite numbers that the framework logs for an optimizer step."""
+        """Keep the finite numbers that the framework logs for an optimizer step, and its `TRAINER_TIMES`."""
         if step_key != "train/step":
+            self._values.update({name: [metrics[name]] for name in TRAINER_TIMES if name in metrics})
             return
         if rollout_id != self._rollout_id:
             self._rollout_id = rollout_id

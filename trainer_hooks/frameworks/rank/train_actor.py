@@ -19,6 +19,7 @@ import torch.distributed as dist
 from megatron.core import parallel_state as mpu
 from megatron.core.distributed.finalize_model_grads import reset_model_temporary_tensors
 from megatron.core.transformer.multi_token_prediction import MTPLossLoggingHelper
+from megatron.core.utils import get_model_config
 from ray import ObjectRef
 
 from megatron_rollout.compat._adapters import renamed_method
@@ -28,14 +29,16 @@ from megatron_rollout.fault_injection import fault_point
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.supervision.health import Phase
-from trainer_hooks.frameworks.cell_data import CellData, CellPlace
+from trainer_hooks.frameworks.cell_data import CellData, CellPlace, Metric, Skipped
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
+from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems
 from trainer_hooks.frameworks.phases import PHASES
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
+from trainer_hooks.zero_advantages import means_of_trained
 
 #: The sums in Megatron's tracker of MTP metrics, with the loss first. Newer releases also count accepted tokens.
 _MTP_SUMS = ["values"]
@@ -171,6 +174,14 @@ class FrameworkRank(StatefulRank):
         """Return the parallel sizes on which the framework's micro-batch schedule depends."""
         return self.train_parallel_config
 
+    def skip_problems(self) -> list[str]:
+        """Return why --skip-zero-advantages would change this model's training. A bridge configures its own losses."""
+        config = get_model_config(self.model[0])
+        found = skip_problems(Namespace(**vars(self.args) | vars(config)))
+        if self.args.calculate_per_token_loss and not config.calculate_per_token_loss:
+            found.append("--calculate-per-token-loss: this model averages each micro-batch by itself; leave it out")
+        return found
+
     def forget_attempt(self) -> None:
         """Clear what an incomplete attempt left in the model."""
         for chunk in self.model:
@@ -243,6 +254,18 @@ class FrameworkRank(StatefulRank):
         return 0 if self.data is None else self.data.fillers[self.step[1]][rank]
 
     @property
+    def skipped_samples(self) -> Skipped | None:
+        """What --skip-zero-advantages leaves out of the current rollout."""
+        return None if self.data is None else self.data.skipped
+
+    def correct_log(self, log: dict[str, Metric]) -> dict[str, Metric]:
+        """See `Skipped.correct`."""
+        if self.data is None or self.data.skipped is None:
+            return log
+        rank = mpu.get_data_parallel_rank(with_context_parallel=False)
+        return self.data.skipped.correct(log, len(self.rows) > sum(step[rank] for step in self.data.fillers))
+
+    @property
     def part(self) -> float:
         """The current step's entry of `CellData.parts`."""
         return 1.0 if self.data is None else self.data.parts[self.step[1]]
@@ -312,7 +335,7 @@ class FrameworkRank(StatefulRank):
         self.commit(self.step, summed)
 
     def take_step(
-        self, take: Callable[[], object], step: Position, iterators: Sequence[DataIterator], num_microbatches: int
+        self, take: Callable[[], Any], step: Position, iterators: Sequence[DataIterator], num_microbatches: int
     ) -> object:
         """Run the framework's `train_one_step`, or skip it if the step is already committed."""
         self.step = step
@@ -326,6 +349,9 @@ class FrameworkRank(StatefulRank):
             answer = take()
         finally:
             self.in_step = False
+        if skipped := self.skipped_samples:
+            means, *rest = answer
+            answer = means_of_trained(means, skipped.trained_shares[step[1]]), *rest
         if self.args.enable_mtp_training and mpu.is_pipeline_last_stage(ignore_virtual=True):
             sums = self._mtp_sums()
             self.add_metrics(sums)

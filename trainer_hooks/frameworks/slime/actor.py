@@ -50,6 +50,7 @@ def install(rank: FrameworkRank) -> None:
     def reduce_log_over_cells(original: Original, log: dict[str, Any], **options: object) -> Any:
         """Reduce the rollout metrics across cells. Each is a (sum, count) pair or a value to average."""
         cells = rank.num_cells
+        log = rank.correct_log(log)
         pairs = torch.tensor([v if isinstance(v, tuple) else (v / cells, 1 / cells) for v in log.values()])
         rank.add_metrics([pairs])
         return original(dict(zip(log, map(tuple, pairs.tolist()), strict=True)), **options)

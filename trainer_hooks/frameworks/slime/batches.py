@@ -50,7 +50,7 @@ class Splitter:
                     wrapper_of(splitting, "tensorize_rollout_data_for_training", until=patches)(_tensorize_arrays)
                 self.split(args, {"dp_size": len(rows)}, padded)
 
-        return store_batch(batch, package)
+        return store_batch(batch, package, args)
 
     def unsplit(self, args: Namespace, batch: Batch) -> list[Box]:
         """Return what the rollout manager hands to the driver in place of one shard per rank."""

@@ -20,6 +20,8 @@ from torch.nn.utils.rnn import pad_sequence
 from trainer_hooks.trainer.step.losses import approx_kl
 
 ADVANTAGE_ESTIMATORS = ("grpo", "reinforce_plus_plus", "reinforce_plus_plus_baseline", "ppo")
+#: The estimators that subtract the mean reward of a sample's group.
+GROUP_ESTIMATORS = ("grpo", "reinforce_plus_plus_baseline")
 
 # -- group-relative rewards --------------------------------------------------------------------------------------------
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import functools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
+
+import numpy as np
 
 from megatron_rollout.ray_utils import get, start_actors
 from megatron_rollout.sharding import BATCH_WIDE, split_train_data_by_dp
@@ -16,6 +19,10 @@ from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.supervision.writes import await_writes
 from trainer_hooks.cells.train_group import NoCellCanGoOn, Share, TrainGroup
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
+from trainer_hooks.zero_advantages import means_of_trained
+
+#: The column that says which samples no cell computes. The space keeps it apart from a sample's custom attributes.
+SKIPPED = "is skipped"
 
 
 @dataclass(frozen=True)
@@ -72,6 +79,28 @@ class TrainSpec:
     reference_checkpoint: str | None = None
 
 
+def split_batch(
+    args: argparse.Namespace, data: Mapping[str, Any], cells: int, weights: Sequence[float] | None = None
+) -> list[Share]:
+    """Split one step's batch. Batch-wide columns are dropped, because they grow with the run and no rank reads them."""
+    skipped = [row for row, is_skipped in enumerate(data.get(SKIPPED, ())) if is_skipped]
+    shares = []
+    for shard in split_train_data_by_dp(args, data, dp_size=cells, weights=weights, skip=set(skipped)):
+        own = {name: column for name, column in shard.items() if name not in BATCH_WIDE}
+        shares.append(Share(own, [shard.get("sample_indices", ())], sum(map(len, shard.get("tokens", ())))))
+    shares[0] = replace(shares[0], skipped=[[data["sample_indices"][row] for row in skipped]])
+    return shares
+
+
+def metrics_of_trained(data: Mapping[str, Any], metrics: Mapping[str, float]) -> dict[str, float]:
+    """Return the `metrics` of the step `data` as means over the samples that were not skipped."""
+    if not any(data.get(SKIPPED, ())):
+        return dict(metrics)
+    weights = [float(np.sum(row)) for row in data["weights"]]
+    trained = sum(weight for weight, is_skipped in zip(weights, data[SKIPPED], strict=True) if not is_skipped)
+    return means_of_trained(metrics, trained and trained / sum(weights))
+
+
 class ModelGroup(TrainGroup):
     """The `TrainerWorker` cells that train one model.
 
@@ -93,15 +122,7 @@ class ModelGroup(TrainGroup):
     ) -> None:
         self.spec = spec
         self._colocated = colocated
-
-        def split(data: Mapping[str, Any], cells: int, weights: Sequence[float] | None = None) -> list[Share]:
-            """Split a batch. Batch-wide columns are dropped, because they grow with the run and no rank reads them."""
-            shares = []
-            for shard in split_train_data_by_dp(args, data, dp_size=cells, weights=weights):
-                own = {name: column for name, column in shard.items() if name not in BATCH_WIDE}
-                shares.append(Share(own, [shard.get("sample_indices", ())], sum(map(len, shard.get("tokens", ())))))
-            return shares
-
+        split = functools.partial(split_batch, args)
         # A colocated `Generation` starts on the processes of all cells.
         super().__init__(spec.role, make_actors, split=split, start_complete=colocated is not None, **cells)
 
@@ -121,7 +142,7 @@ class ModelGroup(TrainGroup):
             for cell in self.live:
                 self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, str(error)))
             raise
-        return dict(answers[min(answers)][0])
+        return metrics_of_trained(data, answers[min(answers)][0])
 
     def logprobs(self, data: Mapping[str, Any], *, reference: bool = False) -> list[Any]:
         """Return the policy's or the reference's response logprobs, [R] per sample, in the order of `data`."""

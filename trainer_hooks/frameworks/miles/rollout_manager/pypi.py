@@ -33,6 +33,9 @@ from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
 from trainer_hooks.frameworks.stored_batch import STORED, Put, read_shards, redirected_puts, store_batch
 from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
 
+#: The `rollout/` metrics that miles-rl averages over the unmasked tokens of each sample.
+_MEANS_OF_TOKENS = ("log_probs", "ref_log_probs", "rollout_log_probs", "returns", "advantages", "entropy")
+
 
 def install(rank: FrameworkRank) -> None:
     """Patch Miles in the process of `rank`. Call this before the model is built."""
@@ -50,11 +53,27 @@ def install(rank: FrameworkRank) -> None:
         stages = mpu.get_virtual_pipeline_model_parallel_world_size() or 1
         return [DataIterator(rollout_data, None, mine) for _ in range(stages)], list(rank.data.counts)
 
+    @wrapper_of(actor, "get_rollout_data")
+    def rollout_data_of_cell(original: Original, *arguments: object, **options: object) -> Batch:
+        """Keep the padding sample out of the logged rewards."""
+        data: Batch = original(*arguments, **options)
+        if "raw_reward" in data:  # It covers the whole batch, whose last row is the padding sample.
+            data["raw_reward"] = data["raw_reward"][:-1]
+        return data
+
     @wrapper_of(log_utils, "gather_log_data")
     def gather_over_cells(
         original: Original, name: str, args: Namespace, rollout_id: int, log: dict[str, float]
     ) -> Any:
         """Average the rollout metrics across cells."""
+        if skipped := rank.skipped_samples:
+            # These are means over this rank's rows, of which some may be padding.
+            own_part = skipped.episodes / (
+                mpu.get_data_parallel_world_size(with_context_parallel=False) * rank.num_cells
+            )
+            pairs = {key: (log[key] * len(rank.rows), own_part) for key in _MEANS_OF_TOKENS if key in log}
+            corrected = skipped.correct({**log, **pairs})
+            log = {key: one[0] / one[1] if isinstance(one, tuple) else one for key, one in corrected.items()}
         values = torch.tensor([float(value) for value in log.values()], dtype=torch.float64)
         rank.add_metrics([values])
         means = (values / rank.num_cells).tolist()
@@ -116,7 +135,7 @@ class PypiCells(ManagedCells):
         return starts if self.role == "actor" else [self.next_rollout]  # A critic returns nothing.
 
     def store(self, batch: Batch) -> Batch:
-        return store_batch(batch, _package)
+        return store_batch(batch, _package, self.args)
 
     def build_micro_batches(
         self, batch: Batch, steps: Sequence[Sequence[int]], global_batch_sizes: Sequence[int], filler: int
@@ -172,7 +191,7 @@ def _with_whole_batches(manager: type) -> type:
     class Manager(manager):
         def _split_train_data_by_dp(self, data: Batch, dp_size: int) -> list[Any]:
             batch = {"rollout_ids": list(range(len(data["tokens"]))), **data}
-            return [rollout.Box(ray.put(store_batch(batch, _package)))]
+            return [rollout.Box(ray.put(store_batch(batch, _package, self.args)))]
 
     return Manager
 

@@ -1,0 +1,118 @@
+"""What --skip-zero-advantages accepts in slime and Miles, and when a run recommends it."""
+
+import logging
+from argparse import Namespace
+from types import SimpleNamespace
+
+import pytest
+
+from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
+from trainer_hooks.frameworks.driver.tracking import RunTracker
+from trainer_hooks.frameworks.launcher.zero_advantages import has_idle_reference, skip_problems
+from trainer_hooks.frameworks.rank.tracking import RankTracker
+from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.log import EventLog
+from trainer_hooks.zero_advantages import SHARE, SKIP, SavingAdvice, StepTimes
+
+PLAIN = dict(num_trainer_cells=1, advantage_estimator="grpo", loss_type="policy_loss", n_samples_per_prompt=2)
+PLAIN |= dict(use_kl_loss=True, kl_loss_coef=0.0, kl_coef=0.0)
+
+
+def options(**given):
+    return Namespace(**PLAIN | given)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {},
+        dict(custom_generate_function_path="agent.generate", custom_reward_post_process_path="agent.normalize"),
+        dict(custom_tis_function_path="slime.backends.megatron_utils.loss.icepop_function"),
+        dict(use_kl_loss=False, kl_loss_coef=0.1, opd_kl_coef=1.0, format_coef=0.2),
+        dict(moe_router_enable_expert_bias=True, moe_router_bias_update_rate=0.0, moe_aux_loss_coeff=0.0),
+        dict(moe_router_load_balancing_type="none", moe_aux_loss_coeff=0.001),  # A bridge leaves the model's own.
+        dict(fp8=None, fp8_recipe="delayed"),
+    ],
+)
+def test_what_has_no_effect_on_those_samples_is_accepted(given):
+    assert skip_problems(options(**given)) == []
+
+
+@pytest.mark.parametrize(
+    ("given", "named"),
+    [
+        (dict(num_trainer_cells=None), "it needs --num-trainer-cells"),
+        (dict(kl_loss_coef=0.001), "--kl-loss-coef 0.001"),
+        (dict(moe_z_loss_coeff=0.01), "--moe-z-loss-coeff 0.01"),
+        (dict(custom_tis_function_path="mine.vanilla_tis_function"), "--custom-tis-function-path mine."),
+        (dict(rollout_data_postprocess_path="mine.change"), "--rollout-data-postprocess-path mine.change"),
+        # No release has these three.
+        (dict(custom_gradient_hook_path="mine.hook"), "--custom-gradient-hook-path mine.hook"),
+        (dict(novelty_loss_coef=0.5), "--novelty-loss-coef 0.5"),
+        (dict(advantage_estimator="other"), "--advantage-estimator other"),
+    ],
+)
+def test_everything_else_is_named_in_one_line(given, named):
+    (problem,) = skip_problems(options(**given))
+    assert problem.startswith(named)
+
+
+def test_the_scripts_own_hook_is_judged_where_the_launcher_has_replaced_it():
+    args = options(custom_megatron_init_path="trainer_hooks.frameworks.rank.on_policy.install")
+    assert skip_problems(args) == []
+    Settings(args).given_megatron_init_path = "mine.init"
+    assert [problem.partition(":")[0] for problem in skip_problems(args)] == ["--custom-megatron-init-path mine.init"]
+
+
+def test_a_reference_is_idle_only_if_nothing_can_read_it():
+    assert has_idle_reference(options())
+    for given in (dict(use_kl_loss=False), dict(kl_loss_coef=0.1), dict(custom_advantage_function_path="mine.f")):
+        assert not has_idle_reference(options(**given))
+
+
+def test_only_numbers_of_a_group_estimator_are_taken_for_advantages():
+    batch = dict(rollout_ids=[0, 1, 2, 2, 3], rewards=[0.0, 1e-9, 0.0, 0.5, [0.0]], raw_reward=[{"a": 1}, 1, 1, 1, 1])
+    assert zero_advantage_rows(options(), batch) == {0}
+    assert zero_advantage_rows(options(), batch | {"raw_reward": []}) == {0}
+    assert zero_advantage_rows(options(advantage_estimator="ppo"), batch) == set()
+    assert zero_advantage_rows(options(loss_type="sft_loss"), batch) == set()
+
+
+def said(caplog, shares, times=(100, 60, 40, 10), can_skip=True, has_idle_reference=False):
+    advice = SavingAdvice(lambda: can_skip, has_idle_reference)
+    caplog.clear()
+    with caplog.at_level(logging.WARNING):
+        for share in shares:
+            advice.note_rollout(StepTimes(*times), share)
+    return caplog.messages
+
+
+def test_the_option_is_recommended_once_when_it_would_save_a_tenth(caplog):
+    (text,) = said(caplog, [0.0] * 10 + [0.5] * 10)
+    assert SKIP in text and "33 % of the tokens" in text and "13 % of a step" in text
+    assert said(caplog, [0.24] * 10) == said(caplog, [0.5] * 10, can_skip=False) == []
+    assert said(caplog, [1.0, 0.2, 0.2, 0.2]) == [], "the first rollout does not count"
+    assert said(caplog, [0.5] * 10, times=(100, 95, 80, 0)) == [], "an asynchronous script waits for its generation"
+    assert said(caplog, [0.5] * 10, times=(0, 0, 0, 0), has_idle_reference=True) == [], "nothing was timed"
+
+
+def test_the_cost_of_an_idle_reference_is_said_once(caplog):
+    (text,) = said(caplog, [0.0] * 10, has_idle_reference=True)
+    assert "10.0 s of a step of 100.0 s" in text and "--use-kl-loss" in text
+
+
+def test_the_frameworks_times_reach_the_driver_and_the_share_reaches_the_trackers(tmp_path):
+    sent = []
+    rank = RankTracker(lambda args, metrics, key: sent.append(metrics))
+    rank.record(0, {"train/loss": 1.0}, "train/step")
+    rank.record(0, {"perf/step_time": 9, "perf/ref_log_probs_time": 1, "perf/actor_train_time": 3}, "rollout/step")
+    actor = SimpleNamespace(exchange_metrics=SimpleNamespace(remote=lambda *given: rank.exchange(None, *given)))
+    cell = SimpleNamespace(index=0)
+    group = SimpleNamespace(role="actor", live=[cell], timeouts=SimpleNamespace(progress_s=1))
+    group.by_cell = lambda cells, call, limit: ({0: [call(cell, actor)]}, {})
+    with EventLog(tmp_path / "events.jsonl") as log:
+        tracker = RunTracker(log)
+        log.append("generation_ended", rollout_id=0, evaluation=False, seconds=4.0, at=0.0)
+        log.append("accepted", rollout_id=0, samples=[], roles=["actor"], zero_advantage_share=0.25)
+        tracker.report(group, 0)
+    assert tracker.step_times() == (9, 4, 4, 1) and [metrics[SHARE] for metrics in sent] == [0.25]

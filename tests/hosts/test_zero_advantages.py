@@ -1,0 +1,244 @@
+"""With --skip-zero-advantages, cells reach the weights of the framework alone, which trains every sample."""
+
+import ast
+import math
+import random
+import re
+import shutil
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from cells import cells_of, whole_batch
+from framework_runs import LIMIT_S, running
+from worlds import Harness, bare_manager, call, distance, manager_class
+
+from megatron_rollout.config import ConfigError
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.slime import weights
+from trainer_hooks.chaos.testbed.job import ANSWERS
+from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
+from trainer_hooks.log import read_events
+from trainer_hooks.zero_advantages import SHARE, SKIP
+
+slime = pytest.mark.only("slime")
+
+MIXED, WRONG, RIGHT = [0.0, 1.0, 1.0, 0.25], [0.0] * 4, [1.0] * 4
+#: Its last two samples have the mean reward.
+TWO_LEFT = [0.0, 1.0, 0.5, 0.5]
+#: The groups of each rollout, of which two make a step. One step and one whole rollout have no signal.
+REWARDS = [[RIGHT, MIXED, MIXED, WRONG], [WRONG, RIGHT, RIGHT, TWO_LEFT], [WRONG, WRONG, RIGHT, WRONG]]
+SKIPPED = 8 + 14 + 16
+PER_TOKEN = "--calculate-per-token-loss"
+
+
+def job_with(source, directory, rewards=REWARDS, change=lambda sample: None):
+    """Copy a job, and give its samples these rewards. A group without any is removed."""
+    shutil.copytree(source, directory)
+    for rollout, groups in enumerate(rewards):
+        saved = torch.load(directory / f"{rollout}.pt")
+        groups = [group or [None] * ANSWERS for group in groups]
+        for sample, reward in zip(saved["samples"], sum(groups, []), strict=True):
+            sample["reward"] = reward
+            change(sample)
+        saved["samples"] = [sample for sample in saved["samples"] if sample["reward"] is not None]
+        torch.save(saved, directory / f"{rollout}.pt")
+    return directory
+
+
+def alone(job, *more, size=1, rollouts=3):
+    """Return the weights of each rank before and after training, and all that the ranks have logged."""
+    with Harness(job, *more, "--actor-num-gpus-per-node", str(size)) as host:
+        world = host.start(size=size)
+        (start,) = call(world, "weights")
+        for rollout in range(rollouts):
+            call(world, "train", rollout, host.batch(rollout, dp_size=1))
+        return start, call(world, "weights")[0], sum(call(world, "metrics")[0], [])
+
+
+def in_cells(job, output, *more, rollouts=3, **options):
+    """Return the weights by cell and rank, all that the ranks have logged, and the audit."""
+    with cells_of(job, output, SKIP, *more, rollouts=rollouts, **options) as (group,):
+        for rollout in range(rollouts):
+            group.async_train(rollout, [SimpleNamespace(inner=whole_batch(group, rollout))])
+            group.cells.gather(wait=True)
+        found = group.cells.on_all(lambda actor: actor.weights.remote(), 60.0)
+        logged = group.cells.on_all(lambda actor: actor.metrics.remote(), 60.0)
+    return list(found.values()), sum(sum(logged.values(), []), []), audit(read_events(output / "events.jsonl"))
+
+
+def assert_same_weights(job, output, *more, model_size=1, skipped=SKIPPED, **options):
+    start, expected, _ = alone(job, *more, size=model_size)
+    found, _, report = in_cells(job, output, *more, **{"size": model_size} | options)
+    assert report.problems == [] and report.counts["samples skipped"] == skipped
+    assert report.counts.get("cell_dead", 0) == len(options.get("faults", ()))
+    assert len(found) == options.get("cells", 2) and distance(start[0], expected[0]) > 2e-3
+    errors = [distance(expected[rank % model_size], own) for cell in found for rank, own in enumerate(cell)]
+    assert max(errors) < 1e-5
+
+
+def mask_some(sample):
+    """Mask a part of each response, and all of one without an advantage."""
+    length = sample["response_length"]
+    sample["loss_mask"] = [int(at % 3 > 0 and sample["index"] != 1) for at in range(length)]
+
+
+@pytest.mark.parametrize(
+    ("more", "options"),
+    [
+        (f"{PER_TOKEN} --use-tis", dict(faults=["after_step:SIGKILL:trainer:0@1"])),
+        pytest.param("--use-kl-loss --kl-loss-coef 0 --ref-load {job}/hf", dict(cells=1), marks=slime),
+        pytest.param("--use-dynamic-batch-size --max-tokens-per-gpu 64", dict(size=2), marks=slime),
+        pytest.param(f"{PER_TOKEN} --advantage-estimator cispo", dict(size=2), marks=slime),
+        pytest.param(
+            f"{PER_TOKEN} --context-parallel-size 2 --cp-comm-type all_gather", dict(model_size=2), marks=slime
+        ),
+        pytest.param(f"{PER_TOKEN} --pipeline-model-parallel-size 2", dict(model_size=2, cells=1), marks=slime),
+    ],
+    ids=["killed", "one cell", "two ranks", "two ranks by token", "cp", "pp"],
+)
+def test_the_weights_are_those_of_the_framework_alone(dense, tmp_path, more, options):
+    job = job_with(dense, tmp_path / "job", change=mask_some)
+    assert_same_weights(job, tmp_path, *more.format(job=job).split(), **options)
+
+
+@slime
+@pytest.mark.parametrize("replay", ["--use-routing-replay", "--use-rollout-routing-replay"])
+def test_an_moe_model_replays_the_routing_of_the_trained_samples(experts, tmp_path, replay):
+    rng = np.random.default_rng(0)
+
+    def route(sample):
+        chosen = rng.random((len(sample["tokens"]) - 1, 2, 8)).argsort()[..., :2]
+        sample["rollout_routed_experts"] = torch.tensor(chosen, dtype=torch.int32)
+
+    job = job_with(experts, tmp_path / "job", change=route)
+    assert_same_weights(job, tmp_path, replay, faults=["before_vote:SIGKILL:trainer:1@1"])
+
+
+@slime
+def test_an_episode_in_several_rows_is_skipped_only_as_a_whole(dense, tmp_path):
+    """Rows 0 and 2 of each group are one episode, so every episode of `TWO_LEFT` has one row without an advantage."""
+
+    def join(sample):
+        sample["rollout_id"] = sample["index"] - sample["index"] % ANSWERS + sample["index"] % 2
+
+    job = job_with(dense, tmp_path / "job", change=join)
+    assert_same_weights(job, tmp_path, "--global-batch-size", "4", skipped=SKIPPED - 2)
+
+
+def merged(rows):
+    return {name: value for row in rows for name, value in row.items()}
+
+
+@pytest.mark.parametrize("average", ["", pytest.param(PER_TOKEN, marks=slime)])
+def test_no_logged_mean_is_scaled_by_the_skipped_share(dense, tmp_path, average):
+    """The framework alone is the reference twice: with all samples, and with only the trained ones.
+
+    The first step has only padding and leaves the weights as they are, and the second is compared.
+    """
+    more = f"--use-tis --log-multi-turn --rollout-max-response-len 30 --weight-decay 0 {average}".split()
+    job = job_with(dense, tmp_path / "all", [[RIGHT, WRONG, MIXED, RIGHT]], mask_some)
+    rest = job_with(dense, tmp_path / "rest", [[[], [], MIXED, []]], mask_some)
+    of_all = merged(alone(job, *more, rollouts=1)[2])
+    of_rest = merged(alone(rest, *more, "--global-batch-size", "4", "--rollout-batch-size", "1", rollouts=1)[2])
+    found = merged(in_cells(job, tmp_path, *more, rollouts=1, size=2 if average else 1)[1])
+
+    whole = [name for name in of_all if name.startswith("multi_turn/") or "lr-pg" in name]
+    whole += [f"rollout/{name}" for name in ("raw_reward", "rewards", "response_lengths", "total_lengths", "truncated")]
+    whole += ["train/loss", "train/pg_loss", "train/grad_norm"]
+    trained = ["train/entropy_loss", "train/tis", "train/train_rollout_logprob_abs_diff", "rollout/rollout_log_probs"]
+    expected = {name: of_all[name] for name in whole} | {name: of_rest[name] for name in trained}
+    assert len(whole) > 14 and found.keys() >= of_all.keys()
+    assert {name: found[name] for name in expected} == pytest.approx(expected, rel=1e-4, abs=1e-6)
+
+    def tokens(logged):
+        return logged["perf/actor_train_tok_per_s"] * logged["perf/actor_train_time"]
+
+    lengths = [len(sample["tokens"]) for sample in torch.load(job / "0.pt")["samples"]]
+    assert tokens(found) == pytest.approx(tokens(of_rest) + min(lengths)), "the stored batch ends with the padding"
+    assert found[SHARE] == pytest.approx(1 - tokens(of_rest) / tokens(of_all))
+
+
+@slime
+def test_a_rollout_without_signal_logs_no_mean_of_nothing(dense, tmp_path):
+    job = job_with(dense, tmp_path / "job", REWARDS[2:])
+    found = merged(in_cells(job, tmp_path, PER_TOKEN, "--use-rollout-entropy", cells=1, rollouts=1)[1])
+    assert (found["train/loss"], found["train/grad_norm"], found[SHARE], found["rollout/raw_reward"]) == (0, 0, 1, 0.25)
+    assert found.keys().isdisjoint({"train/entropy_loss", "train/ppo_kl", "rollout/log_probs", "rollout/entropy"})
+
+
+@slime
+def test_the_ranks_reject_what_the_command_line_did_not_show(experts, tmp_path):
+    """`cells_of` bypasses the launcher's check, as the options of a role or the configuration of a bridge do."""
+    auxiliary = ["--moe-router-load-balancing-type", "aux_loss", "--moe-aux-loss-coeff", "0.1"]
+    with pytest.raises(ConfigError, match=f"{SKIP} cannot run this: --moe-aux-loss-coeff 0.1"):
+        in_cells(experts, tmp_path, *auxiliary, cells=1)
+
+
+def normalized(args, rewards):
+    """Return the framework's own advantages for consecutive groups."""
+    size = args.n_samples_per_prompt
+    samples = [
+        SimpleNamespace(get_reward_value=lambda _, x=x: x, index=i, group_index=i // size, rollout_id=None)
+        for i, x in enumerate(rewards)
+    ]
+    try:
+        from miles.ray.rollout.train_data_conversion import _post_process_rewards
+    except ImportError:
+        return bare_manager(manager_class(), args)._post_process_rewards(samples)[1]
+    return _post_process_rewards(args, samples, None)[1]
+
+
+@pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles")
+@pytest.mark.parametrize("divides", [True, False])
+def test_equal_rewards_count_as_equal_whatever_rounding_leaves(divides):
+    rng, largest = random.Random(0), 0.0
+    for size in (2, 3, 4, 5, 6, 7, 8, 12, 16, 24, 32, 64, 100):
+        args = SimpleNamespace(advantage_estimator="grpo", rewards_normalization=True, grpo_std_normalization=divides)
+        args.loss_type = "policy_loss"
+        args.n_samples_per_prompt, args.rollout_batch_size = size, 200
+        levels = [round(rng.uniform(-1, 1) * 10 ** rng.randint(-1, 2), 3) or 0.1 for _ in range(100)]
+        # In the other groups, one reward is a thousandth larger.
+        rewards = [x * (1 + 1e-3 * (differs and at == 0)) for differs in (0, 1) for x in levels for at in range(size)]
+        advantages = normalized(args, rewards)
+        batch = {"rewards": advantages, "raw_reward": rewards, "rollout_ids": list(range(len(rewards)))}
+        assert zero_advantage_rows(args, batch) == set(range(100 * size)), f"in groups of {size}"
+        largest = max(largest, *map(abs, advantages[: 100 * size]))
+    assert largest > 0
+
+
+def run_script(job, output, *more):
+    """Run the framework's train.py on Ray. Return the final weights, and what it has printed about the first step."""
+    output.mkdir()
+    given = f"""--num-rollout 3 --disable-rollout-global-dataset --use-tis --log-multi-turn --rollout-max-response-len 30
+        --save {output}/saved --save-interval 3 --save-hf {output}/{{rollout_id}}""".split()
+    with running(job, output / "log", *given, *more) as run:
+        assert run.wait(LIMIT_S) == 0, (output / "log").read_text()[-4000:]
+    printed = re.findall(r"(?:rollout|multi_turn|step) 0: (\{.*\})", (output / "log").read_text())
+    return weights(output / "2"), merged(map(ast.literal_eval, printed))
+
+
+@pytest.mark.only("slime", "miles", "miles-0.1")
+@pytest.mark.timeout(2 * LIMIT_S)
+def test_the_frameworks_own_script_with_a_killed_cell(dense, tmp_path):
+    """Only the first group of the first rollout has a signal, and its logprobs differ from those of the others."""
+    rewards = [[MIXED, RIGHT, WRONG, RIGHT], *REWARDS[1:]]
+
+    def mark(sample):
+        sample["rollout_log_probs"] = [-3.5 if sample["group_index"] == 0 else -4.0] * sample["response_length"]
+
+    job = job_with(dense, tmp_path / "job", rewards, mark)
+    cells = (
+        f"{SKIP} --num-trainer-cells 2 --output-dir {tmp_path}/events --inject-fault before_vote:SIGKILL:trainer:1@1"
+    )
+    found, logged = run_script(job, tmp_path / "cells", *cells.split())
+    expected, of_all = run_script(job, tmp_path / "alone")
+    assert distance(expected, found) < 1e-5 < 2e-3 < distance(expected, weights(job / "hf"))
+    report = audit(read_events(tmp_path / "events/events.jsonl"))
+    assert report.problems == [] and (report.counts["cell_dead"], report.counts["samples skipped"]) == (1, SKIPPED + 4)
+    whole = [name for name in of_all if re.search("reward|length|/loss|grad_norm", name)]
+    assert len(whole) > 10
+    assert [logged[name] for name in whole] == pytest.approx([of_all[name] for name in whole], rel=1e-4, abs=1e-6)
+    assert logged["rollout/rollout_log_probs"] == pytest.approx(-3.5)
+    assert logged["train/tis"] == pytest.approx(math.exp(-0.15), abs=0.1), "the model's logprobs are about -3.65"

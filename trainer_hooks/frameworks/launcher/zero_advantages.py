@@ -1,0 +1,71 @@
+"""Decide whether samples whose advantage is zero have no effect on a run of slime or Miles.
+
+Estimators, losses and hooks are accepted only if they are known to be safe, so those that a later release adds are not.
+"""
+
+from __future__ import annotations
+
+import re
+from argparse import Namespace
+from collections.abc import Iterator
+
+from trainer_hooks.frameworks.launcher.rules import CELLS, SKIP, rule_problems
+from trainer_hooks.frameworks.settings import Settings, option
+
+_HOOK = re.compile(r"custom_\w+_path|rollout_data_postprocess_path")
+#: These do not run in the trainer's step. The rewards that they give are the advantages that we judge.
+_SAFE_HOOKS = frozenset(
+    f"custom_{name}_path"
+    for name in (
+        *("agent_function", "async_data_buffer", "config", "convert_samples_to_train_data", "generate_function"),
+        *("eval_rollout_log_function", "inference_engine_provider", "megatron_post_save_hook", "reward_post_process"),
+        *("rm", "rollout_log_function", "update_weight_post_write"),
+    )
+)
+#: The frameworks' own importance weights only multiply the policy loss of a token.
+_SAFE_FUNCTION = re.compile(r"(slime|miles)\.backends\.[\w.]+\.(vanilla_tis|icepop)_function")
+_LOSS_COEFFICIENT = re.compile(r"\w+_loss_coeff?")
+
+
+def skip_problems(args: Namespace) -> list[str]:
+    """Return one message for each option that would give those samples a gradient or an effect."""
+    if option(args, "num_trainer_cells") is None:
+        return [f"it needs {CELLS}; 1 is enough"]
+    named = rule_problems(args, SKIP) + rule_problems(args, SKIP, "slime")
+    return [*named, *_hook_problems(args), *_coefficient_problems(args)]
+
+
+def has_idle_reference(args: Namespace) -> bool:
+    """Return whether the run computes the reference model's logprobs only for a metric."""
+    is_plain = option(args, "loss_type") == "policy_loss" and not any(_hook_problems(args))
+    return bool(is_plain and option(args, "use_kl_loss") and not args.kl_loss_coef and not args.kl_coef)
+
+
+def _hook_problems(args: Namespace) -> Iterator[str]:
+    settings = Settings(args)
+    # Where the launcher has put a function of ours, the script's own one counts.
+    replaced = {
+        "custom_megatron_init_path": settings.given_megatron_init_path,
+        "custom_tis_function_path": settings.given_tis_function_path,
+    }
+    for name, path in vars(args).items():
+        if not _HOOK.fullmatch(name) or name in _SAFE_HOOKS:
+            continue
+        if name in replaced and str(path).startswith("trainer_hooks.frameworks."):
+            path = replaced[name]
+        if path and not _SAFE_FUNCTION.fullmatch(str(path)):
+            yield f"{_flag(name)} {path}: it may use those samples; leave out one of the two options"
+
+
+def _coefficient_problems(args: Namespace) -> Iterator[str]:
+    is_off = {
+        "kl_loss_coef": not option(args, "use_kl_loss"),
+        "moe_aux_loss_coeff": option(args, "moe_router_load_balancing_type") == "none",
+    }
+    for name, value in vars(args).items():
+        if _LOSS_COEFFICIENT.fullmatch(name) and value and not is_off.get(name):
+            yield f"{_flag(name)} {value}: that loss gives those samples a gradient; set it to 0"
+
+
+def _flag(name: str) -> str:
+    return "--" + name.replace("_", "-")
