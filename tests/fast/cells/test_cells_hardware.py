@@ -158,6 +158,23 @@ def test_a_spare_that_waits_for_a_suspect_cell_goes_back_when_another_has_no_gpu
     removed.assert_called_once_with(spares[0])
 
 
+@pytest.mark.parametrize("is_proved", [False, True])
+def test_only_a_proof_takes_a_node_at_once_that_may_replace_a_lost_one(four_nodes, relocation, monkeypatch, is_proved):
+    now = [1000.0]
+    monkeypatch.setattr(hardware, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    with monkeypatch.context() as before:
+        before.setattr(hardware, "live_nodes", lambda: {name: name for name in "abcd"})
+        table = SlotTable(four_nodes, 2, relocation.ledger.proved)
+    first, found = table.of_cell(0), []
+    if is_proved:
+        relocation.exclude(CELL, place_of(first), "", "")
+    for _ in range(3):
+        relocation.move(CELL, table, table.span(0), first)
+        found.append(nodes_of(table))
+        now[0] += 40
+    assert found == (["zz"] * 3 if is_proved else ["aa", "aa", "zz"])
+
+
 def test_a_cell_that_another_role_has_moved_does_not_move_again(four_nodes, relocation):
     table = SlotTable(four_nodes, 8)
     actor = SharedHardware(table, {0: table.of_cell(0)})

@@ -7,6 +7,7 @@ that a cell has left stay reserved, so that Ray cannot hand them out as spares.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections import defaultdict
@@ -22,6 +23,8 @@ logger = logging.getLogger(__name__)
 
 #: Minimum seconds between two routine queries of Ray's node table.
 _REFRESH_S = 2.0
+#: Seconds for which a node counts as new. Ray needs five health checks of up to 13 s to notice that another is lost.
+_NEW_S = 70.0
 #: The methods with which earlier releases excluded GPUs.
 _EXCLUDING = "exclude", "exclude_nodes", "readmit"
 
@@ -122,7 +125,9 @@ class SlotTable(Hardware):
         self._faulty = faulty if isinstance(faulty, set) else set(faulty)
         self._lock = threading.RLock()
         self._refreshed = time.monotonic()
-        self._slots = _locate(slots, live_nodes())
+        nodes = live_nodes()
+        self._joined_at = dict.fromkeys(nodes, -math.inf)
+        self._slots = _locate(slots, nodes)
         self.first_slots = list(self._slots)
         self.idle: list[list[Slot]] = []
         self._probes: dict[tuple[Any, int, str], Any] = {}
@@ -169,6 +174,11 @@ class SlotTable(Hardware):
         spare = ray.util.placement_group(list(specs.values()), strategy)
         return [Slot(spare, list(specs).index((slot.group.id, slot.bundle)), gpu=slot.gpu) for slot in like]
 
+    def has_new_node(self, slots: Sequence[Slot]) -> bool:
+        """Return whether Ray has placed one of these on a node that may replace another, whose loss is not known yet."""
+        now = time.monotonic()
+        return any(now < self._joined_at.get(slot.node, now) + _NEW_S for slot in _locate(slots, live_nodes()))
+
     def occupy(self, indices: Iterable[int], slots: Sequence[Slot]) -> None:
         """Give the ranks at `indices` these GPUs from now on. `refresh` finds their nodes."""
         with self._lock:
@@ -189,6 +199,7 @@ class SlotTable(Hardware):
                 return
             self._refreshed = time.monotonic()
             nodes = live_nodes()
+            self._joined_at = {node: self._joined_at.get(node, self._refreshed) for node in nodes}
             for address in {slot.address for slot in self._slots if slot.node and slot.node not in nodes}:
                 logger.warning("Node %s is lost. The run continues without it until Ray has another node.", address)
             vacant = defaultdict(list)

@@ -175,6 +175,8 @@ class Relocation:
                 request = request or _Request(table, table.reserve(like), time.monotonic(), like)
                 self._requests[owner] = request
             if is_placed(request.slots):
+                if self.ledger.proved.isdisjoint(place_of(like)) and table.has_new_node(request.slots):
+                    return None  # If a node turns out to be lost, `_free_unused_spares` gives these GPUs back.
                 self._requests = {other: one for other, one in self._requests.items() if one is not request}
                 return request.slots
             if time.monotonic() < request.time + PATIENCE_S:
