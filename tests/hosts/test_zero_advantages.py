@@ -1,11 +1,12 @@
 """With --skip-zero-advantages, cells reach the weights of the framework alone, which trains every sample."""
 
-import ast
 import math
+import os
 import random
 import re
 import shutil
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -209,14 +210,21 @@ def test_equal_rewards_count_as_equal_whatever_rounding_leaves(divides):
 
 
 def run_script(job, output, *more):
-    """Run the framework's train.py on Ray. Return the final weights, and what it has printed about the first step."""
+    """Run the framework's train.py on Ray. Return the final weights, and the first point of each curve in TensorBoard."""
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
     output.mkdir()
-    given = f"""--num-rollout 3 --disable-rollout-global-dataset --use-tis --log-multi-turn --rollout-max-response-len 30
+    given = f"""--num-rollout 3 --use-tensorboard --disable-rollout-global-dataset --use-tis
+        --log-multi-turn --rollout-max-response-len 30
         --save {output}/saved --save-interval 3 --save-hf {output}/{{rollout_id}}""".split()
-    with running(job, output / "log", *given, *more) as run:
+    with (
+        mock.patch.dict(os.environ, TENSORBOARD_DIR=f"{output}/board"),
+        running(job, output / "log", *given, *more) as run,
+    ):
         assert run.wait(LIMIT_S) == 0, (output / "log").read_text()[-4000:]
-    printed = re.findall(r"(?:rollout|multi_turn|step) 0: (\{.*\})", (output / "log").read_text())
-    return weights(output / "2"), merged(map(ast.literal_eval, printed))
+    board = EventAccumulator(f"{output}/board", purge_orphaned_data=False).Reload()
+    first = {name: point.value for name in board.Tags()["scalars"] for point in board.Scalars(name) if point.step == 0}
+    return weights(output / "2"), first
 
 
 @pytest.mark.only("slime", "miles", "miles-0.1")
@@ -239,6 +247,9 @@ def test_the_frameworks_own_script_with_a_killed_cell(dense, tmp_path):
     assert report.problems == [] and (report.counts["cell_dead"], report.counts["samples skipped"]) == (1, SKIPPED + 4)
     whole = [name for name in of_all if re.search("reward|length|/loss|grad_norm", name)]
     assert len(whole) > 10
-    assert [logged[name] for name in whole] == pytest.approx([of_all[name] for name in whole], rel=1e-4, abs=1e-6)
+    assert {name: logged[name] for name in whole} == pytest.approx(
+        {name: of_all[name] for name in whole}, rel=1e-4, abs=1e-6
+    )
+    assert 0.5 < logged[SHARE] < 1
     assert logged["rollout/rollout_log_probs"] == pytest.approx(-3.5)
     assert logged["train/tis"] == pytest.approx(math.exp(-0.15), abs=0.1), "the model's logprobs are about -3.65"

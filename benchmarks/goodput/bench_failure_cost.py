@@ -1,0 +1,86 @@
+"""Measure the seconds that slime's `train.py` loses to one failure, with trainer cells and without.
+
+    python -m benchmarks.goodput.bench_failure_cost --host-root ../slime --host-python host/bin/python --output FILE
+
+The two runs follow each other, with the job of bench_goodput.py and the same kills. The run without cells saves its weights
+after every rollout, and is started again as soon as it has ended. Each kill has three rollouts to itself. Its cost is their
+time, with any restart and repeated work, less three times the median of the same run's rollouts before the first kill.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import tempfile
+import time
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean, median
+from typing import Any
+
+from benchmarks.goodput.bench_goodput import FIRST_ROLLOUT, Run
+from benchmarks.result_file import commit, machine, write_json
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.slime import Slime
+from trainer_hooks.log import read_events
+
+#: Each kill's side, number and seconds into its rollout, which generates for 14 s and then trains for 6 s.
+KILLS = (("trainer", 1, 7.0), ("trainer", 0, 18.0), ("server", 1, 7.0))
+ROLLOUTS_PER_KILL = 3
+
+
+def start_of(run: Run, rollout: int) -> float:
+    """Wait until the run has begun a rollout for the first time, and return when that was."""
+    while not (times := [at for number, at in run.progress() if number == rollout]):
+        time.sleep(0.1)
+    return times[0]
+
+
+def measure(run: Run) -> dict[str, Any]:
+    """Return the seconds of the rollouts without a failure, and the cost of each kill."""
+    kills = []
+    with run.processes, run.router:
+        run.launch()
+        rollout = FIRST_ROLLOUT + ROLLOUTS_PER_KILL
+        starts = [start_of(run, number) for number in range(FIRST_ROLLOUT, rollout + 1)]
+        quiet = [round(end - start, 1) for start, end in pairwise(starts)]
+        for side, number, after_s in KILLS:
+            began = start_of(run, rollout)
+            time.sleep(max(0.0, began + after_s - time.time()))
+            if not run.kill(side, number):
+                raise RuntimeError(f"{side} {number} was not running in rollout {rollout}; see {run.directory}")
+            launches, rollout = run.launches, rollout + ROLLOUTS_PER_KILL
+            lost_s = start_of(run, rollout) - began - ROLLOUTS_PER_KILL * median(quiet)
+            kills.append(dict(side=side, after_s=after_s, lost_s=round(lost_s, 1), restarts=run.launches - launches))
+        log = run.directory / "events.jsonl"
+        if log.exists() and (problems := audit(read_events(log), unfinished=True).problems):
+            raise RuntimeError(f"the audit of {log} has failed: {problems[0]}")
+    return {"rollout_s": quiet, "kills": kills}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--host-root", help="checkout of slime (default: $SLIME_ROOT)")
+    parser.add_argument("--host-python", help="Python of slime's environment (default: $SLIME_PYTHON)")
+    parser.add_argument("--output", type=Path, help="JSON file for the results")
+    args = parser.parse_args()
+    slime, directory = Slime.find(args.host_root, args.host_python), Path(tempfile.mkdtemp(prefix="failure-cost-"))
+    print(f"The logs are in {directory}", flush=True)
+    runs: dict[str, Any] = {}
+    for name, mode in (("with_cells", "separate"), ("without_cells", "restart")):
+        runs[name] = measure(Run(mode, slime, directory))
+        print(name, json.dumps(runs[name]), flush=True)
+    lost_s = {
+        side: {
+            name: round(fmean(kill["lost_s"] for kill in run["kills"] if kill["side"] == side), 1)
+            for name, run in runs.items()
+        }
+        for side in ("trainer", "server")
+    }
+    print(json.dumps(lost_s))
+    if args.output:
+        write_json(args.output, {"lost_s": lost_s, "machine": machine(), "commit": commit(), "runs": runs})
+
+
+if __name__ == "__main__":
+    main()
