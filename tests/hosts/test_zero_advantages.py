@@ -250,6 +250,7 @@ def test_the_frameworks_own_script_with_a_killed_cell(dense, tmp_path):
     assert {name: logged[name] for name in whole} == pytest.approx(
         {name: of_all[name] for name in whole}, rel=1e-4, abs=1e-6
     )
-    assert 0.5 < logged[SHARE] < 1
+    work, all_work = (one["perf/actor_train_tflops"] * one["perf/actor_train_time"] for one in (logged, of_all))
+    assert 2 * work / all_work == pytest.approx(1 - logged[SHARE], rel=0.15), "two GPUs share the trained tokens"
     assert logged["rollout/rollout_log_probs"] == pytest.approx(-3.5)
     assert logged["train/tis"] == pytest.approx(math.exp(-0.15), abs=0.1), "the model's logprobs are about -3.65"

@@ -22,7 +22,7 @@ from trainer_hooks.compare.dumps import find_dumps, read_settings
 from trainer_hooks.compare.engines import Engine
 from trainer_hooks.compare.episode import Episode, Turn
 from trainer_hooks.compare.load import Load, OverSampling
-from trainer_hooks.compare.planning import comparison_of
+from trainer_hooks.compare.planning import _tell_duration, comparison_of
 from trainer_hooks.compare.report import report_of, summary
 from trainer_hooks.compare.rounds import Round
 from trainer_hooks.compare.servers import Process, _healthy_workers, free_ports
@@ -337,3 +337,9 @@ def test_a_real_router_that_routes_by_session_keeps_each_conversation_on_its_ser
         >= sum(turn.end - 1 for turn in turns[:-1]) / sum(turn.start for turn in turns)
         > 0.8
     )
+
+
+@pytest.mark.parametrize(("rollout_s", "is_short"), [(None, False), (900.0, False), (901.0, True)])
+def test_a_budget_without_room_for_two_rounds_gets_a_warning_with_one_that_has(capsys, rollout_s, is_short):
+    _tell_duration(argparse.Namespace(rounds=6, rollouts=2, seconds=3600.0), 2, rollout_s)
+    assert ("too short for whole rollouts; give --time-budget 21624" in capsys.readouterr().err) == is_short

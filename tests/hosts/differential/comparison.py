@@ -55,12 +55,20 @@ class Comparison:
     def logs(self, found: list[dict[str, float]], expected: list[dict[str, float]]) -> None:
         """Compare what was logged for each step and role."""
         trial = self.trial
-        by_step = {(row["rollout"], row["train/step"], *sorted(row)): row for row in found}
+
+        def key(row: dict[str, float]) -> tuple[object, ...]:
+            return (
+                row["rollout"],
+                row["train/step"],
+                *sorted(name for name in row if self._is_compared(name, row["rollout"])),
+            )
+
+        by_step = {key(row): row for row in found}
         for right in expected:
             step = right["train/step"]
             if step == 0 and trial["death"] == "after_step":  # The cell has died before this step was logged.
                 continue
-            row = by_step.get((right["rollout"], step, *sorted(right)), {})
+            row = by_step.get(key(right), {})
             for name in filter(lambda name: self._is_compared(name, right["rollout"]), right):
                 allowed = 0.0 if "lr-pg" in name else TOLERANCE[trial["dtype"]] * (abs(right[name]) + 0.1)
                 self.within(

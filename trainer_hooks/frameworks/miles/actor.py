@@ -73,6 +73,9 @@ def install(rank: FrameworkRank) -> None:
     hooks.log_once(rank, tracking)
     metrics = SimpleNamespace(all_reduce=sum_metrics, gather_object=groups.gather_object)
     patch(log_utils, "MultiPGUtil", metrics, reason="Sum the training metrics across cells.")
+    patch(
+        log_utils, "dist", hooks.OverCells(rank, metrics=True), reason="The TFLOPS per GPU count the GPUs of all cells."
+    )
     whitening = SimpleNamespace(create=lambda _: SimpleNamespace(all_reduce=sum_for_whitening))
     patch(distributed_utils, "GeneralPGUtil", whitening, reason="Whiten the advantages across cells.")
 
