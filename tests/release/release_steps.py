@@ -173,6 +173,8 @@ STEPS = (
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_zero_advantages --rounds 3'
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_driver --quick',
     ),
+    Step("benchmarks-failures", 40, _python(f"-m benchmarks.goodput.bench_failure_cost {_SLIME} {_TO_FILE}")),
+    Step("benchmarks-skipping", 20, _python(f"-m benchmarks.trainer.bench_skipping --jobs main {_TO_FILE}")),
     Step(
         "benchmarks-compare",
         40,

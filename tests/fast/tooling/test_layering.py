@@ -28,7 +28,8 @@ LAYERS = {
         "generation nemo_rl serve",
     ],
     "trainer_hooks": [
-        "formats log_schema log failures ledger run_health log_summary stored_samples sample_digest arguments ahead",
+        "formats log_schema log failures ledger run_health log_summary stored_samples sample_digest arguments ahead "
+        "zero_advantages",
         "cells faults response_end",
         "audit view control run_base",
         "trainer frameworks",

@@ -77,6 +77,10 @@ def running(
         run = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, text=True, env=environment)
     try:
         yield run
+    except Exception as error:  # Ray prints its workers' lines late, so the log's end often lacks the cause.
+        lines = log.read_text(errors="replace").splitlines()
+        error.add_note("The run's own last lines:\n" + "\n".join([line for line in lines if " pid=" not in line][-60:]))
+        raise
     finally:
         for process in {*this.children(recursive=True)} - others:
             with contextlib.suppress(psutil.NoSuchProcess):

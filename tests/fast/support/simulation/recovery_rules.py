@@ -170,6 +170,11 @@ class RecoveryRules:
     def _has_failed_twice(self):
         return any(stay.in_a_row > 1 for stays in self._stays.values() for stay in stays)
 
+    @property
+    def retry_ends_s(self):
+        """The time until a cell that is retried by the manual's rule has trained a rollout. `check_return` holds it to that."""
+        return 10 * self._try_s + self.world.start_s + 2 * self._period_s if self._try_s else 0.0
+
     def check_return(self):
         world = self.world
         if kernel.now() < self._fault_ends or world.group is None:

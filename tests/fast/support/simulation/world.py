@@ -382,8 +382,12 @@ class World:
         recovery_s = LASTING_RECOVERY_S if self._has_lasting_fault else RECOVERY_S
         if self.plan.stretch > 1:  # By default, the last cell may hang in a save for `outage_s`.
             recovery_s = self.plan.stretch * recovery_s + self.plan.outage_s
-        while not self.finished and self.kernel.error is None and limit_s < self.calm_at + recovery_s:
-            limit_s = self.calm_at + recovery_s
+        while not self.finished and self.kernel.error is None:
+            is_watched = self.plan.cause and not self._calm_rollouts
+            due_s = self.calm_at + max(recovery_s, self.recovery.retry_ends_s if is_watched else 0.0)
+            if limit_s >= due_s:
+                break
+            limit_s = due_s
             self.kernel.run(limit_s)
         self.rules.check_checkpoint()
         if (error := self.kernel.error) is not None:
