@@ -265,6 +265,9 @@ class Scenarios(GatedRun):
 
     def _lose_manager(self, how: signal.Signals) -> None:
         """Kill or stop the manager after a rollout without a checkpoint. The cells save it before the restart."""
+        if FRAMEWORK == "miles" and not has_rollout_manager():  # This version returns to its last checkpoint.
+            self._lose_everything(lambda: [self._manager], how)
+            return
         self._advance()
         due, processes = self.rollout, self._nodes.job_processes()
         send_signal(self._manager, how)
@@ -275,12 +278,12 @@ class Scenarios(GatedRun):
         expect("rolled back", [event["lost_rollouts"] for event in self._events("restored")], [[]])
         self._advance()
 
-    def _lose_everything(self, victims: Callable[[], list[int]]) -> None:
+    def _lose_everything(self, victims: Callable[[], list[int]], how: signal.Signals = signal.SIGKILL) -> None:
         """Kill processes one rollout after a checkpoint, so that this rollout has to be trained again."""
         self._advance(3)
         lost, processes, pids = self.rollout - 1, self._nodes.job_processes(), victims()
         for pid in pids:
-            send_signal(pid, signal.SIGKILL)
+            send_signal(pid, how)
         self._gate.unlink()
         self._expect_gone(processes)
         if self.driver.pid in pids:

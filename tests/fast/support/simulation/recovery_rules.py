@@ -172,7 +172,7 @@ class RecoveryRules:
 
     @property
     def retry_ends_s(self):
-        """The time until a cell that is retried by the manual's rule has trained a rollout. `check_return` holds it to that."""
+        """The time until a cell that is retried by the rule of `check_return` has trained a rollout."""
         return 10 * self._try_s + self.world.start_s + 2 * self._period_s if self._try_s else 0.0
 
     def check_return(self):
