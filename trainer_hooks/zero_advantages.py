@@ -20,6 +20,8 @@ _UNCHANGED = ("loss", "pg_loss", "grad_norm", "lr")
 _ROLLOUTS = 3
 #: The option is recommended if it would save more than this share of a step.
 _WORTHWHILE = 0.1
+#: In passes that would shrink by less than this, most of the time does not depend on the samples.
+_LEAST_SAVED_S = 1.0
 
 
 def means_of_trained(metrics: Mapping[str, float], trained_share: float) -> dict[str, float]:
@@ -74,7 +76,7 @@ class SavingAdvice:
 
     def _advise_skipping(self, step_s: float) -> None:
         saved_s = fmean(times.saved_s(share * times.passes_s) for times, share in self._rollouts)
-        if self._can_skip is None or saved_s <= _WORTHWHILE * step_s:
+        if self._can_skip is None or saved_s <= max(_WORTHWHILE * step_s, _LEAST_SAVED_S):
             return
         can_skip, self._can_skip = self._can_skip, None
         if can_skip():

@@ -91,6 +91,7 @@ def test_the_option_is_recommended_once_when_it_would_save_a_tenth(caplog):
     (text,) = said(caplog, [0.0] * 10 + [0.5] * 10)
     assert SKIP in text and "33 % of the tokens" in text and "13 % of a step" in text
     assert said(caplog, [0.24] * 10) == said(caplog, [0.5] * 10, can_skip=False) == []
+    assert said(caplog, [0.9] * 10, times=(1.0, 0.5, 0.4, 0)) == [], "fixed costs fill such short passes"
     assert said(caplog, [1.0, 0.2, 0.2, 0.2]) == [], "the first rollout does not count"
     assert said(caplog, [0.5] * 10, times=(100, 95, 80, 0)) == [], "an asynchronous script waits for its generation"
     assert said(caplog, [0.5] * 10, times=(0, 0, 0, 0), has_idle_reference=True) == [], "nothing was timed"
