@@ -177,6 +177,19 @@ def test_the_ranks_reject_what_the_command_line_did_not_show(experts, tmp_path):
         in_cells(experts, tmp_path, *auxiliary, cells=1)
 
 
+@slime
+def test_a_run_without_the_option_says_once_what_it_could_save(dense, tmp_path, caplog, monkeypatch):
+    """Without its thresholds, the advice does not depend on the machine's speed."""
+    for name in ("_WORTHWHILE", "_LEAST_SAVED_S"):
+        monkeypatch.setattr(f"trainer_hooks.zero_advantages.{name}", 0.0)
+    job = job_with(dense, tmp_path / "job")
+    with cells_of(job, tmp_path, "--use-kl-loss", "--ref-load", f"{job}/hf", cells=1, rollouts=5) as (group,):
+        for rollout in range(5):
+            group.async_train(rollout, [SimpleNamespace(inner=whole_batch(group, 0))])
+    assert [sum(words in text for text in caplog.messages) for words in (SKIP, "reference model's pass")] == [1, 1]
+    assert "samples skipped" not in audit(read_events(tmp_path / "events.jsonl")).counts
+
+
 def normalized(args, rewards):
     """Return the framework's own advantages for consecutive groups."""
     size = args.n_samples_per_prompt
