@@ -134,8 +134,11 @@ def _offloaded_state(rank: int, world: int, steps: int) -> tuple[list[float], li
     """Return the parameter and first moment after loading [1.5, 1.5] and, if `steps`, [0.25, 0.25]."""
     from megatron.core.optimizer.cpu_offloading import HybridDeviceOptimizer
     from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
+    from megatron_ranks import use_layout
 
     from trainer_hooks.cells.ranks.state import load_optimizer_state, optimizer_state
+
+    use_layout()  # The optimizer asks for CUDA's streams, which a new rank has not replaced yet.
 
     def build(value: float) -> tuple[Any, Any]:
         parameter = torch.nn.Parameter(torch.full((2,), value, dtype=torch.bfloat16))
