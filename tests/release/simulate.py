@@ -38,6 +38,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from benchmarks.result_file import update_json
+
 sys.path.insert(0, str(Path(__file__).parents[2] / "tests/fast/support"))
 
 #: The results are written after this many schedules.
@@ -106,10 +108,7 @@ def report(summary: dict[str, Any]) -> bool:
 
 def update(path: Path | None, results: dict[str, Any]) -> None:
     if path is not None:
-        earlier = json.loads(path.read_text()) if path.exists() else {}
-        unfinished = path.with_suffix(".tmp")  # An interruption must not cost the earlier pieces.
-        unfinished.write_text(json.dumps(earlier | results, indent=1) + "\n")
-        unfinished.replace(path)
+        update_json(path, results)
 
 
 def schedules(args: argparse.Namespace) -> bool:

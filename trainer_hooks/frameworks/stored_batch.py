@@ -151,6 +151,13 @@ def with_filler(batch: Batch) -> tuple[Batch, int]:
     return {**batch, **padded}, filler
 
 
+def without_filler_reward(data: Batch) -> Batch:
+    """Remove the padding sample from a rank's `raw_reward`, which covers the whole batch and is only logged."""
+    if "raw_reward" in data:
+        data["raw_reward"] = data["raw_reward"][:-1]
+    return data
+
+
 def filler_rows(batch: Batch) -> tuple[int, int]:
     """Return the row of the padding sample and the row that it copies."""
     lengths = [len(tokens) for tokens in batch["tokens"]]

@@ -249,7 +249,7 @@ class FrameworkCells:
         if (rollout_id, self.role) not in self.run.accepted:
             self._accept(rollout_id, [row for rows in steps for row in rows], batch, zero_share)
         skipped = zeros if self._skips else frozenset()
-        batch = without(self.args, batch, steps, skipped)
+        batch = without(self.args, batch, steps, skipped, self.timeouts.progress_s)
         if self.args.offload_train:  # Offloaded ranks have left the cross-cell process group.
             self.cells.disconnect()
         self.cells.pace.begin_batch(
@@ -276,7 +276,7 @@ class FrameworkCells:
 
     def fetch(self, rollout_data_ref: Any) -> Batch:
         """Fetch the batch from the rollout manager, which has normally stored its samples already."""
-        batch: Batch = ray.get(rollout_data_ref[0].inner)
+        batch: Batch = ray.get(rollout_data_ref[0].inner, timeout=self.timeouts.progress_s)
         return batch
 
     def store(self, batch: Batch) -> Batch:

@@ -61,7 +61,7 @@ def token_share(batch: Batch, rows: Set[int]) -> float:
     return sum(len(batch["tokens"][row]) for row in rows) / max(1, sum(map(len, batch["tokens"])))
 
 
-def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows: Set[int]) -> Batch:
+def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows: Set[int], timeout_s: float) -> Batch:
     """Return the stored `batch`, whose optimizer steps are `steps`, with `rows` marked as skipped."""
     planned = [row for step in steps for row in step]
     if rows.isdisjoint(planned):
@@ -85,7 +85,7 @@ def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows:
     )
     # The frameworks derive their TFLOPS and tokens per second from these lengths.
     stored = batch[STORED]
-    wide = ray.get(stored.batch_wide)
+    wide = ray.get(stored.batch_wide, timeout=timeout_s)
     lengths = [0 if row in rows else length for row, length in enumerate(wide["total_lengths"])]
     return batch | {SKIPPED: found, STORED: replace(stored, batch_wide=ray.put(wide | {"total_lengths": lengths}))}
 

@@ -18,6 +18,7 @@ from trainer_hooks.frameworks.miles.lora_rank import LoraRank
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
+from trainer_hooks.frameworks.stored_batch import without_filler_reward
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 
 
@@ -35,9 +36,7 @@ def install(rank: FrameworkRank) -> None:
     def rollout_data_of_cell(original: Original, *arguments: object, **options: object) -> tuple[Batch, object]:
         """Keep the padding sample out of the logged rewards."""
         data, held = original(*arguments, **options)
-        if "raw_reward" in data:  # It covers the whole batch, whose last row is the padding sample.
-            data["raw_reward"] = data["raw_reward"][:-1]
-        return data, held
+        return without_filler_reward(data), held
 
     @wrapper_of(log_utils, "gather_log_data")
     def gather_over_cells(

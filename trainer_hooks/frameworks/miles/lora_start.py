@@ -6,13 +6,12 @@ that the model was built with. The first step then undoes the load, or gives NaN
 
 from __future__ import annotations
 
-import importlib
 from argparse import Namespace
 from collections.abc import Sequence
 from typing import Any
 
 from megatron_rollout.patches import Original, wrapper_of
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings, load_function, option
 
 
 def use_loaded_adapter(args: Namespace) -> None:
@@ -32,7 +31,7 @@ def install(args: Namespace) -> None:
     from miles.backends.megatron_utils import checkpoint
 
     if path := Settings(args).given_megatron_init_path:
-        importlib.import_module("miles.utils.misc").load_function(path)(args)
+        load_function(path)(args)
 
     @wrapper_of(checkpoint, "load_lora_adapter", params=("model", "adapter_path", "optimizer"))
     def load_weights_only(

@@ -107,9 +107,8 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
             value = value * rank.part
         if rank.padding.is_running:  # The logged values begin with the number of samples or tokens.
             value, log = value * 0, log | {"values": torch.zeros_like(log["values"])}
-        if (
-            data := rank.data
-        ) and data.skipped:  # Each micro-batch counts a part of them, so that no rank divides by 0.
+        data = rank.data
+        if data and data.skipped:  # Each micro-batch counts a part of them, so that no rank divides by 0.
             step = rank.step[1]
             log["values"][0] += data.skipped.weights[step] / (data.counts[step] * len(data.boxes) * rank.num_cells)
         return value, normalizer, log

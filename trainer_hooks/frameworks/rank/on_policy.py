@@ -27,7 +27,7 @@ from megatron_rollout.packing import pad_length, zigzag_indices
 from megatron_rollout.patches import Original, require, wrapper_of
 from megatron_rollout.types import GREEDY_BELOW
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.settings import Settings, load_function
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ def install(args: Namespace) -> None:
     """Patch the framework in this process, after running the script's own `--custom-megatron-init-path`."""
     settings = Settings(args)
     if path := settings.given_megatron_init_path:
-        importlib.import_module(f"{settings.framework}.utils.misc").load_function(path)(args)
+        load_function(path)(args)
     _patch_setup(settings.framework)
 
 

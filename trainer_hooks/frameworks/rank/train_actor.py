@@ -37,6 +37,7 @@ from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
+from trainer_hooks.frameworks.stored_batch import without_filler_reward
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 from trainer_hooks.zero_advantages import means_of_trained
 
@@ -166,9 +167,7 @@ class FrameworkRank(StatefulRank):
     def _get_rollout_data(self, *arguments: object) -> Batch:
         data = super()._get_rollout_data(*arguments)  # type: ignore[misc]
         self.rows = data["partition"]
-        if "raw_reward" in data:  # --log-passrate groups the whole batch's rewards, so drop the padding sample.
-            data["raw_reward"] = data["raw_reward"][:-1]
-        return data
+        return without_filler_reward(data)
 
     def parallel_config(self) -> dict[str, int]:
         """Return the parallel sizes on which the framework's micro-batch schedule depends."""

@@ -30,7 +30,14 @@ from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.engine_guard import EngineHandles
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
-from trainer_hooks.frameworks.stored_batch import STORED, Put, read_shards, redirected_puts, store_batch
+from trainer_hooks.frameworks.stored_batch import (
+    STORED,
+    Put,
+    read_shards,
+    redirected_puts,
+    store_batch,
+    without_filler_reward,
+)
 from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
 
 #: The `rollout/` metrics that miles-rl averages over the unmasked tokens of each sample.
@@ -56,10 +63,7 @@ def install(rank: FrameworkRank) -> None:
     @wrapper_of(actor, "get_rollout_data")
     def rollout_data_of_cell(original: Original, *arguments: object, **options: object) -> Batch:
         """Keep the padding sample out of the logged rewards."""
-        data: Batch = original(*arguments, **options)
-        if "raw_reward" in data:  # It covers the whole batch, whose last row is the padding sample.
-            data["raw_reward"] = data["raw_reward"][:-1]
-        return data
+        return without_filler_reward(original(*arguments, **options))
 
     @wrapper_of(log_utils, "gather_log_data")
     def gather_over_cells(
