@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
+import pkgutil
 from typing import Any
 
 from trainer_hooks.compat._adapters import plain_settings
 
 #: The attribute of `args` that holds `Settings`.
 SETTINGS = "megatron_rollout_settings"
+_NOT_FOUND = (ImportError, AttributeError, ValueError)
 
 
 def option(args: object, name: str) -> Any:
@@ -17,9 +20,17 @@ def option(args: object, name: str) -> Any:
 
 
 def load_function(path: str) -> Any:
-    """Import the function or class that an option names. As in the frameworks, its folders may have hyphens."""
+    """Import the function or class that an option names. As in the frameworks, its folders may have hyphens.
+
+    `module:name` and `module.Class.method` also work.
+    """
     module, _, name = path.rpartition(".")
-    return getattr(importlib.import_module(module), name)
+    try:
+        return getattr(importlib.import_module(module), name)
+    except _NOT_FOUND:
+        with contextlib.suppress(*_NOT_FOUND):
+            return pkgutil.resolve_name(path)
+        raise  # `resolve_name` would hide an error inside the module.
 
 
 def roles(args: object) -> tuple[str, ...]:
