@@ -1,6 +1,6 @@
 """Run the checks that CI leaves out and that need no GPU, and record each verdict with its commit and time.
 
-    .ci/release CHECKOUTS                          the release tier, which takes up to three hours and precedes a tag
+    .ci/release CHECKOUTS                          the release tier, which takes about three hours and precedes a tag
     .ci/release CHECKOUTS --rotate --minutes 60    the other steps, the oldest verdict first
     .ci/release CHECKOUTS --only PATTERN ...       steps of either tier, such as those that cover a fix
     .ci/release --status

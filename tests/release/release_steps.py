@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 
 class Tier(Enum):
-    #: It runs before a tag, and takes at most three hours on two quiet cores.
+    #: It runs before a tag, and takes at most three hours on two quiet cores when two processes share its steps.
     RELEASE = "release"
     #: It runs when there is time, the oldest verdict first.
     ROTATION = "rotation"
