@@ -43,6 +43,8 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
         # Megatron requires all GPUs to divide the batch of its own evaluation, which no framework runs. Cells need not.
         if action.dest == "eval_global_batch_size" and any(text.startswith(_MAY_ASK_FOR_CELLS) for text in sys.argv):
             action.default = 0
+    low_memory = "Compute the trainer's logprobs and entropy from the bfloat16 logits, so that longer samples fit"
+    option_group(parser, "Trainer memory")("--low-memory-logprobs", None, low_memory)
     add = option_group(parser, "Trials")
     add("--scratch-dir", str, "New directory that takes all outputs, so that a trial cannot change the real run")
     add = option_group(parser, "Megatron rollouts")
