@@ -48,9 +48,10 @@ KINDS: dict[str, Kind] = {
     ),
     "generation_ended": Kind(
         "The rollout function has returned after `seconds`. at: when, by its node's clock, because the event may be "
-        "logged later. tokens: those that were generated for the samples that it returned.",
+        "logged later. tokens: those that were generated for the samples that it returned. in_background: the function "
+        "may also generate between its calls, so `seconds` is only the wait for its samples.",
         {"rollout_id": int, "evaluation": bool, "seconds": float, "at": float},
-        {"tokens": int},
+        {"tokens": int, "in_background": bool},
     ),
     "phase": Kind(
         "A part of a step in slime or Miles has ended after `seconds`. at: as in `generation_ended`. `generate` also "
