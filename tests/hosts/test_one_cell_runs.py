@@ -41,7 +41,7 @@ def check_end(run, calm):
         assert expected and [name for name in expected if not torch.equal(expected[name], found[name])] == []
         assert any(not torch.equal(expected[name], one) for name, one in run.tensors(role, 10).items())
         kept = sorted(int(path.name[5:]) for path in (run.directory / role).glob("iter_*"))
-        assert kept == ([0, 5, 10, 12] if "critic" in run.roles else list(range(ROLLOUTS)))
+        assert kept == ([0, 4, 5, 9, 10, 12] if "critic" in run.roles else list(range(ROLLOUTS)))
 
 
 def undisturbed(job, directory, nodes, roles):

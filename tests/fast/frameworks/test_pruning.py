@@ -18,7 +18,8 @@ def kept(directory):
 
 
 def test_the_frameworks_rollouts_are_retained_at_any_save_interval():
-    assert [rollout for rollout in range(11) if is_retained(rollout, 5, 1)] == [0, 5, 10]
+    assert [rollout for rollout in range(11) if is_retained(rollout, 5, 1)] == [0, 4, 5, 9, 10]
+    assert [rollout for rollout in range(19, 220, 20) if is_retained(rollout, 20, 20)] == []
     assert [rollout for rollout in range(19, 220, 20) if is_retained(rollout, 100, 20)] == [99, 199]
 
 
@@ -27,7 +28,7 @@ def test_a_restart_leaves_no_checkpoint_behind(tmp_path, killed):
     run = Experiment(tmp_path, "a", save_retain_interval=4)
     run.launch(4, killed)
     run.launch(7 - run.launch(0))
-    assert kept(run.save) == [0, 4, 6] and run.is_right
+    assert kept(run.save) == [0, 3, 4, 6] and run.is_right
 
 
 def test_what_was_saved_to_be_kept_stays(tmp_path):
@@ -41,7 +42,7 @@ def test_what_was_saved_to_be_kept_stays(tmp_path):
     path_of(run.save, 5).symlink_to(tmp_path / "elsewhere")
     run.more["save_retain_interval"] = 100
     run.launch(3)
-    assert kept(run.save) == [0, 1, 2, 4, 5, 8] and (tmp_path / "elsewhere/metadata.json").exists()
+    assert kept(run.save) == [0, 1, 2, 3, 4, 5, 8] and (tmp_path / "elsewhere/metadata.json").exists()
 
 
 def test_a_checkpoint_that_another_run_has_overwritten_stays(tmp_path):

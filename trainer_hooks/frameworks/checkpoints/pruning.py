@@ -25,10 +25,10 @@ _DELETE_S = 600.0
 def is_retained(rollout: int, retain_interval: int, save_interval: int) -> bool:
     """Return whether a checkpoint is kept for good.
 
-    Megatron keeps the multiples of `retain_interval`. The frameworks count from 0 and save after rollouts 19, 39 and so
-    on, which are none, so with an interval above 1 the rollouts before the multiples are kept too.
+    Megatron keeps the multiples of `retain_interval`. If that exceeds `save_interval`, the rollouts before them stay too,
+    because the frameworks evaluate after those.
     """
-    return rollout % retain_interval == 0 or (save_interval > 1 and (rollout + 1) % retain_interval == 0)
+    return rollout % retain_interval == 0 or (retain_interval > save_interval and (rollout + 1) % retain_interval == 0)
 
 
 class Pruner:
