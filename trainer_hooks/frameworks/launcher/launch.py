@@ -286,6 +286,10 @@ def submit_by_shell(command_utils: ModuleType, name: str, framework: str, option
             if not python:
                 raise ConfigError([f"this {framework} does not submit `python3 SCRIPT`; see docs/compatibility.md"])
             command = f"{job}{python}-m trainer_hooks.{framework} {script} {options}"
+            try:
+                return original(command, *given, **named)
+            except subprocess.CalledProcessError as failed:  # A traceback would bury the job's own error.
+                raise SystemExit(failed.returncode if failed.returncode > 0 else 128 - failed.returncode) from None
         return original(command, *given, **named)
 
 
