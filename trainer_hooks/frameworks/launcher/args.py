@@ -13,7 +13,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.config import ConfigError
-from megatron_rollout.flags import natural, option_group, positive
+from megatron_rollout.flags import count, natural, option_group, positive
 from megatron_rollout.model.hf_config import Architecture, read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
@@ -60,6 +60,8 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     add = option_group(parser, "Independent trainer cells")
     log = "Directory of the event log. An existing run there is resumed (default: runs/FRAMEWORK-DATE)"
     add("--output-dir", str, log)
+    between = "Also save every N rollouts. Such a checkpoint is not exported, and the next complete one replaces it"
+    add("--recovery-save-interval", count, between)
     add = option_group(parser, "Advanced: trainer cells")
     restarts = "Automatic restarts from the same checkpoint after losing all trainer cells or the rollout manager"
     add("--max-run-restarts", natural, restarts, 3)
