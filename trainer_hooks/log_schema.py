@@ -49,9 +49,10 @@ KINDS: dict[str, Kind] = {
     "generation_ended": Kind(
         "The rollout function has returned after `seconds`. at: when, by its node's clock, because the event may be "
         "logged later. tokens: those that were generated for the samples that it returned. in_background: the function "
-        "may also generate between its calls, so `seconds` is only the wait for its samples.",
+        "may also generate between its calls, so `seconds` is only the wait for its samples. tokens_per_step: of those "
+        "samples, if the servers used drafts.",
         {"rollout_id": int, "evaluation": bool, "seconds": float, "at": float},
-        {"tokens": int, "in_background": bool},
+        {"tokens": int, "in_background": bool, "tokens_per_step": float},
     ),
     "phase": Kind(
         "A part of a step in slime or Miles has ended after `seconds`. at: as in `generation_ended`. `generate` also "
@@ -166,10 +167,16 @@ KINDS: dict[str, Kind] = {
     "loaded": Kind(
         "The cells of a role have started in slime or Miles, from the training checkpoint of `rollout_id` (null: from "
         'none). identity: the one that it carries ("": none; null: unreadable). saves_as: the identity that this driver '
-        "gives its own checkpoints. load_options: those that the user has given for this role. retains: its "
-        "[--save-retain-interval, --save-interval], if it deletes old checkpoints.",
+        "gives its own checkpoints. load_options: those that the user has given for this role. save: the "
+        "directory of its checkpoints. positions: that of the dataset positions. retains: in release 1898d3d, its "
+        "[--save-retain-interval, --save-interval].",
         {"role": str, "rollout_id": (int, None), "identity": (str, None), "saves_as": str},
-        {"load_options": dict, "retains": list},
+        {"load_options": dict, "save": str, "positions": str, "retains": list},
+        durable=True,
+    ),
+    "checkpoint_began": Kind(
+        "A role of slime or Miles is about to save. kept: until which later checkpoint of all roles this one stays.",
+        {"role": str, "rollout_id": int, "kept": ("always", "until_next_of_script", "until_next")},
         durable=True,
     ),
     "checkpoint": Kind(
@@ -179,6 +186,10 @@ KINDS: dict[str, Kind] = {
         durable=True,
     ),
     "checkpoint_failed": Kind("Writing a checkpoint failed.", {"checkpoint": str, "cause": str}),
+    "checkpoint_deleted": Kind(
+        "The driver deletes a role's checkpoint at `path`, because all roles have completed that of `replaced_by`.",
+        {"role": str, "checkpoint": str, "path": str, "replaced_by": str},
+    ),
     "restored": Kind(
         "All trainer state went back to a checkpoint (null: to the initial weights). Commits after `steps` are void; "
         "so are the accepted samples of `lost_rollouts`, which are generated again.",
