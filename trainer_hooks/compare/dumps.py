@@ -25,12 +25,14 @@ class RunSettings:
         backend: The kind of engine that generated it.
         seconds: Its time, with tools and rewards.
         dropped_groups: How many finished groups a dynamic filter has dropped.
+        may_wait: Whether the run had functions of its own or remote rewards, which may take any part of `seconds`.
     """
 
     options: Options
     backend: str
     seconds: float
     dropped_groups: int
+    may_wait: bool = True
 
 
 def find_dumps(paths: Sequence[Path]) -> list[Path]:
@@ -73,7 +75,9 @@ def read_settings(dump: Path) -> RunSettings | None:
             has_option = len(values) > 1 and any(value.startswith("--") for value in values)
             if name == "--sglang-python" or not is_setting(name) or has_option:
                 raise ValueError(f"{name} is not a setting of a run")
-        return RunSettings(options, str(saved["backend"]), float(saved["seconds"]), int(saved["dropped_groups"]))
+        may_wait = bool(saved.get("may_wait", True))  # Earlier releases did not save it.
+        seconds = float(saved["seconds"])
+        return RunSettings(options, str(saved["backend"]), seconds, int(saved["dropped_groups"]), may_wait)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         problem = f"they lack {error}" if isinstance(error, KeyError) else error
         remedy = "or give --no-recorded-settings and your script's options"

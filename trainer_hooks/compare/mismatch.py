@@ -1,13 +1,15 @@
-"""Check a replay against the recorded run. This needs no knowledge of the options that may have caused a difference."""
+"""Check replays against the dumps that they came from. This needs no knowledge of what may have caused a difference."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from statistics import fmean, median_low
+from statistics import fmean
 
 from trainer_hooks.compare.client import Replay
+from trainer_hooks.compare.recorded_time import RecordedTime
 from trainer_hooks.compare.recording import Recording
+from trainer_hooks.compare.rounds import Round
 
 #: Times are far apart beyond both this factor and these seconds, which the framework itself may take.
 _TIME_FACTOR = 1.5
@@ -18,44 +20,115 @@ _FEW_PREFILLS = 0.1
 
 
 @dataclass(frozen=True)
-class Recorded:
-    """The recorded run's figures, or None where its dumps have none."""
+class _Pair:
+    """A replay, and what the dumps of its groups say about it.
 
-    seconds: float | None
-    cached_share: float | None
+    Attributes:
+        time: None if a dump has none.
+        has_longest: Whether it has a dump's longest sample. A part of a rollout without that may rightly end sooner.
+        is_cold: Whether the dump is the first of several, whose time may include the warm-up of the run's servers.
+    """
+
+    replay: Replay
+    dumps: Sequence[Recording]
+    time: RecordedTime | None
+    has_longest: bool
+    is_cold: bool
 
 
-def recorded_figures(recordings: Sequence[Recording]) -> Recorded:
-    """The time is the lower median, because a run's first rollout also warms up its servers."""
-    times = [one.seconds for one in recordings if one.seconds]
-    prompts = sum(one.prompt_tokens for one in recordings)
-    cached = sum(one.cached_tokens for one in recordings)
-    return Recorded(median_low(times) if times else None, cached / prompts if prompts else None)
+class RecordedRun:
+    """The rollouts of the engine `name`, which stands for the recorded one, each beside its own dump."""
+
+    def __init__(self, name: str, rounds: Sequence[Round], recordings: Sequence[Recording]) -> None:
+        self._name = name
+        self._pairs = list(_pairs(name, rounds, recordings))
+        warm = [pair for pair in self._pairs if not pair.is_cold] or self._pairs
+        self._timed = [(pair, pair.time) for pair in warm if pair.time]
+        #: Those that stand for a whole rollout of warm servers, so that they can also be too fast.
+        self._whole = [(pair, time) for pair, time in self._timed if pair.has_longest and not pair.is_cold]
+
+    @property
+    def rollout_s(self) -> float | None:
+        """The most that the generation of a recorded rollout has taken, on average."""
+        return fmean(time.most_s for _, time in self._timed) if self._timed else None
+
+    @property
+    def whole_rollout_s(self) -> float | None:
+        """The mean time of a recorded rollout, with its tools and rewards."""
+        return fmean(time.whole_s for _, time in self._timed) if self._timed else None
+
+    @property
+    def cached_share(self) -> float | None:
+        dumps = [dump for pair in self._pairs for dump in pair.dumps]
+        prompts = sum(dump.prompt_tokens for dump in dumps)
+        return sum(dump.cached_tokens for dump in dumps) / prompts if prompts else None
+
+    @property
+    def generation_share(self) -> float | None:
+        """The part of a recorded rollout's time that its generation needs: the replay's time, within the dump's bounds."""
+        if not self._whole:
+            return None
+        generation_s = sum(min(max(pair.replay.seconds, time.least_s), time.most_s) for pair, time in self._whole)
+        return min(1.0, generation_s / sum(time.whole_s for _, time in self._whole))
+
+    def mismatches(self) -> Iterator[str]:
+        """Yield each way in which most replays differ from their dumps."""
+        slow = [(pair.replay.seconds, time.most_s) for pair, time in self._whole or self._timed]
+        if far := _far_above(slow):
+            yield (
+                f"a rollout of {self._name} took {far[0]:.1f} s, and the recorded one at most {far[1]:.1f} s, "
+                "perhaps because the replay has other GPUs or server options, or shares them with another job"
+            )
+        fast = [(time.least_s, pair.replay.seconds) for pair, time in self._whole]
+        if far := _far_above(fast):
+            yield (
+                f"a rollout of {self._name} took {far[1]:.1f} s, and the recorded one {far[0]:.1f} s, perhaps "
+                "because the replay lacks samples that the run generated, or has faster GPUs"
+            )
+        if (recorded := self.cached_share) is not None:
+            replays = [pair.replay for pair in self._pairs]
+            share = cached_share(replays)
+            difference = abs(share - recorded)
+            prefills = difference * sum(one.prompt_tokens.total() for one in replays)
+            if difference > _SHARE and prefills > _FEW_PREFILLS * sum(one.tokens for one in replays):
+                yield (
+                    f"{self._name} found {share:.0%} of the prompt tokens in its cache, and the recorded run "
+                    f"{recorded:.0%}, perhaps because the router or the size of the cache differs"
+                )
 
 
 def cached_share(replays: Sequence[Replay]) -> float:
     return sum(one.cached_tokens.total() for one in replays) / sum(one.prompt_tokens.total() for one in replays)
 
 
-def mismatches(name: str, replays: Sequence[Replay], recorded: Recorded) -> Iterator[str]:
-    """Yield each way in which the rollouts of the engine `name`, which stands for the recorded one, differ from its."""
-    seconds = fmean(one.seconds for one in replays)
-    if recorded.seconds is not None:
-        shorter, longer = sorted((seconds, recorded.seconds))
-        if longer > max(_TIME_FACTOR * shorter, shorter + _LEAST_S):
-            cause = "has other GPUs or server options, or shares them with another job"
-            if seconds < recorded.seconds:
-                cause = "lacks samples that the run generated, or the run waited for tools or rewards"
-            yield (
-                f"a rollout of {name} took {seconds:.1f} s, and a recorded one {recorded.seconds:.1f} s, "
-                f"perhaps because the replay {cause}"
-            )
-    if recorded.cached_share is not None:
-        share = cached_share(replays)
-        difference = abs(share - recorded.cached_share)
-        prefills = difference * sum(one.prompt_tokens.total() for one in replays)
-        if difference > _SHARE and prefills > _FEW_PREFILLS * sum(one.tokens for one in replays):
-            yield (
-                f"{name} found {share:.0%} of the prompt tokens in its cache, and the recorded run "
-                f"{recorded.cached_share:.0%}, perhaps because the router or the size of the cache differs"
-            )
+def _far_above(times: Sequence[tuple[float, float]]) -> tuple[float, float] | None:
+    """Return the means of the pairs whose first time is far above their second, or None unless most are."""
+    far = [(high, low) for high, low in times if high > max(_TIME_FACTOR * low, low + _LEAST_S)]
+    if 2 * len(far) <= len(times):
+        return None
+    return fmean(high for high, _ in far), fmean(low for _, low in far)
+
+
+def _pairs(name: str, rounds: Sequence[Round], recordings: Sequence[Recording]) -> Iterator[_Pair]:
+    # As in `Load`, the groups of all dumps form a ring. Each entry is a dump's number, and whether the group is its longest.
+    ring = []
+    for number, recording in enumerate(recordings):
+        lengths = [max(episode.generated for episode in group) for group in recording.groups]
+        longest = max(lengths)
+        ring += [(number, length == longest) for length in lengths]
+    for turns in rounds:
+        for rollout, replay in enumerate(turns.replays[name]):
+            first = turns.first_group + rollout * turns.groups
+            groups = [ring[index % len(ring)] for index in range(first, first + turns.groups)]
+            numbers = {number for number, _ in groups}
+            with_longest = {number for number, is_longest in groups if is_longest}
+            times = {number: time for number in numbers if (time := recordings[number].time)}
+            joint = None
+            if len(times) == len(numbers):
+                joint = RecordedTime(
+                    whole_s=max(time.whole_s for time in times.values()),
+                    least_s=max((times[number].least_s for number in with_longest), default=0.0),
+                    most_s=max(time.most_s for time in times.values()),
+                )
+            is_cold = 0 in numbers and len(recordings) > 1
+            yield _Pair(replay, [recordings[number] for number in numbers], joint, bool(with_longest), is_cold)

@@ -6,14 +6,13 @@ import argparse
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median_low
 from typing import Any
 
 from trainer_hooks.compare.budget import ROLLOUTS_PER_START
 from trainer_hooks.compare.dumps import RunSettings
 from trainer_hooks.compare.engines import SGLANG, engines_of
 from trainer_hooks.compare.load import OverSampling
-from trainer_hooks.compare.mismatch import recorded_figures
 from trainer_hooks.compare.recording import Recording, read_recording
 from trainer_hooks.compare.rounds import Comparison, Settings
 from trainer_hooks.frameworks.rollouts.run_settings import NOT_FOLLOWED, Options
@@ -53,7 +52,8 @@ def comparison_of(
         not_followed=_not_followed(args, others, has_settings=saved[0] is not None),
         log_stem=args.report.with_suffix(""),
     )
-    _tell_duration(settings, len(engines), recorded_figures(recordings).seconds)
+    times = [one.time.most_s for one in recordings if one.time]
+    _tell_duration(settings, len(engines), median_low(times) if times else None)  # The first may include a warm-up.
     return Comparison(engines, recordings, settings)
 
 

@@ -1,50 +1,89 @@
-"""Work out how long a recorded rollout took without its tools and rewards, which a replay leaves out."""
+"""Bound the time that a recorded rollout would have taken without its tools and rewards, which a replay leaves out."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
+
+from trainer_hooks.compare.dumps import RunSettings
 
 #: The spans of slime's trace for a group's part in one rollout, and for a request.
 _GROUP, _REQUEST = "generate_and_rm_group", "sglang_generate"
 
 
+@dataclass(frozen=True)
 class RecordedTime:
-    """Collects the times of a rollout's samples."""
+    """The seconds of one recorded rollout.
+
+    Attributes:
+        whole_s: With its tools and rewards.
+        least_s, most_s: Its generation alone lies between these. `least_s` is 0 if waits may have taken all the time.
+    """
+
+    whole_s: float
+    least_s: float
+    most_s: float
+
+
+class Traces:
+    """Collects the times of a rollout's requests. Only slime's samples have them."""
 
     def __init__(self) -> None:
         self._began = math.inf
         self._ended = -math.inf
-        #: When the last sample would have ended if its requests had followed each other at once.
-        self._generated = -math.inf
-        self._longest_pause = 0.0
+        self._requests: list[tuple[float, float]] = []
+        self._longest_sample_s = 0.0
+        self._has_all_requests = True
+        self._has_conversations = False
 
-    def add(self, sample: Mapping[str, Any]) -> None:
-        self._longest_pause = max(self._longest_pause, float(sample.get("non_generation_time") or 0))
+    def add(self, sample: Mapping[str, Any], turns: int) -> None:
+        """Take the trace of a sample, which has needed at least `turns` requests."""
         trace = sample.get("trace")
         traced = trace.get("events") if isinstance(trace, dict) else None
         events = [one for one in traced or () if isinstance(one, dict) and isinstance(one.get("ts"), int | float)]
-        if not events:
-            return
 
         def times(name: str, kind: str) -> list[float]:
             return [one["ts"] for one in events if str(one.get("name")).startswith(name) and one.get("type") == kind]
 
-        # A sample of a partial rollout also has the events of earlier rollouts.
-        began = max(times(_GROUP, "span_start"), default=events[0]["ts"])
-        events = [one for one in events if one["ts"] >= began]
-        self._began = min(self._began, began)
-        self._ended = max(self._ended, *(one["ts"] for one in events))
+        if events:
+            # A sample of a partial rollout also has the events of earlier rollouts.
+            began = max(times(_GROUP, "span_start"), default=events[0]["ts"])
+            events = [one for one in events if one["ts"] >= began]
+            self._began = min(self._began, began)
+            self._ended = max(self._ended, *(one["ts"] for one in events))
         starts, ends = times(_REQUEST, "span_start"), times(_REQUEST, "span_end")
-        if starts and len(starts) == len(ends):
-            busy = sum(end - start for start, end in zip(starts, ends, strict=True))
-            self._generated = max(self._generated, starts[0] + min(busy, max(ends) - starts[0]))
+        if len(starts) != len(ends) or len(starts) < turns:
+            self._has_all_requests = False
+            return
+        requests = list(zip(starts, ends, strict=True))
+        self._requests += requests
+        self._longest_sample_s = max(self._longest_sample_s, _covered_s(requests))
+        self._has_conversations |= len(requests) > 1
 
-    def seconds(self, whole_s: float | None) -> float | None:
-        """Return None if nothing is known. `whole_s` is the rollout's time with everything, if that was saved."""
-        if self._generated > self._began:
-            return self._generated - self._began
-        # Without the requests' times, only the pauses that a generate function has reported can be left out.
-        seconds = (self._ended - self._began if whole_s is None else whole_s) - self._longest_pause
-        return seconds if seconds > 0 else None
+    def time(self, settings: RunSettings | None) -> RecordedTime | None:
+        """Return the rollout's time, or None if neither the traces nor the dump's `settings` show it."""
+        whole_s = settings.seconds if settings else self._ended - self._began
+        if whole_s <= 0:
+            return None
+        if not (self._requests and self._has_all_requests):
+            is_all_generation = settings is not None and not settings.may_wait
+            return RecordedTime(whole_s, whole_s if is_all_generation else 0.0, whole_s)
+        busy_s = _covered_s(self._requests)
+        # Tools spread the requests of conversations over time, so a replay has larger batches and may end sooner.
+        least_s = self._longest_sample_s if self._has_conversations else busy_s
+        if settings is not None and not settings.dropped_groups:
+            return RecordedTime(whole_s, least_s, busy_s)
+        # The dump lacks the requests of dropped groups, which may have filled the gaps.
+        return RecordedTime(whole_s, least_s, max(end for _, end in self._requests) - self._began)
+
+
+def _covered_s(spans: Iterable[tuple[float, float]]) -> float:
+    """Return the time that lies within at least one of the spans."""
+    total = 0.0
+    reached = -math.inf
+    for start, end in sorted(spans):
+        total += max(0.0, end - max(start, reached))
+        reached = max(reached, end)
+    return total

@@ -14,7 +14,7 @@ import numpy as np
 from trainer_hooks.compare import inert_pickle
 from trainer_hooks.compare.dumps import RunSettings
 from trainer_hooks.compare.episode import Episode, Group, Turn
-from trainer_hooks.compare.recorded_time import RecordedTime
+from trainer_hooks.compare.recorded_time import RecordedTime, Traces
 
 #: How many samples keep their logprobs, and how many tokens of one response are compared with its text.
 SCORED_SAMPLES = 16
@@ -31,7 +31,7 @@ class Recording:
         excerpt: The first tokens of a response, and the start of its text.
         has_nuclei: Whether the run asked for each token's nucleus, over which the logprobs are then normalized.
         cached_tokens, prompt_tokens: The sums over the run's requests, or 0 if they were not recorded.
-        seconds: The rollout's time, as far as possible without tools and rewards, or None if it was not recorded.
+        time: None if it was not recorded.
         is_from_miles: Whether the samples have the field by which Miles routes them, from v0.1.0 on.
     """
 
@@ -40,7 +40,7 @@ class Recording:
     has_nuclei: bool = False
     cached_tokens: int = 0
     prompt_tokens: int = 0
-    seconds: float | None = None
+    time: RecordedTime | None = None
     is_from_miles: bool = False
 
     @property
@@ -113,7 +113,7 @@ def _tokenized(samples: list[Sample], checkpoint: str) -> Iterator[Sample]:
 
 def _recording(samples: list[Sample], settings: RunSettings | None) -> Recording:
     """Convert `samples`, and empty that list on the way, so that the two forms do not both fill the memory."""
-    recording, time = Recording(), RecordedTime()
+    recording, traces = Recording(), Traces()
     groups: dict[Hashable, list[Episode]] = defaultdict(list)
     count = len(samples)
     stride = max(1, -(-count // SCORED_SAMPLES))
@@ -125,7 +125,7 @@ def _recording(samples: list[Sample], settings: RunSettings | None) -> Recording
             if episode is None:
                 continue
             _note_details(recording, sample, episode)
-            time.add(sample)
+            traces.add(sample, len(episode.turns))
         except (TypeError, ValueError, OverflowError) as error:
             raise ValueError(f"sample {number}: {error}") from error
         group = sample.get("group_index")
@@ -136,7 +136,7 @@ def _recording(samples: list[Sample], settings: RunSettings | None) -> Recording
         found = f"none of its {count} samples has generated tokens" if count else "it has no samples"
         raise ValueError(f"{found}; record a rollout with --save-debug-rollout-data")
     recording.groups = list(groups.values())
-    recording.seconds = time.seconds(settings.seconds if settings else None)
+    recording.time = traces.time(settings)
     return recording
 
 

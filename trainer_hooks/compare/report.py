@@ -18,7 +18,7 @@ from typing import Any
 from megatron_rollout import __version__
 from trainer_hooks.compare.client import Replay
 from trainer_hooks.compare.engines import MEGATRON, Engine
-from trainer_hooks.compare.mismatch import Recorded, cached_share, mismatches, recorded_figures
+from trainer_hooks.compare.mismatch import RecordedRun, cached_share
 from trainer_hooks.compare.rounds import Comparison, times_of
 from trainer_hooks.compare.verdict import Times, Verdict, judge, speed_ratio
 
@@ -49,17 +49,27 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
     engines, recording, settings = comparison.engines, comparison.recording, comparison.settings
     times = times_of(comparison.rounds)
     verdict = judge(engines, times)
-    recorded = recorded_figures(comparison.recordings)
-    if differences := _mismatches(comparison, recorded):
+    like_recorded = _like_recorded(comparison)
+    recorded = RecordedRun((like_recorded or engines[0]).name, comparison.rounds, comparison.recordings)
+    differences = [f"the replay is not the recorded load: {line}" for line in recorded.mismatches() if like_recorded]
+    if differences:
         verdict = Verdict("There is no winner, because the replay is not the recorded load", None, engines[0])
     doubted = _beyond_rounding(comparison)
     sentence = verdict.sentence
     if verdict.winner and verdict.winner.name in doubted and len(doubted) < len(engines):
         sentence += ", but its logprobs are not the recorded ones"
     episodes = recording.episodes
+    share = gain = None
+    has_whole_rollouts = all(turns.groups == comparison.whole for turns in comparison.rounds)
+    if like_recorded and has_whole_rollouts and not (differences or settings.not_followed):
+        share = recorded.generation_share
+        if share is not None and verdict.winner and verdict.winner is not like_recorded:
+            ratio = speed_ratio(times[verdict.winner.name], times[like_recorded.name]).value
+            gain = 1 / (1 - share + share / ratio)
     return {
         "verdict": f"{sentence}.",
         "winner": verdict.winner and verdict.winner.name,
+        "whole_rollout_ratio": gain,
         "advice": _advice(verdict, engines[0]),
         "warnings": [*_warnings(comparison, doubted), *differences],
         "mismatches": differences,
@@ -76,7 +86,9 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
             "generated_tokens": sum(episode.generated for episode in episodes),
             "longest_sample": max(len(episode.tokens) for episode in episodes),
             "cached_share": recorded.cached_share,
-            "rollout_s": recorded.seconds,
+            "rollout_s": recorded.rollout_s,
+            "whole_rollout_s": recorded.whole_rollout_s,
+            "generation_share": share,
         },
         "model": settings.checkpoint and Path(settings.checkpoint).name,
         "sampling": {name: settings.sampling[name] for name in ("temperature", "top_p", "top_k")},
@@ -96,13 +108,10 @@ def _replays(comparison: Comparison, engine: Engine) -> list[Replay]:
     return [replay for turns in comparison.rounds for replay in turns.replays[engine.name]]
 
 
-def _mismatches(comparison: Comparison, recorded: Recorded) -> list[str]:
-    """Check the first engine that may be the recorded one. Another kind may rightly differ from the recording."""
-    for engine in comparison.engines:
-        if engine.url or engine.kind == comparison.settings.recorded_kind:
-            found = mismatches(engine.name, _replays(comparison, engine), recorded)
-            return [f"the replay is not the recorded load: {line}" for line in found]
-    return []
+def _like_recorded(comparison: Comparison) -> Engine | None:
+    """Return the first engine that may be the recorded one. Another kind may rightly differ from the recording."""
+    kind = comparison.settings.recorded_kind
+    return next((engine for engine in comparison.engines if engine.url or engine.kind == kind), None)
 
 
 def _engine_entry(comparison: Comparison, engine: Engine, times: Times) -> dict[str, Any]:
@@ -203,10 +212,21 @@ def summary(report: Mapping[str, Any]) -> str:
         difference = "not recorded" if entry["logprob_diff"] is None else f"{entry['logprob_diff']:.2g}"
         speed = f"{entry['tokens_per_s']:,.0f}"
         rows.append((name, f"{entry['rollout_s']:.1f} s", speed, ratio, f"{entry['cached_share']:.0%}", difference))
-    seconds, cached = report["recording"]["rollout_s"], report["recording"]["cached_share"]
+    seconds, cached = report["recording"]["whole_rollout_s"], report["recording"]["cached_share"]
     time = "not recorded" if seconds is None else f"{seconds:.1f} s"
     rows.append(("the recorded run", time, "", "", "" if cached is None else f"{cached:.0%}", ""))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     warnings = [f"warning: {line}" for line in report["warnings"]]
-    return "\n".join([*table, "", *warnings, report["verdict"], report["advice"]])
+    return "\n".join([*table, "", *warnings, report["verdict"], *_whole_rollouts(report), report["advice"]])
+
+
+def _whole_rollouts(report: Mapping[str, Any]) -> Iterator[str]:
+    """Yield what the verdict means for rollouts with their tools and rewards, if that is known."""
+    share, gain = report["recording"]["generation_share"], report["whole_rollout_ratio"]
+    if share is None:
+        return
+    line = f"Generation took about {share:.0%} of a recorded rollout"
+    if gain is not None:
+        line += f", so expect whole rollouts to be about {gain:.2f} times as fast with {report['winner']}"
+    yield f"{line}."

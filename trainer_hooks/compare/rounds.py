@@ -76,10 +76,11 @@ class Findings:
 
 @dataclass(frozen=True)
 class Round:
-    """The same rollouts of `groups` groups on each engine, by its name."""
+    """The same rollouts of `groups` groups on each engine, by its name. They go on from `first_group`."""
 
     groups: int
     replays: Mapping[str, Sequence[Replay]]
+    first_group: int = 0
 
 
 def times_of(rounds: Sequence[Round]) -> Times:
@@ -165,7 +166,8 @@ class Comparison:
             if not replays[engine.name]:
                 return
         groups, rollouts = self._budget.groups, self._budget.rollouts
-        self.rounds.append(Round(groups, {name: own[:rollouts] for name, own in replays.items()}))
+        kept = {name: own[:rollouts] for name, own in replays.items()}
+        self.rounds.append(Round(groups, kept, self._first_group))
         self._first_group += groups * rollouts
         self._tell_standing(time.monotonic() - began)
 

@@ -8,7 +8,7 @@ import pytest
 from benchmarks import RESULTS
 from benchmarks.compare import bench_compare_power
 from benchmarks.compare.bench_compare import wrong_answers
-from benchmarks.compare.bench_compare_power import winner_share
+from benchmarks.compare.bench_compare_power import RUNS, refused_share, winner_share
 
 
 def test_an_engine_that_is_a_tenth_faster_wins_nine_times_in_ten():
@@ -25,6 +25,14 @@ def test_the_rollouts_of_one_start_do_not_feign_certainty(monkeypatch):
     assert share() <= 0.05
     monkeypatch.setattr(bench_compare_power, "times_of", each_rollout_as_a_round)
     assert share() > 0.15
+
+
+@pytest.mark.parametrize("run", RUNS, ids=str)
+def test_a_right_replay_is_not_refused_and_a_wrong_one_is_where_the_dump_can_tell(run):
+    rng = random.Random(0)
+    assert refused_share(rng, 5, run) == 0
+    if run.nodes == 1 and (run.waits == "none" or (run.waits == "judge" and run.has_traces)):
+        assert refused_share(rng, 5, run, load=0.5) == refused_share(rng, 5, run, load=2) == 1
 
 
 @pytest.mark.parametrize(

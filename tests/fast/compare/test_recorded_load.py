@@ -34,6 +34,7 @@ from trainer_hooks.frameworks.rollouts.run_settings import (
     log_rollout,
     record_settings,
 )
+from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings
 
 SAMPLES = StandIn().record(groups=32, turns=1)
@@ -72,6 +73,7 @@ def record(script, derived=(), seconds=(90.0, 10.0, 11.0), metrics=None, samples
     parser.add_argument("--sglang-page-size", type=int, default=1)
     words = ["--hf-checkpoint", "MODEL", *script]
     args = parser.parse_args(words)
+    args.rollout_function_path = OWN_ROLLOUTS[-1]
     vars(args).update(derived)
     record_settings("miles", args, [parser], words)
     answers = []
@@ -274,11 +276,17 @@ def test_over_sampling_adds_the_groups_that_the_run_has_drawn(at_once, dropped, 
     assert set(prompts.values()) == {2}, "only the samples of one group share a prompt"
 
 
-def judged(comparison, seconds, cached=800):
-    """Return the report of rounds in which the second engine is twice as fast as the first."""
-    replays = [Replay(one, 1000, 1, Counter({0: 1000}), Counter({0: cached})) for one in (seconds, seconds / 2)]
-    names = [engine.name for engine in comparison.engines]
-    comparison.rounds = [Round(32, {name: [one] for name, one in zip(names, replays, strict=True)})] * 6
+def judged(comparison, seconds, cached=800, ratio=2):
+    """Return the report of rounds in which the second engine is `ratio` times as fast. `seconds` may be by dump."""
+    first, second = (engine.name for engine in comparison.engines)
+
+    def replays(time):
+        return [Replay(time, 1000, 1, Counter({0: 1000}), Counter({0: cached}))]
+
+    comparison.rounds = [
+        Round(32, {first: replays(time), second: replays(time / ratio)}, first_group=32 * number)
+        for number, time in enumerate(np.resize(seconds, 6).tolist())
+    ]
     return report_of(comparison, [])
 
 
@@ -286,9 +294,9 @@ def judged(comparison, seconds, cached=800):
     ("seconds", "cached", "mismatch"),
     [
         (8.0, 750, None),
-        (16.0, 850, None),
-        (44.0, 800, "took 44.0 s, and a recorded one 11.0 s"),
-        (5.5, 800, "took 5.5 s, and a recorded one 11.0 s"),
+        (15.0, 850, None),
+        (21.0, 800, "took 21.0 s, and the recorded one at most 10.5 s"),
+        (5.25, 800, "took 5.2 s, and the recorded one 10.5 s"),
         (11.0, 410, "found 41% of the prompt tokens in its cache, and the recorded run 80%"),
     ],
 )
@@ -296,11 +304,35 @@ def test_a_baseline_that_is_far_from_the_recording_gives_no_winner(seconds, cach
     cache = {"prefix_cache_info": {"cached_tokens": 8, "total_prompt_tokens": 10}}
     record([], samples=[sample | cache for sample in SAMPLES])
     report = judged(planned("run"), seconds, cached)
-    assert re.search(r"^the recorded run +11\.0 s +80%$", summary(report), re.MULTILINE)
+    assert re.search(r"^the recorded run +10\.5 s +80%$", summary(report), re.MULTILINE)
     assert [mismatch in line for line in report["warnings"]] == ([True] if mismatch else [])
     expected = (None, "Keep the") if mismatch else ("megatron", "Options ")
     assert (report["winner"], report["advice"][:8]) == expected
     assert ("the replay is not the recorded load" in report["verdict"]) == bool(mismatch)
+
+
+@pytest.mark.parametrize(
+    "waits_in", [{"custom_generate_function_path": "a.b"}, {"custom_rm_path": "a.b"}, {"rm_url": "http://judge"}]
+)
+def test_a_time_with_tools_or_rewards_is_an_upper_bound_and_gives_the_gain_of_whole_rollouts(waits_in):
+    record([], waits_in, seconds=[3.25] * 3)
+    report = judged(planned("run"), 2.0)
+    assert (report["winner"], report["warnings"]) == ("megatron", [])
+    assert report["whole_rollout_ratio"] == pytest.approx(3.25 / (1.25 + 2.0 / 2))
+    expected = "about 62% of a recorded rollout, so expect whole rollouts to be about 1.44 times as fast with megatron."
+    assert expected in summary(report)
+    assert judged(planned("run"), 6.5)["winner"] is None
+    equal = judged(planned("run"), 2.0, ratio=1)
+    assert (equal["winner"], equal["whole_rollout_ratio"]) == (None, None) and "equally fast" in equal["verdict"]
+
+
+def test_each_replay_is_compared_with_its_own_dump():
+    record([], seconds=[1.8, 2.0, 5.8])
+    report = judged(planned("run"), [1.8, 2.0, 5.8])
+    assert (report["winner"], report["whole_rollout_ratio"]) == ("megatron", pytest.approx(2))
+    record([], seconds=[4.0, 5.0, 12.0])
+    for load in (0.5, 2):
+        assert judged(planned("run"), [load * 4.0, load * 5.0, load * 12.0])["winner"] is None
 
 
 def test_the_engine_that_is_checked_is_of_the_recorded_kind():

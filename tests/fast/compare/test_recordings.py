@@ -68,27 +68,47 @@ def traced(*spans):
     """Return a sample with slime's trace of these (name, start, end)."""
     events = [dict(type="span_start", name=name, ts=1e9 + start) for name, start, _ in spans]
     events += [dict(type="span_end", name=name, ts=1e9 + end) for name, _, end in spans]
-    return SAMPLE | {"trace": {"events": sorted(events, key=lambda event: event["ts"])}}
+    return SAMPLE | {"loss_mask": None, "trace": {"events": sorted(events, key=lambda event: event["ts"])}}
 
 
 GROUP, REQUEST = "generate_and_rm_group", "sglang_generate"
 
 
 @pytest.mark.parametrize(
-    ("samples", "whole_s", "expected"),
+    ("samples", "saved", "expected"),
     [
-        ([traced((GROUP, 0, 50), (REQUEST, 1, 4), (REQUEST, 30, 34), ("reward_model", 34, 50))], 51, 8),
-        ([traced((GROUP, 0, 9), (REQUEST, 0, 5)), traced((GROUP, 0, 9), (REQUEST, 5, 9))], None, 9),
-        ([traced((GROUP, 0, 9), (REQUEST, 0, 9), (GROUP, 100, 103), (REQUEST, 100, 103))], None, 3),
-        ([traced((GROUP, 2, 9))], None, 7),
-        ([SAMPLE | {"non_generation_time": 20.0}, SAMPLE], 51, 31),
+        ([traced((GROUP, 0, 50), (REQUEST, 1, 4), (REQUEST, 30, 34), ("reward_model", 34, 50))], {}, (51, 7, 7)),
+        ([traced((REQUEST, 0, 3), (REQUEST, 9, 12)), traced((REQUEST, 1, 5), (REQUEST, 20, 21))], {}, (51, 6, 9)),
+        ([traced((GROUP, 0, 9), (REQUEST, 0, 5)), traced((GROUP, 0, 9), (REQUEST, 5, 9))], None, (9, 9, 9)),
+        ([traced((GROUP, 0, 9), (REQUEST, 0, 9), (GROUP, 100, 103), (REQUEST, 100, 103))], None, (3, 3, 3)),
+        ([traced((REQUEST, 0, 5)), traced((REQUEST, 20, 24))], {"dropped_groups": 1}, (51, 9, 24)),
+        ([traced((GROUP, 2, 9))], None, (7, 0, 7)),
+        ([traced((REQUEST, 0, 5)) | {"loss_mask": SAMPLE["loss_mask"]}], {}, (51, 0, 51)),
+        ([SAMPLE | {"non_generation_time": 20.0}, SAMPLE], {}, (51, 0, 51)),
+        ([SAMPLE], {"may_wait": False}, (51, 51, 51)),
         ([SAMPLE], None, None),
     ],
-    ids=["tools and rewards", "a queue", "a partial rollout", "no traced request", "Miles", "nothing"],
+    ids=[
+        "tools and rewards",
+        "conversations that take turns",
+        "a queue",
+        "a partial rollout",
+        "a filter",
+        "no traced request",
+        "a turn without a trace",
+        "an agent of Miles",
+        "Miles without waits",
+        "nothing",
+    ],
 )
-def test_the_recorded_time_leaves_out_what_a_replay_lacks(tmp_path, samples, whole_s, expected):
-    settings = whole_s and RunSettings({}, "sglang", whole_s, 0)
-    assert read_recording(dump(tmp_path, *samples), settings=settings).seconds == expected
+def test_the_time_of_generation_lies_within_what_the_dump_shows(tmp_path, samples, saved, expected):
+    settings = (
+        None
+        if saved is None
+        else RunSettings(**dict(options={}, backend="sglang", seconds=51, dropped_groups=0) | saved)
+    )
+    time = read_recording(dump(tmp_path, *samples), settings=settings).time
+    assert (time and (time.whole_s, time.least_s, time.most_s)) == expected
 
 
 def test_objects_that_the_replay_does_not_need_are_never_created(tmp_path):

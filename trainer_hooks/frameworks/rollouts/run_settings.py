@@ -19,6 +19,7 @@ from megatron_rollout.config import ENGINE_FLAGS
 from trainer_hooks.failures import optional_file
 from trainer_hooks.formats import RUN_SETTINGS_FORMAT
 from trainer_hooks.frameworks.launcher.path_options import TURNED_OFF, WRITTEN, listed_name
+from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings, load_function, option
 
 logger = logging.getLogger(__name__)
@@ -121,12 +122,19 @@ def log_rollout(
             "format": RUN_SETTINGS_FORMAT,
             "backend": args.rollout_backend or "sglang",
             "seconds": seconds,
+            "may_wait": _may_wait(args),
             "dropped_groups": sum(count for name, count in (metrics or {}).items() if name.startswith(_DROPS)),
             "options": Settings(args).recorded_options,
         }
         add_comment(dump, json.dumps({COMMENT_KEY: saved}))
     path = Settings(args).given_rollout_log_function_path
     return bool(path and load_function(path)(rollout_id, args, samples, metrics, seconds))
+
+
+def _may_wait(args: argparse.Namespace) -> bool:
+    """Return whether a rollout may spend much of its time on something else than generation, such as tools or a judge."""
+    has_own_code = option(args, "custom_generate_function_path") or option(args, "custom_rm_path")
+    return bool(has_own_code or option(args, "rm_url") or option(args, "rollout_function_path") not in OWN_ROLLOUTS)
 
 
 def add_comment(archive: Path, text: str) -> None:
