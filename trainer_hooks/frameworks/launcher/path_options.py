@@ -11,8 +11,8 @@ _WRITTEN_UNDER_OWN_NAME = """
     debug_tensor_dump_output_folder download_dir dumper_dir embedding_path eval_hf_dir export_metrics_to_file_dir
     log_requests_target memory_snapshot_dir modelopt_checkpoint_save_path modelopt_export_path
     non_persistent_global_ckpt_dir non_persistent_local_ckpt_dir object_storage_cache_path offload_train_disk_dir
-    result_rejected_tracker_filename router_log_dir save save_trigger_sentinel spec_trace_dir tensorboard_dir
-    update_weight_disk_dir update_weight_local_checkpoint_dir wandb_save_dir
+    result_rejected_tracker_filename rollout_data_dir router_log_dir save save_trigger_sentinel spec_trace_dir
+    tensorboard_dir update_weight_disk_dir update_weight_local_checkpoint_dir wandb_save_dir
 """
 
 #: Where each output goes in the scratch directory. `*` stands for the given path's fields, such as {rollout_id}. The dumps
