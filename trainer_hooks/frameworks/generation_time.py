@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import time
+from argparse import Namespace
 from collections.abc import Iterable
 
-from trainer_hooks.frameworks.rollouts.staleness import flattened
+from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS, flattened
+from trainer_hooks.frameworks.settings import option
 
 
 class GenerationTimer:
     """Runs from its creation, and gives the fields of the events `generation_began` and `generation_ended`."""
 
-    def __init__(self, rollout_id: int, evaluation: bool = False) -> None:
+    def __init__(self, args: Namespace, rollout_id: int, evaluation: bool = False) -> None:
+        self._args = args
         self._named = {"rollout_id": rollout_id, "evaluation": evaluation}
         self._began = time.monotonic()
 
@@ -22,8 +25,20 @@ class GenerationTimer:
         """Stop, and count the generated tokens of a rollout's `samples`. Call this before any of them is masked."""
         fields: dict[str, object] = {**self._named, "seconds": time.monotonic() - self._began, "at": time.time()}
         if samples is not None:
+            flat = list(flattened(samples))
             fields["tokens"] = sum(
-                sample.response_length if sample.loss_mask is None else int(sum(sample.loss_mask))
-                for sample in flattened(samples)
+                sample.response_length if sample.loss_mask is None else int(sum(sample.loss_mask)) for sample in flat
             )
+            fields["in_background"] = not _generates_within_its_call(self._args)
+            drafted = [info for sample in flat if (info := getattr(sample, "spec_info", None))]
+            if steps := sum(getattr(info, "spec_verify_ct", 0) for info in drafted):
+                fields["tokens_per_step"] = (
+                    1 + sum(getattr(info, "spec_accept_token_num", 0) for info in drafted) / steps
+                )
         return fields
+
+
+def _generates_within_its_call(args: Namespace) -> bool:
+    """Another rollout function may take its samples from a queue, as the fully asynchronous ones do."""
+    is_known = option(args, "rollout_function_path") in OWN_ROLLOUTS or option(args, "max_rollouts_ahead")
+    return bool(is_known) and not option(args, "load_debug_rollout_data")

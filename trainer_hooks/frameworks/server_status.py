@@ -13,7 +13,7 @@ class ServerStatus:
     """Follows the events of one driver. It is not thread-safe.
 
     Attributes:
-        tokens_per_s: The speed of the latest rollout, or None before the first.
+        tokens_per_s: The speed of the latest rollout, or None before the first and if generation goes on in the background.
     """
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class ServerStatus:
         if event.kind == "generation_began":
             for number in range(event["servers"]):  # An update through the disk logs no refit.
                 self._server(number)
-        elif event.kind == "generation_ended" and "tokens" in event.fields:
+        elif event.kind == "generation_ended" and "tokens" in event.fields and not event.get("in_background"):
             self.tokens_per_s = event["tokens"] / max(event["seconds"], 1e-9)
         elif event.kind == "refit" and event["ok"]:
             self._server(event["rollout_cell"]).update(version=event["version"], pair=event["trainer_cell"])

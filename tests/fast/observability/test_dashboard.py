@@ -209,7 +209,8 @@ def rendered(url: str, profile: Path) -> tuple[str, str]:
 @needs_chromium
 def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
     page, text = rendered(clicked, tmp_path)
-    assert "run demo finished" in text and "rollouts trained 4" in text and "cells ready 4 of 4" in text
+    assert "run demo finished" in text and "rollouts trained 4" in text
+    assert "trainer cells ready 2 of 2 servers ready 2 of 2" in text and "critics" not in text
     assert page.count("<svg") == 9 and "held out" in text
     assert "deaths 1 redone steps 0" in text and re.search(r"goodput 9\d\.\d%", text)
     assert "trainer 1 ● ready refits server 1 1 restart" in text
@@ -223,6 +224,7 @@ def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
     assert "state bad" in drawn and drawn <= set(re.findall(r'<i class="([a-z ]+)"', legend.partition("</span>")[0]))
     axes = [re.findall(r'text-anchor="end">([^<]+)', chart) for chart in page.split("<svg")[1:]]
     assert min(map(len, axes)) >= 2 and axes.count(["0", "1", "2"]) == 2, "the live cells are whole numbers"
+    assert '<table id="samples" class="no-cell">' in page, "no sample of the last rollout names its cell"
     assert "1 of 8 samples" in text and "sample 29 of rollout 3" in text
 
 
@@ -264,7 +266,7 @@ def test_the_generation_of_a_framework_is_drawn_on_the_servers_that_were_ready(t
         now.seconds += 20
         events.append("generation_ended", rollout_id=0, evaluation=False, seconds=40.0, at=0.0, tokens=6000)
         now.seconds += 60  # Some versions log a rollout only once it is trained.
-        late = dict(seconds=10.0, at=now.seconds - 20.0, tokens=7000)
+        late = dict(seconds=10.0, at=now.seconds - 20.0, tokens=7000, tokens_per_step=1.25)
         events.append("generation_ended", rollout_id=1, evaluation=False, **late)
         events.append("manager_dead", cause="no answer", stacks="generate b.py:9")
     server = serve(Starlette(routes=view.routes(tmp_path)), bind_socket("127.0.0.1", 0))
@@ -272,24 +274,34 @@ def test_the_generation_of_a_framework_is_drawn_on_the_servers_that_were_ready(t
         page, text = rendered(server.url, tmp_path / "profile")
     finally:
         server.stop()
-    assert "tokens/s 700" in text and "server 0 ● ready" in text and "server 1 ● dead" in text
+    assert (
+        "kept tokens/s 700 tokens per step with drafts 1.25" in text
+        and "server 0 ● ready" in text
+        and "server 1 ● dead" in text
+    )
     bars = re.findall(r'<i class="generate"[^>]* style="left: ([\d.]+)%; width: ([\d.]+)%', page)
     assert bars == [("0", "40"), ("70", "10"), ("0", "20")]
     assert "server 1 hung stacks before the kill &lt;module&gt; a.py:7" in text
     assert "rollout manager no answer stacks before the kill generate b.py:9 not back" in text
 
 
-def framework_page(directory, monkeypatch, calls):
-    """Render three rollouts of a framework. `calls` has each one's (phase, start, end), and its step ends at 7 of 10 s."""
+def framework_page(directory, monkeypatch, calls, during=lambda rollout: ()):
+    """Render three rollouts of a framework. `calls` has each one's (phase, start, end), and its step ends at 7 of 10 s.
+
+    `during` returns a rollout's further events, as (second, kind, fields).
+    """
     now = SimpleNamespace(seconds=1_700_000_000)
     monkeypatch.setattr(log, "time", SimpleNamespace(time=lambda: now.seconds))
     with log.EventLog(directory / "events.jsonl") as events:
         events.append("run_started", run="demo", trainer_cells=1, rollout_cells=0, generates=False)
         for rollout in range(3):
             began = 1_700_000_000 + 10 * rollout
-            now.seconds = began + 7
             step = dict(role="actor", rollout_id=rollout, step_index=0, quorum_id=1, attempt=0)
-            events.append("committed", **step, samples=[rollout], version=rollout + 1)
+            commit = 7, "committed", dict(step, samples=[rollout], version=rollout + 1)
+            attempt = 5, "attempt", dict(step, cells=[0])
+            for second, kind, fields in sorted([attempt, commit, *during(rollout)], key=lambda event: event[0]):
+                now.seconds = began + second
+                events.append(kind, **fields)
             now.seconds = began + 10  # Phases may be logged late.
             for phase, start, end in calls:
                 fields = dict(seconds=end - start, at=began + end)
@@ -325,6 +337,40 @@ def test_generation_beside_training_counts_for_both(tmp_path, monkeypatch):
     _, text = framework_page(tmp_path, monkeypatch, [("generate", 0, 9), ("train", 1, 8), ("update", 9, 10)])
     assert "phases overlap" in text
     assert "generation 9 s 90.0% training 7 s 70.0% weight updates 1 s 10.0% other 0 s 0.0%" in text
+
+
+@pytest.mark.e2e
+@needs_chromium
+def test_a_call_that_takes_samples_from_a_queue_is_not_shown_as_generation(tmp_path, monkeypatch):
+    def during(rollout):
+        named = dict(rollout_id=rollout, evaluation=False)
+        timed = dict(seconds=1.0, at=1_700_000_001.0 + 10 * rollout, tokens=9000, in_background=True)
+        return [(0, "generation_began", dict(named, servers=1)), (1, "generation_ended", named | timed)]
+
+    page, text = framework_page(tmp_path, monkeypatch, [("generate", 0, 1), ("train", 1, 10)], during)
+    assert (
+        "tokens/s" not in text
+        and "drafts" not in text
+        and "share waiting for samples 1 s 10.0% training 9 s 90.0%" in text
+    )
+    assert re.findall(r'<i class="(\w+)"[^>]* width: (\d+)%', page.partition(">server 0<")[2])[0] == (
+        "background",
+        "100",
+    )
+
+
+@pytest.mark.e2e
+@needs_chromium
+def test_the_wait_for_a_replacement_is_not_training(tmp_path, monkeypatch):
+    """In rollout 1, the trainer waits from its commit until the heal. In rollout 2, a server returns beside training."""
+    trainer, server = dict(side="trainer", cell=1, incarnation=0), dict(side="rollout", cell=0, incarnation=0)
+    events = {
+        1: [(6, "cell_dead", dict(trainer, cause="exit")), (9, "heal", dict(trainer, source=0, version=2))],
+        2: [(1, "cell_dead", dict(server, cause="exit")), (4.5, "cell_restarted", server)],
+    }
+    calls = [("generate", 0, 4), ("train", 4, 9), ("update", 9, 10)]
+    _, text = framework_page(tmp_path, monkeypatch, calls, lambda rollout: events.get(rollout, ()))
+    assert "training 4 s 40.0% weight updates 1 s 10.0% waiting for replacements 1 s 10.0% other 0 s" in text
 
 
 def test_damaged_log_is_reported_in_one_line(run, tmp_path, capsys):

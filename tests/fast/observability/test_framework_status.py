@@ -3,11 +3,16 @@
 from types import SimpleNamespace
 
 import httpx
+import pytest
 import ray
 
 from trainer_hooks import run_base
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.generation_time import GenerationTimer
+from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
+from trainer_hooks.frameworks.server_status import ServerStatus
+from trainer_hooks.log import Event
+from trainer_hooks.log_schema import check
 
 
 def sample(length, loss_mask):
@@ -23,7 +28,7 @@ def test_status_has_the_servers_and_a_request_for_one_leaves_the_trainer_cells_a
     run.groups["actor"] = SimpleNamespace(version=2, quorum=quorum, cells={}, suspend=suspended.append)
     options = dict(control_host="127.0.0.1", control_port=0, enable_fault_injection=False, num_rollout=3)
     run.start_control_api(SimpleNamespace(output_dir=tmp_path, **options))
-    timer = GenerationTimer(0)
+    timer = GenerationTimer(SimpleNamespace(rollout_function_path=OWN_ROLLOUTS[0]), 0)
     run.log.append("refit", version=2, trainer_cell=0, rollout_cell=0, ok=True)
     run.log.append("generation_began", **timer.began(servers=3))
     for cell in (1, 2):
@@ -48,3 +53,29 @@ def test_status_has_the_servers_and_a_request_for_one_leaves_the_trainer_cells_a
     ]
     assert 'trainer_hooks_cell_state{cell="1",side="rollout",state="dead"} 1.0' in metrics
     assert (refusal.status_code, suspended) == (409, [])
+
+
+@pytest.mark.parametrize(
+    ("options", "has_speed"),
+    [
+        ({}, True),
+        ({"rollout_function_path": "ours.ahead", "max_rollouts_ahead": 2}, True),
+        ({"rollout_function_path": "miles.rollout.fully_async_rollout.FullyAsyncRolloutFn"}, False),
+        ({"load_debug_rollout_data": "0.pt"}, False),
+    ],
+)
+def test_a_call_gives_the_servers_speed_only_if_it_has_generated_its_samples(options, has_speed):
+    args = SimpleNamespace(**{"rollout_function_path": OWN_ROLLOUTS[0]} | options)
+    fields = GenerationTimer(args, 0).ended([sample(5, None)])
+    status = ServerStatus()
+    status.see(Event(0, 0.0, "generation_ended", fields))
+    assert (status.tokens_per_s is not None) == has_speed and "tokens_per_step" not in fields
+
+
+def test_the_tokens_per_step_count_the_accepted_drafts_of_all_samples():
+    samples = [sample(9, None), sample(3, None), sample(4, None)]
+    samples[0].spec_info = SimpleNamespace(spec_verify_ct=5, spec_accept_token_num=4)
+    samples[1].spec_info = SimpleNamespace(spec_verify_ct=3, spec_accept_token_num=0)
+    fields = GenerationTimer(SimpleNamespace(), 0).ended(samples)
+    check("generation_ended", fields)
+    assert fields["tokens_per_step"] == 1.5

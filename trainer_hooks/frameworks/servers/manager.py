@@ -91,7 +91,7 @@ class SupervisingManager(WatchingManager):
         return timed(phase, lambda fields: self._service.log("phase", fields))
 
     def _start_timer(self, rollout_id: int, evaluation: bool = False) -> GenerationTimer:
-        timer = GenerationTimer(rollout_id, evaluation)
+        timer = GenerationTimer(self.args, rollout_id, evaluation)
         self._service.log("generation_began", timer.began(self._service.count_servers()))
         return timer
 

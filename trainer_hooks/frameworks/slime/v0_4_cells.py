@@ -189,7 +189,7 @@ def _with_borrowed_engines(manager: type) -> type:
             return boxes
 
         def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
-            timer = GenerationTimer(rollout_id)
+            timer = GenerationTimer(self.args, rollout_id)
             found: Sequence[Any] = base._get_rollout_data(self, rollout_id)
             if self._served and not self.args.load_debug_rollout_data:
                 self._timed = timer.ended(found[0])

@@ -43,7 +43,7 @@ class RolloutExecutor(with_early_position(rollout_executor.RolloutExecutor)):  #
 
     async def _get_rollout_data(self, rollout_id: int, trainer_model_id: str | None = None) -> Sequence[Any]:
         first = self._weight_versions_of_model_id.get(trainer_model_id)
-        timer = GenerationTimer(rollout_id)
+        timer = GenerationTimer(self.args, rollout_id)
         found: Sequence[Any] = await super()._get_rollout_data(rollout_id, trainer_model_id=trainer_model_id)
         if first is not None:
             self._timed[rollout_id] = timer.ended(found[0])
