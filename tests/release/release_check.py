@@ -1,18 +1,20 @@
 """Run the checks that CI leaves out and that need no GPU, and record each verdict with its commit and time.
 
-    .ci/release CHECKOUTS                          the release tier, which takes about three hours and precedes a tag
-    .ci/release CHECKOUTS --rotate --minutes 60    the other steps, the oldest verdict first
-    .ci/release CHECKOUTS --only PATTERN ...       steps of either tier, such as those that cover a fix
+    .ci/release CHECKOUTS                          before a tag: the release tier, and changed benchmarks and recipes
+    .ci/release CHECKOUTS --rotate --minutes 60    the rotation, the oldest verdict first
+    .ci/release CHECKOUTS --only PATTERN ...       steps of any tier, such as those that cover a fix
     .ci/release --status
 
 A step that has a verdict for the present commit is left out unless you give --again, so an interrupted check continues.
+A pass of the release tier ends when the release is recorded, and any other when the step's tests or scripts change. The step
+is then "not run".
 
 Only "passed" is a pass. A step with a skipped test is "partly skipped", and one that passes at the commit at which it has
 failed is "passed on retry". Random trials draw a new seed, after repeating the last one if that has failed. A verdict for
 another commit of a framework than the given or tested one is "other framework".
 
-The exit status is 1 if a step of any tier has failed, or if one of the release tier has not passed. With --only or --rotate,
-it is about the chosen steps, and --only needs a pass of each.
+The exit status is 1 if a step of any tier has failed, or if one outside the rotation has not passed. With --only or
+--rotate, it is about the chosen steps, and --only needs a pass of each.
 
 Several processes may run at once, each with its own --only and --work. The steps slow-* and simulated-gpu-* use two cores.
 The frameworks give SGLang the ports from 15,000 on, so run only one step with a real SGLang at a time.
@@ -57,7 +59,7 @@ def needs(step: Step) -> list[str]:
 
 def standing(step: Step, verdict: Verdict | None, commits: Mapping[str, str]) -> str:
     """Return what the record says about a step, with the frameworks at `commits`."""
-    if verdict is None:
+    if verdict is None or verdicts.is_outdated(step, verdict):
         return "not run"
     if verdict["status"] not in FAILURES and verdict.get("frameworks", {}) != commits_of(step, commits):
         return "other framework"
@@ -66,7 +68,7 @@ def standing(step: Step, verdict: Verdict | None, commits: Mapping[str, str]) ->
 
 def _line(step: Step, status: str, verdict: Verdict | None) -> str:
     line = f"{step.name:22} {step.tier.value:9} {status:16}"
-    if verdict:
+    if verdict and status != "not run":
         line += f" {verdict['seconds']:5.0f} s  {verdict['commit']}, {verdicts.age(verdict)}  {verdict['counts']}"
     return line.rstrip()
 
@@ -124,10 +126,12 @@ def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) 
     """Run the steps that have no verdict for the present commit, and write the record after each."""
     for number, step in enumerate(steps, 1):
         commit, frameworks = commit_of(ROOT), commits_of(step, release.commits)
+        scope = verdicts.scope_of(step)
         before = verdicts.read().get(step.name)
         is_repeat = before is not None and (before["commit"], before.get("frameworks", {})) == (commit, frameworks)
         progress = f"[{number}/{len(steps)}]"
-        if is_repeat and not again and not any(one.endswith("+edited") for one in (commit, *frameworks.values())):
+        is_edited = any(one.endswith("+edited") for one in (commit, *frameworks.values()))
+        if before and is_repeat and not (again or is_edited or verdicts.is_outdated(step, before)):
             continue
         if missing := release.missing_checkouts(step):
             print(f"{progress} {step.name} needs {' and '.join(missing)}", flush=True)
@@ -144,6 +148,7 @@ def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) 
         is_count = re.match(r"\d+ (passed|failed|skipped|errors?)\b", str(found["result"]))
         counts = found["result"].partition(" in ")[0] if is_count else ""
         verdict = dict(status=status, counts=counts, seconds=found["seconds"], commit=commit, time=verdicts.now())
+        verdict["scope"] = scope
         if "$SEED" in step.command:
             verdict["seed"] = found["seed"]
         if frameworks:
@@ -162,9 +167,17 @@ def report(steps: Sequence[Step], commits: Mapping[str, str], all_must_pass: boo
             blocking.append(step.name)
     for tier in Tier:
         if times := [record[step.name]["seconds"] for step in steps if step.tier is tier and step.name in record]:
-            print(f"These {len(times)} verdicts of the {tier.value} tier took {sum(times) / 3600:.2f} hours.")
+            print(
+                f"When they last ran, {len(times)} steps of the {tier.value} tier took {sum(times) / 3600:.2f} hours."
+            )
     print(f"These steps still have to pass: {', '.join(blocking)}." if blocking else "None of them blocks a release.")
     return int(bool(blocking))
+
+
+def _precedes_a_tag(step: Step, commits: Mapping[str, str]) -> bool:
+    if step.tier is Tier.SCRIPT:
+        return standing(step, verdicts.read().get(step.name), commits) != "passed"
+    return step.tier is Tier.RELEASE
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -175,7 +188,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--status", action="store_true", help="only read the record")
     chosen = parser.add_mutually_exclusive_group()
     chosen.add_argument("--only", nargs="+", default=[], metavar="PATTERN", help="steps by name, such as 'slime-*'")
-    chosen.add_argument("--rotate", action="store_true", help="the steps outside the release tier, the oldest first")
+    chosen.add_argument("--rotate", action="store_true", help="the steps of the rotation, the oldest first")
     parser.add_argument("--again", action="store_true", help="run the chosen steps although they have a verdict here")
     parser.add_argument("--minutes", type=float, default=float("inf"), help="begin no step after this time")
     parser.add_argument("--work", type=Path, default=ROOT / "runs/release", help="for environments, logs and output")
@@ -196,7 +209,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     elif args.rotate:
         shown = steps = verdicts.oldest_first([step for step in STEPS if step.tier is Tier.ROTATION], verdicts.read())
     else:
-        shown, steps = list(STEPS), [step for step in STEPS if step.tier is Tier.RELEASE]
+        shown, steps = list(STEPS), [step for step in STEPS if _precedes_a_tag(step, commits)]
     if not args.status:
         if not commit_of(ROOT):
             parser.error(f"{ROOT} is no git checkout, so a verdict would have no commit; run this in a clone")

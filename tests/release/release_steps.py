@@ -1,4 +1,4 @@
-"""The steps of `.ci/release`, in two tiers. CI is the third, and `.ci/run` has its steps.
+"""The steps of `.ci/release`, by tier. `.ci/run` has those of CI.
 
 A command is bash, and runs in the repository's root. `$OUT` is its empty output folder, `$SEED` is drawn for it, and
 `$ENVS/NAME/` is an entry of `ENVIRONMENTS`, which is built before the first step that names it.
@@ -16,6 +16,8 @@ class Tier(Enum):
     RELEASE = "release"
     #: It runs when there is time, the oldest verdict first.
     ROTATION = "rotation"
+    #: A benchmark or a recipe. It runs before a tag if its script has changed since its verdict.
+    SCRIPT = "script"
 
 
 class Framework(NamedTuple):
@@ -38,7 +40,7 @@ _UV = "python3 -m uv"
 #: Runs a command in the project's environment.
 _RUN = f"{_UV} run --no-sync"
 _CLIENTS = ("sglang", "areal", "nemo-rl", "agents")
-_MILES = ("miles-rl", "miles", "miles-dev")
+_MILES = ("miles-rl", "miles")
 ENVIRONMENTS = {
     "project": f"python3 -m pip install -q uv && {_UV} sync -q --extra dev",
     "slime": 'tests/hosts/make_env.sh slime "$ENVS/slime" "$SLIME_ROOT"',
@@ -57,6 +59,10 @@ _NEED_THE_MACHINE = """tests/fast/observability/test_dashboard.py tests/fast/dis
     tests/fast/distributed/test_ports.py tests/fast/trainer/test_full_disk.py \
     tests/fast/http_api/test_http_server.py::test_the_server_listens_on_ipv6_too"""
 _BESIDE_SGLANG = "tests/hosts/test_sglang_runs.py"
+#: Miles' development commit is frozen. These check its names, options and controller, and one run with both features.
+_FROZEN_MILES = """tests/hosts/test_recorded_names.py tests/hosts/test_recorded_options.py \
+    tests/hosts/miles_only/test_miles_options.py tests/hosts/miles_only/test_miles_controller.py \
+    tests/hosts/miles_only/test_miles_cells.py -k 'not test_miles_cells or (weight_updates and apart)'"""
 _INSTALL = "tests/fast/tooling/test_install.py"
 
 
@@ -107,12 +113,11 @@ _BEFORE_A_TAG = (
     Step("slime-only", 90, _hosts("slime", "tests/hosts/slime_only")),
     Step("slime-shared", 80, _hosts("slime", "tests/hosts --ignore tests/hosts/slime_only")),
 )
-STEPS = (
-    *(replace(step, tier=Tier.RELEASE) for step in _BEFORE_A_TAG),
+_IN_ROTATION = (
     Step("slime-slow", 90, _hosts("slime", f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")),
     Step("slime-0.20", 30, _hosts("slime-0.20", "tests/hosts/test_cells.py")),
     Step("slime-0.20-te", 20, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
-    Step("miles-dev", 60, _hosts("miles-dev", "tests/hosts")),
+    Step("miles-dev", 15, _hosts("miles-dev", _FROZEN_MILES)),
     *(Step(f"{name}-slow", 90, _hosts(name, f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")) for name in _MILES),
     Step(
         "clients",
@@ -131,6 +136,8 @@ STEPS = (
             f'--first-seed "$SEED" --seconds 300 {_TO_FILE}'
         ),
     ),
+)
+_SCRIPTS = (
     # These are the quick forms of the benchmarks that also run on a GPU.
     Step("benchmarks-gpu", 30, _python(f'benchmarks/run_gpu.py --quick --without-tests {_SGLANG} --output "$OUT"')),
     Step(
@@ -143,12 +150,10 @@ STEPS = (
         20,
         _python(
             f"-m benchmarks.agents.bench_agents --parts drawn --workloads 2 --crowded 0 {_TO_FILE}",
-            '-m benchmarks.compare.bench_compare_client --quick --output "$OUT/client.json"',
             '-m benchmarks.compare.bench_compare_power --output "$OUT/power.json"',
             "-m benchmarks.server.bench_fp8_cache --tokens 4",
             "-m benchmarks.server.bench_host --quick",
             "-m benchmarks.server.bench_lora --batch 2 --prompt 8 --steps 4",
-            '-m benchmarks.agents.bench_state_pool --baseline . --workloads 1 --output "$OUT/pool.json"',
         ),
     ),
     Step(
@@ -156,7 +161,6 @@ STEPS = (
         15,
         _python(
             f"-m benchmarks.cells.bench_audit {_SMALL_LOG}",
-            f"-m benchmarks.cells.bench_dashboard {_SMALL_LOG}",
             f"-m benchmarks.trainer.bench_learning --runs grpo/101 {_TO_FILE}",
             '-m benchmarks.cells.bench_save_intervals --output "$OUT/intervals.json"',
             "-m benchmarks.bench_sharding --quick",
@@ -174,7 +178,6 @@ STEPS = (
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_driver --quick',
     ),
     Step("benchmarks-failures", 40, _python(f"-m benchmarks.goodput.bench_failure_cost {_SLIME} {_TO_FILE}")),
-    Step("benchmarks-skipping", 20, _python(f"-m benchmarks.trainer.bench_skipping --jobs main {_TO_FILE}")),
     Step(
         "benchmarks-compare",
         40,
@@ -187,4 +190,9 @@ STEPS = (
         f"{_RUN} --with reasoning-gym python docs/recipes/sums.py {_SHORT_RECIPE}",
     ),
     Step("recipe-sums-ppo", 20, f"{_RUN} python docs/recipes/sums_ppo.py {_SHORT_RECIPE}"),
+)
+STEPS = (
+    *(replace(step, tier=Tier.RELEASE) for step in _BEFORE_A_TAG),
+    *_IN_ROTATION,
+    *(replace(step, tier=Tier.SCRIPT) for step in _SCRIPTS),
 )

@@ -23,8 +23,10 @@ LIMIT = 0.03 if "sleep" in open("../behavior").read() else 1
 STEPS = (
     Step("unit", LIMIT, "echo $SEED >>../seeds; source ../behavior", Tier.RELEASE),
     Step("host", 1, 'ls "$ENVS/slime/"', Tier.RELEASE),
-    *(Step(f"long-{name}", 1, f"echo {name} >>../order; source ../behavior") for name in "abc"),
+    *(Step(f"long-{name}", 1, f"echo {name} >>../order; source ../behavior # tests/{name}") for name in "abc"),
 )
+if "script" in open("../behavior").read():
+    STEPS += (Step("bench", 1, "echo -m benchmarks.bench_a >>../scripts", Tier.SCRIPT),)
 """
 NOT_RUN = dict.fromkeys(["unit", "host", "long-a", "long-b", "long-c"], "not run")
 PASSED = NOT_RUN | {"unit": "passed", "host": "passed"}
@@ -62,7 +64,9 @@ def release(tmp_path):
             return 2, done.stderr.splitlines()[-1]
         assert "Traceback" not in done.stderr, done.stderr
         release.output = done.stdout
-        return done.returncode, dict(re.findall(r"(?m)^(\S+) +(?:release|rotation) +([a-z ]*[a-z])", done.stdout))
+        return done.returncode, dict(
+            re.findall(r"(?m)^(\S+) +(?:release|rotation|script) +([a-z ]*[a-z])", done.stdout)
+        )
 
     return release
 
@@ -73,6 +77,46 @@ def test_the_status_fails_until_the_release_tier_has_passed(release, tmp_path):
     assert release("--slime", tmp_path / "slime") == release("--status") == (0, PASSED)
     assert release("--only", "unit", "--again", behavior="false")[0] == 1
     assert release("--status") == (1, PASSED | {"unit": "failed"})
+
+
+def write(tmp_path, name, text):
+    (tmp_path / "repository" / name).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / "repository" / name).write_text(text)
+    commit(tmp_path / "repository", name)
+
+
+def test_the_status_fails_after_a_release_is_recorded_until_the_tier_has_run_again(release, tmp_path):
+    assert release("--slime", tmp_path / "slime") == (0, PASSED)
+    write(tmp_path, "tests/fast/compat/api_1234567.json", "{}")
+    assert release("--status") == (1, NOT_RUN)
+    assert release("--slime", tmp_path / "slime") == release("--status") == (0, PASSED)
+
+
+def test_a_pass_of_the_rotation_ends_when_its_tests_change_and_a_failure_does_not(release, tmp_path):
+    release("--rotate", behavior="[[ $(tail -1 ../order) != b ]]")
+    for name in "ab":
+        write(tmp_path, f"tests/{name}/test_new.py", "")
+    assert release("--status", "--rotate") == (1, {"long-a": "not run", "long-b": "failed", "long-c": "passed"})
+
+
+def test_a_benchmark_runs_when_its_script_has_changed_and_is_not_in_the_rotation(release, tmp_path):
+    def check(*options):
+        return release("--slime", tmp_path / "slime", *options, behavior=": script")
+
+    write(tmp_path, "benchmarks/bench_a.py", "first")
+    assert "bench" not in check("--rotate")[1]
+    assert check()[0] == 0
+    write(tmp_path, "benchmarks/bench_b.py", "")
+    assert check()[0] == 0 and len((tmp_path / "scripts").read_text().splitlines()) == 1
+    write(tmp_path, "benchmarks/bench_a.py", "second")
+    status, standings = check("--status")
+    assert (status, standings["bench"]) == (1, "not run")
+    assert check()[0] == 0 and len((tmp_path / "scripts").read_text().splitlines()) == 2
+
+
+def test_every_step_outside_the_release_tier_names_its_files():
+    others = [step for step in release_steps.STEPS if step.tier is not release_steps.Tier.RELEASE]
+    assert [step.name for step in others if not verdicts.files_of(step)] == []
 
 
 def test_a_verdict_has_its_commit_and_age_and_only_another_commit_repeats_it(release, tmp_path):
