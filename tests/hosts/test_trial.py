@@ -52,7 +52,8 @@ def trial(tmp_path_factory):
         def step(number):
             log = directory / f"{number}.log"
             if number not in statuses:
-                with terminal.run(functions + STEPS[number - 1], scripts, log) as process:
+                commands = STEPS[number - 1].replace("trial live", "trial live --control-port 0")  # For /status.
+                with terminal.run(functions + commands, scripts, log) as process:
                     while process.poll() is None:
                         time.sleep(0.5)
                         with contextlib.suppress(OSError, ValueError, httpx.HTTPError):

@@ -323,9 +323,7 @@ def test_each_second_of_a_colocated_step_belongs_to_one_phase(tmp_path, monkeypa
     calls += [("save", 8, 8.4), ("update", 8.5, 9.3), ("evaluate", 9.3, 10)]
     page, text = framework_page(tmp_path, monkeypatch, calls)
     assert "rollouts 1 to 2, 10 s each phase" in text
-    shares = (
-        "generation 4 s 40.0% evaluation 0.7 s 7.0% training 2.5 s 25.0% saves 0.4 s 4.0% weight updates 0.8 s 8.0%"
-    )
+    shares = "rewards 4 s 40.0% evaluation 0.7 s 7.0% training 2.5 s 25.0% saves 0.4 s 4.0% weight updates 0.8 s 8.0%"
     assert f"{shares} offloads 1.5 s 15.0% other 0.1 s 1.0%" in text
     lane = page.partition(">step<")[2].partition("</tr>")[0]
     assert sorted(re.findall(r'<i class="(\w+)"', lane)) == sorted(3 * [phase for phase, _, _ in calls])
@@ -336,7 +334,7 @@ def test_each_second_of_a_colocated_step_belongs_to_one_phase(tmp_path, monkeypa
 def test_generation_beside_training_counts_for_both(tmp_path, monkeypatch):
     _, text = framework_page(tmp_path, monkeypatch, [("generate", 0, 9), ("train", 1, 8), ("update", 9, 10)])
     assert "phases overlap" in text
-    assert "generation 9 s 90.0% training 7 s 70.0% weight updates 1 s 10.0% other 0 s 0.0%" in text
+    assert "rewards 9 s 90.0% training 7 s 70.0% weight updates 1 s 10.0% other 0 s 0.0%" in text
 
 
 @pytest.mark.e2e
