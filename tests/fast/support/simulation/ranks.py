@@ -15,6 +15,7 @@ from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.cell_data import CellData
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.driver.weight_update import Sender
 
@@ -252,11 +253,11 @@ class Rank(CellRank):
             return 0
         if world.storage.has("absent"):
             raise InjectedError("--load cannot be read")
-        rollout = (world.storage.save_dir / TRACKER).read_text()
-        assert rollout, "the run loads an empty tracker"
-        self.weights = world.storage.read_checkpoint(int(rollout), world.plan.cell_size)
-        assert self.weights == world.plan.weights_after(int(rollout)), f"the run loads the damaged checkpoint {rollout}"
-        return int(rollout) + 1
+        assert (world.storage.save_dir / TRACKER).read_text(), "the run loads an empty tracker"
+        rollout = loaded_rollout(args)
+        self.weights = world.storage.read_checkpoint(rollout, world.plan.cell_size)
+        assert self.weights == world.plan.weights_after(rollout), f"the run loads the damaged checkpoint {rollout}"
+        return rollout + 1
 
     @property
     def _gpu_fault(self):
