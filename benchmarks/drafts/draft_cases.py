@@ -1,4 +1,4 @@
-"""The decode steps whose costs `bench_draft_cost.py` counts and `profile_drafts.py` measures."""
+"""The decode steps that `profile_drafts.py` measures."""
 
 from __future__ import annotations
 

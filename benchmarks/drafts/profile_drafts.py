@@ -3,8 +3,8 @@
     python -m benchmarks.drafts.profile_drafts [--shape qwen3-4b] [--output FILE]    # needs a GPU
     python -m benchmarks.drafts.profile_drafts --quick                               # tiny sizes, also on a CPU
 
-It measures the steps that `bench_draft_cost.py` counts. For each, --output has the median `step_ms` without a profiler,
-and each kernel's launches and microseconds per step. The last line is JSON with the step times and their ratios.
+For each step, --output has the median `step_ms` without a profiler, and each kernel's launches and microseconds per step.
+The last line is JSON with the step times and their ratios.
 """
 
 from __future__ import annotations

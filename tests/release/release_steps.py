@@ -141,11 +141,6 @@ _SCRIPTS = (
     # These are the quick forms of the benchmarks that also run on a GPU.
     Step("benchmarks-gpu", 30, _python(f'benchmarks/run_gpu.py --quick --without-tests {_SGLANG} --output "$OUT"')),
     Step(
-        "benchmarks-drafts",
-        10,
-        f"SIMULATED_CUDA_DRY=1 {_RUN} tests/simulated_gpu/run python -m benchmarks.drafts.bench_draft_cost {_TO_FILE}",
-    ),
-    Step(
         "benchmarks-server",
         20,
         _python(
