@@ -349,7 +349,7 @@ def test_a_call_that_takes_samples_from_a_queue_is_not_shown_as_generation(tmp_p
     assert (
         "tokens/s" not in text
         and "drafts" not in text
-        and "share waiting for samples 1 s 10.0% training 9 s 90.0%" in text
+        and "share fetching samples 1 s 10.0% training 9 s 90.0%" in text
     )
     assert re.findall(r'<i class="(\w+)"[^>]* width: (\d+)%', page.partition(">server 0<")[2])[0] == (
         "background",
