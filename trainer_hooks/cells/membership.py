@@ -29,7 +29,7 @@ from trainer_hooks.cells.supervision.health import (
 )
 from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.pace import Pace
-from trainer_hooks.cells.supervision.writes import Saves
+from trainer_hooks.cells.supervision.save_watch import SaveWatch
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +99,7 @@ class Membership(Fleet):
         self._watches: list[StallWatch] = []
         self._stopwatch = Stopwatch(fleet["timeouts"].heartbeat_s)
         self.pace = Pace(fleet["timeouts"])
-        self._saves = Saves(self, fleet["timeouts"])
+        self._save_watch = SaveWatch(self, fleet["timeouts"])
         self._heals = itertools.count(1)
         #: By cell, the sets of nodes from which it has failed to link since its last heal. The latest failure is last.
         self._cannot_link: dict[int, set[frozenset[str]]] = {}
@@ -468,4 +468,4 @@ class Membership(Fleet):
         Raises:
             NoLiveCells: No cell is left.
         """
-        return self._saves.on_one(begin, directories, prefer, settle)
+        return self._save_watch.on_one(begin, directories, prefer, settle)

@@ -23,9 +23,10 @@ MODULES = moved_modules(
     cells._exclusions -> compat.frozen.exclusions
     cells._ray_threads -> cells.supervision.ray_threads
     cells._remote_exits -> cells.supervision.remote_exits
-    cells._writes -> cells.supervision.writes
+    cells._writes -> cells.supervision.save_watch
     cells.group -> cells.ranks.collectives
     cells.supervision.exclusions -> compat.frozen.exclusions
+    cells.supervision.writes -> cells.supervision.save_watch
     cells.sync -> cells.refit
     chaos._random -> chaos.random_trials
     compat -> compat.frozen: arguments cell_states miles sample host_engine host_engine.clients host_engine.engine

@@ -21,7 +21,7 @@ from megatron_rollout.process import CellProcess
 from megatron_rollout.ray_utils import own_host, process_stat
 from megatron_rollout.threads import wait_until
 from trainer_hooks.cells.ranks.rank import CellRank
-from trainer_hooks.cells.supervision import writes
+from trainer_hooks.cells.supervision import health, save_watch
 from trainer_hooks.cells.supervision.calls import collect, failed_calls
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.health import CellTimeouts, Phase, Pulse
@@ -124,11 +124,19 @@ def test_a_compiler_has_a_fixed_limit():
     assert cells.stall([0], 10, "compile") is None and cells.stall([0], 2000, "compile") == (1201, 0)
 
 
+def test_an_onload_within_a_save_must_make_progress():
+    pulse = Pulse(TIMES)
+    pulse.is_saving = True
+    beat = health._of_cell([(1, "working", "save"), (1, "working", "offload")])
+    verdicts = [pulse.judge(beat, 1.0, last=True) for _ in range(int(TIMES.progress_s) + 1)]
+    assert not any(verdicts[:-1]) and "no progress in phase 'offload'" in str(verdicts[-1])
+
+
 @pytest.mark.parametrize("last", [False, True])
 def test_neither_silence_nor_a_standstill_counts_while_the_files_are_the_judge(last):
     pulse = Pulse(TIMES)
     pulse.is_saving = True
-    beats = [(1, "working", "offload")] * 2000 + [None] * 2000
+    beats = [(1, "working", "save")] * 2000 + [(2, "working", "offload")] + [None] * 2000
     assert not any(pulse.judge(beat, 1.0, last=last, patience_s=1.0) for beat in beats)
     pulse.is_saving = False
     assert pulse.judge(None, 1.0, last=last) is None and any(pulse.judge(None, 1.0, last=last) for _ in range(600))
@@ -202,8 +210,8 @@ def test_servers_that_are_all_slow_keep_the_long_limit_and_a_single_late_one_doe
 
 
 def test_the_driver_tells_whether_the_storage_takes_a_write_and_leaves_no_file(tmp_path):
-    assert writes._storage_answers([str(tmp_path / "iter_0000001")]) and not list(tmp_path.iterdir())
-    assert not writes._storage_answers([str(tmp_path / "unmounted" / "iter_0000001")])
+    assert save_watch._storage_answers([str(tmp_path / "iter_0000001")]) and not list(tmp_path.iterdir())
+    assert not save_watch._storage_answers([str(tmp_path / "unmounted" / "iter_0000001")])
 
 
 def test_equal_stacks_are_listed_once_and_the_deepest_first():

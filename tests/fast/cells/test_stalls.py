@@ -13,7 +13,7 @@ from simulation.patching import simulated
 from simulation.plan import draw
 from simulation.timed import SLOWER_HEARTBEATS
 
-from trainer_hooks.cells.supervision import pace, writes
+from trainer_hooks.cells.supervision import pace, save_watch
 from trainer_hooks.cells.supervision.health import Pulse
 from trainer_hooks.frameworks.timeouts import cell_timeouts, command_limit
 
@@ -88,6 +88,14 @@ def test_the_only_cell_gets_ten_minutes_if_it_stops_in_a_save():
 
 
 @pytest.mark.e2e
+@pytest.mark.parametrize("seconds", [None, 300.0])
+def test_the_only_cell_gets_the_limit_of_a_save_while_the_storage_answers(seconds):
+    limit_s = seconds or 3600
+    stall = stall_of(hangs.Hang("save", "request", cells=1), cell_save_timeout=seconds)
+    assert limit_s - 20 <= stall.detection_s <= limit_s + 120
+
+
+@pytest.mark.e2e
 def test_a_false_alarm_costs_one_retry():
     stall = stall_of(FALSE_ALARM)
     discards = [str(event["votes"]) for event in stall.events if event.get("decision") == "discard"]
@@ -138,7 +146,7 @@ REVERTED = {
     "a compiler runs late": (timed.Rank, "_is_compiling", lambda rank: rank._compiles and not rank._is_warm),
     "all cells are slow": (pace.Pace, "_is_healthy", lambda *_: True),
     "a save keeps the GIL": (Pulse, "is_saving", property(lambda _: False, lambda *_: None)),
-    "the storage stalls": (writes, "_storage_answers", lambda directories: True),
+    "the storage stalls": (save_watch, "_storage_answers", lambda directories: True),
 }
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from train_groups import PATIENT, group_of
 
-from trainer_hooks.cells.supervision import writes
+from trainer_hooks.cells.supervision import save_watch
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints import record
@@ -26,7 +26,7 @@ def finish_checkpoint(directory, rollout):
 
 def test_a_save_may_outlast_its_limit_while_its_files_grow(tmp_path, monkeypatch):
     sizes = iter(range(1, 10**6))
-    monkeypatch.setattr(writes, "_size", lambda directories: next(sizes))
+    monkeypatch.setattr(save_watch, "_size", lambda directories: next(sizes))
     with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, save_stall_s=0.04)) as (group, _):
         for cell in group.live:
             cell.actors[0].worker.save_model = lambda rollout, force_sync: time.sleep(0.3) or "saved"

@@ -47,7 +47,7 @@ class CellTimeouts:
         checkpoint_s: Loading or snapshotting the whole state, and other calls that count no progress.
         kill_s: From SIGKILL until the process is gone.
         last_cell_s: How long a cell may be silent or stalled when no responsive cell could take over its state.
-        save_stall_s: How long a save may write nothing before another cell takes it over.
+        save_stall_s: How long a save may write nothing before its cell is killed.
         outage_s: How long an outage of the storage or the network is waited out, and a step in which no cell advances.
             It is at most `attempt_s`.
         progress_margin_s: The margin of the learned limits below `progress_s`. Infinity turns them off.
@@ -275,7 +275,8 @@ class Pulse:
         self.has_moved = beat is not None and (beat != self._last or beat[1] != "working")
         if self.has_moved:
             self.still_s = 0.0
-        if self.is_saving:
+        is_moving_memory = beat is not None and beat[2] == Phase.OFFLOAD  # The files say nothing about that.
+        if self.is_saving and not is_moving_memory:
             self._misses = 0
             self.silent_s = elapsed_s if beat is None else 0.0
             self._last = beat or self._last
@@ -381,4 +382,6 @@ def _of_cell(beats: Sequence[Beat]) -> Beat:
         return sum(counters), "waiting" if "waiting" in activities else "idle", phases[0]
     activity = HELD_UP if Phase.CROSS_CELL in phases else "working"
     phase = Phase.COMPILE.value if Phase.COMPILE in phases else phases[activities.index("working")]
+    if phase == Phase.SAVE and Phase.OFFLOAD in phases:  # The ranks that save wait for the one that onloads.
+        phase = Phase.OFFLOAD.value
     return sum(counters), activity, phase

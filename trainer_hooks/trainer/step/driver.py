@@ -16,7 +16,7 @@ from megatron_rollout.types import RolloutSpec
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.fleet import Cell, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
-from trainer_hooks.cells.supervision.writes import await_writes
+from trainer_hooks.cells.supervision.save_watch import await_writes
 from trainer_hooks.cells.train_group import NoCellCanGoOn, Share, TrainGroup
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
 from trainer_hooks.zero_advantages import means_of_trained

@@ -18,7 +18,7 @@ from simulation import cluster, kernel, ranks, servers
 from trainer_hooks import log, run_base
 from trainer_hooks.cells import membership
 from trainer_hooks.cells.ranks import rank
-from trainer_hooks.cells.supervision import exits, health, remote_exits, stacks, writes
+from trainer_hooks.cells.supervision import exits, health, remote_exits, save_watch, stacks
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.frameworks import actor_start
 from trainer_hooks.frameworks.checkpoints import restart
@@ -86,7 +86,7 @@ def simulated(verbose=False):
         replace(health, local_pids=lambda _: [])
         replace(remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_actors, local_pids=lambda _: []))
         replace(stacks, _dump_here=lambda pids: dict.fromkeys(pids, '  File "ranks.py", line 1 in work'))
-        replace(writes, _storage_answers=lambda directories: world.storage.answers())
+        replace(save_watch, _storage_answers=lambda directories: world.storage.answers())
         replace(rank, CrossCellGroup=ranks.Link, send_state=ranks.send_state, receive_state=ranks.receive_state)
         replace(rank, synchronize=lambda: None, fault_point=lambda name: None, _PROBE_ELEMENTS=1)
         replace(restart, os=SimpleNamespace(environ=_Current("environment")))

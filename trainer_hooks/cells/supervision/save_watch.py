@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import wait
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from megatron_rollout.threads import in_daemon_thread
 from trainer_hooks.cells.quorum import NoLiveCells
@@ -28,21 +28,38 @@ from trainer_hooks.cells.supervision.limits import Stopwatch
 if TYPE_CHECKING:
     from ray import ObjectRef
 
-    from trainer_hooks.cells.membership import Membership
-
 #: Seconds between two looks at the files, and for the storage to take a byte from the driver.
 _POLL_S = 10.0
 
 
-class Saves:
+class _Members(Protocol):
+    """The part of `Membership` that a save needs."""
+
+    role: str
+
+    @property
+    def live(self) -> list[Cell]: ...
+
+    def irreplaceable(self) -> Sequence[Cell]: ...
+
+    def mark_dead(self, cell: Cell, cause: DeathCause) -> object: ...
+
+    def died(self, cell: Cell) -> bool: ...
+
+    def work(self, cells: Sequence[Cell], call: Call, timeout_s: float) -> dict[int, list[Any]]: ...
+
+
+class SaveWatch:
     """Lets one cell of a group write at a time, and another take over if it dies or hangs.
 
-    The files are the only judge, so a save may take any time while they grow. If they do not, the cell may hang. A second
-    stall would show that the storage is at fault, so a save is taken over at most once within `outage_s`. That is also
-    how long the last cell may write nothing, or `last_cell_s` if it sends no heartbeats either.
+    A save may take any time while its files grow. If they do not, its cell is killed after a learned limit. The last cell
+    gets `save_stall_s` instead, or `last_cell_s` if it sends no heartbeats either.
+
+    Storage that does not answer is waited out for `outage_s`. The driver tries it itself before it kills the last cell.
+    It also blames the storage if the cell that has taken a stalled save over stalls too.
     """
 
-    def __init__(self, cells: Membership, timeouts: CellTimeouts) -> None:
+    def __init__(self, cells: _Members, timeouts: CellTimeouts) -> None:
         self._cells = cells
         self._timeouts = timeouts
         self._limit = limits_by_phase(timeouts)[Phase.SAVE]
@@ -73,15 +90,21 @@ class Saves:
             elif cell is interrupted:
                 interrupted = None
             elif found := cells.work([cell], lambda _, actor: calls[actor], self._timeouts.progress_s):  # noqa: B023
+                if self._storage_is_suspect and _storage_answers(directories):  # Only the stalled cell was at fault.
+                    self._stalled_at = -math.inf
                 return cell, found[cell.index]
         raise NoLiveCells(f"no {cells.role} cell holds the run's state any more")
+
+    @property
+    def _storage_is_suspect(self) -> bool:
+        return time.monotonic() - self._stalled_at < self._timeouts.outage_s
 
     def _await(self, cell: Cell, calls: Sequence[ObjectRef], directories: Sequence[str]) -> str:
         """Wait until the calls have ended, and return "". Return why if the cell hangs instead."""
         timeouts = self._timeouts
         learned_s = self._limit.seconds()
-        is_learned = learned_s < self._limit.longest_s
-        poll_s = min(_POLL_S, learned_s / 4, timeouts.save_stall_s / 4)
+        outage_s = max(timeouts.save_stall_s, timeouts.outage_s)
+        poll_s = min(_POLL_S, learned_s / 4)
         silent = Stopwatch(poll_s)
         own = Stopwatch(poll_s)  # The part of the silence that the storage does not explain.
         frozen = Stopwatch(poll_s)  # The part of it without heartbeats.
@@ -95,12 +118,16 @@ class Saves:
                 silent.restart()
                 own.restart()
                 continue
-            if is_learned and own.read() > learned_s / 2 and not _storage_answers(directories):
+            is_last_cell = cell in self._cells.irreplaceable()
+            limit_s = timeouts.save_stall_s if is_last_cell else learned_s  # A false alarm would restart the run.
+            if own.read() > limit_s / 2 and not _storage_answers(directories):
                 own.restart()
-            if time.monotonic() - self._stalled_at < timeouts.outage_s or cell in self._cells.irreplaceable():
-                is_stalled = silent.read() > max(timeouts.save_stall_s, timeouts.outage_s) or is_frozen
+            if self._storage_is_suspect:
+                is_stalled = silent.read() > outage_s or is_frozen
+            elif is_last_cell:
+                is_stalled = silent.read() > outage_s or is_frozen or own.read() > limit_s
             else:
-                is_stalled = silent.read() > timeouts.save_stall_s or (is_learned and own.read() > learned_s)
+                is_stalled = silent.read() > timeouts.save_stall_s or own.read() > limit_s
             if is_stalled:
                 return f"it wrote nothing for {silent.read():.0f} s"
         if cell.alive:
