@@ -5,20 +5,21 @@ import tarfile
 
 import pytest
 from framework_runs import LIMIT_S
-from stored_framework_runs import INTERRUPTED, STORED, launch
+from stored_framework_runs import INTERRUPTED, PRUNED, STORED, launch
 
 from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.log import read_events
 
 pytestmark = pytest.mark.timeout(5 * LIMIT_S)
 
 
-def check_resumed(directory, status, output):
-    """Check that a run has gone on after rollout 1, and return its events."""
+def check_resumed(directory, status, output, lost=2):
+    """Check that a run has gone on with the rollout that it had `lost`, and return its events."""
     assert status == 0, output[-4000:]
     events = read_events(directory / "events.jsonl")
     assert audit(events).problems == [] and "another run" not in output.lower()
-    assert [event["lost_rollouts"] for event in events if event.kind == "restored"] == [[2]]
+    assert [event["lost_rollouts"] for event in events if event.kind == "restored"] == [[lost]]
     return events
 
 
@@ -46,7 +47,7 @@ def test_two_experiments_with_one_save_directory(dense, tmp_path):
 
 
 @pytest.mark.only("slime")
-@pytest.mark.parametrize("release", ["24cfd57", "373a6b7"])
+@pytest.mark.parametrize("release", ["24cfd57", "373a6b7", "1898d3d"])
 def test_a_run_of_an_earlier_release_resumes(dense, tmp_path, release):
     """The release has run `launch` with `INTERRUPTED`. Its first checkpoint is left out."""
     with tarfile.open(STORED / f"{release}-slime-run.tar.xz") as tar:
@@ -57,3 +58,14 @@ def test_a_run_of_an_earlier_release_resumes(dense, tmp_path, release):
     events = check_resumed(tmp_path / "a", *launch(dense, tmp_path, "a"))
     *_, loaded = (event for event in events if event.kind == "loaded")
     assert (loaded["rollout_id"], loaded["identity"]) == (1, identity)
+
+
+@pytest.mark.only("slime")
+def test_a_pruned_run_of_an_earlier_release_goes_on_pruning(tmp_path):
+    """Release 1898d3d has left the checkpoints 0, 3 and 4, of which only the last was to go."""
+    with tarfile.open(STORED / "1898d3d-pruned-run.tar.xz") as tar:
+        tar.extractall(tmp_path, filter="data")
+    job = make_job(tmp_path / "job", rollouts=7)
+    events = check_resumed(tmp_path / "a", *launch(job, tmp_path, "a", PRUNED), lost=5)
+    assert sorted(int(path.name[5:]) for path in tmp_path.glob("save/iter_*")) == [0, 3, 5, 6]
+    assert [event["checkpoint"] for event in events if event.kind == "checkpoint_deleted"] == ["iter_0000004"]

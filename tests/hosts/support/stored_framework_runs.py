@@ -9,6 +9,9 @@ from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
 STORED = Path(__file__).parents[1] / "stored"
 #: The run ends in its third rollout, with checkpoints of the first two.
 INTERRUPTED = "--enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:0@2 --max-run-restarts 0"
+#: This run deletes checkpoints. With `INTERRUPTED_LATE` it ends in rollout 5.
+PRUNED = "--num-rollout 7 --save-retain-interval 3"
+INTERRUPTED_LATE = INTERRUPTED.replace("@2", "@5")
 SCRIPT = f"--script {Path(__file__).with_name('miles_rl_train.py')}" if PACKAGED else ""
 #: The next adapter depends on the optimizer's moments and on the schedule's position.
 LORA = """--megatron-to-hf-mode bridge --lora-dropout 0 --target-modules all-linear --num-rollout 3 --num-trainer-cells 1

@@ -1,9 +1,11 @@
-"""Record a run of the framework that was interrupted in its third rollout, for the tests that resume it.
+"""Record an interrupted run of the framework for the tests that resume it, or a dump with its settings.
 
 Copy this file and `stored_framework_runs.py` into a checkout of the release. Run it in slime's environment, and in that of
 `tests/hosts/lora/make_env.sh`:
 
     python tests/hosts/support/write_stored_run.py slime tests/hosts/stored/RELEASE-slime-run.tar.xz
+    python tests/hosts/support/write_stored_run.py pruned tests/hosts/stored/RELEASE-pruned-run.tar.xz
+    python tests/hosts/support/write_stored_run.py dump tests/hosts/stored/RELEASE-dump.tar.xz
     python tests/hosts/support/write_stored_run.py lora tests/hosts/stored/RELEASE-lora-run.tar.xz
 """
 
@@ -21,7 +23,7 @@ if sys.argv[1] == "lora":
 
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401
 
-from stored_framework_runs import INTERRUPTED, LORA, continue_lora, launch  # noqa: E402  # isort: skip
+from stored_framework_runs import INTERRUPTED, INTERRUPTED_LATE, LORA, PRUNED, continue_lora, launch  # noqa: E402  # isort: skip
 from trainer_hooks.chaos.testbed.job import make_job  # noqa: E402  # isort: skip
 
 
@@ -29,6 +31,24 @@ def write_slime(root):
     status, output = launch(make_job(root / "job"), root, "a", INTERRUPTED)
     assert status == 1, output[-4000:]
     return ["a/events.jsonl", "save/iter_0000001", "save/latest_checkpointed_iteration.txt"]
+
+
+def write_pruned(root):
+    """Only the latest checkpoint keeps its tensors."""
+    status, output = launch(make_job(root / "job", rollouts=7), root, "a", f"{PRUNED} {INTERRUPTED_LATE}")
+    assert status == 1, output[-4000:]
+    for checkpoint in sorted(root.glob("save/iter_*"))[:-1]:
+        for shard in checkpoint.glob("*.distcp"):
+            shard.unlink()
+    return ["a/events.jsonl", "save"]
+
+
+def write_dump(root):
+    from moe_job import make_moe_job
+    from test_recorded_settings import record
+
+    record(make_moe_job(root / "job"), root, "--router-policy manual")
+    return ["rollout_data"]
 
 
 def write_lora(root):
@@ -43,7 +63,8 @@ def write_lora(root):
 
 def main(kind, archive):
     with tempfile.TemporaryDirectory() as root:
-        names = {"slime": write_slime, "lora": write_lora}[kind](Path(root))
+        writers = {"slime": write_slime, "pruned": write_pruned, "dump": write_dump, "lora": write_lora}
+        names = writers[kind](Path(root))
         with tarfile.open(archive, "w:xz") as tar:
             for name in names:
                 tar.add(Path(root, name), name)
