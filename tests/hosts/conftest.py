@@ -24,6 +24,8 @@ from trainer_hooks.frameworks.miles.version import has_rollout_manager  # noqa: 
 HERE_IS = "miles-rl" if no_gpu.PACKAGED else no_gpu.FRAMEWORK
 if HERE_IS == "miles" and has_rollout_manager():
     HERE_IS = "miles-0.1"
+# The optional parts of this environment, which that marker can name too.
+ALSO_HERE = ["resiliency"] if Path(sys.prefix, "resiliency").is_dir() else []
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -49,7 +51,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
     def is_selected(item: pytest.Item) -> bool:
         needs_it = item.get_closest_marker("transformer_engine") is not None
-        return HERE_IS in is_for(item) and needs_it == config.getoption("--transformer-engine")
+        return bool({HERE_IS, *ALSO_HERE} & set(is_for(item))) and needs_it == config.getoption("--transformer-engine")
 
     others = [item for item in items if not is_selected(item)]
     config.hook.pytest_deselected(items=others)

@@ -8,7 +8,8 @@
 # package. miles-rl keeps its own copy. support/sglang_on_cpu.py has what makes them generate without GPUs.
 # MEGATRON_CHECKOUT: a clone of NVIDIA/Megatron-LM. The commit that slime's image pins then takes the place of Miles' Megatron,
 # with slime's patches.
-# MEGATRON_VERSION: a release of megatron-core, such as 0.20.1, whose own wheel then takes that place.
+# MEGATRON_VERSION: a release of megatron-core, such as 0.20.1, whose own wheel then takes that place. The writer of its
+# asynchronous saves goes into DIR/resiliency.
 # Transformer Engine goes into DIR/transformer-engine, where `pytest --transformer-engine` finds it.
 set -euo pipefail
 [[ "${1-} $#" =~ ^(miles [23]|slime [34])$ ]] || { sed -n 2p "$0" >&2; exit 2; }
@@ -68,4 +69,7 @@ if [[ $release ]]; then
   rm -r "$packages/megatron"
   install --no-deps --reinstall "megatron-core==$release"
   "$python" "$here/support/newer_megatron.py" "$packages/megatron"
+  # The wheel wants a newer glibc for its GPU modules, which no test imports.
+  install --no-deps --python-platform "$(uname -m)-manylinux_2_39" --target "${python%/bin/python}/resiliency" \
+    nvidia-resiliency-ext==0.7.1
 fi

@@ -35,7 +35,8 @@ MODULES = moved_modules(
     compat.host_cells -> megatron_rollout.compat.frozen.adapters
     frameworks -> frameworks.checkpoints: data_position resize restart resume
     frameworks._checkpoints -> frameworks.checkpoints.directories
-    frameworks._saves -> frameworks.checkpoints.saves
+    frameworks._saves -> frameworks.checkpoints.role_saver
+    frameworks.checkpoints.saves -> frameworks.checkpoints.role_saver
     frameworks -> frameworks.driver: cell_group run schedule tracking
     frameworks -> frameworks.launcher: args launch nccl on_policy
     frameworks -> frameworks.rank: hooks offloading padding train_actor
@@ -123,6 +124,8 @@ NAMES = moved_names(
     compat.frozen.sample -> megatron_rollout.compat.frozen.adapters: adapt
     compat.frozen.slime_engine_watch -> frameworks.servers.actors: failures probe_generation
     frameworks.launcher.args -> frameworks.launcher.args: add_host_arguments=add_launcher_arguments
+    frameworks.checkpoints.resume -> frameworks.checkpoints.roles: miles_critic_options
+    frameworks.checkpoints.role_saver -> frameworks.checkpoints.role_saver: Saver=RoleSaver
     frameworks.auth -> frameworks.launcher.args: token_problems
     frameworks.rollouts.ahead -> frameworks.launcher.ahead: use_rollouts_ahead
     frameworks.driver.cell_group -> frameworks.driver.cell_group: HostCells=FrameworkCells

@@ -72,6 +72,8 @@ class Settings:
     position_directory = ""
     #: What is saved in each dump of a rollout, as in `rollouts/run_settings.py`.
     recorded_options: dict[str, list[str]] | None = None
+    #: The directory and the rollout of the checkpoint that a resume has chosen for a role.
+    resumes_from: tuple[str, int] | None = None
     resumes_run = False
     samples_are_current = False
     server_awaits_weights = False

@@ -11,7 +11,7 @@ import torch
 from experiments import Experiment, no_ray, run_baseline, write_checkpoint  # noqa: F401
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks.frameworks.checkpoints import resume
+from trainer_hooks.frameworks.checkpoints import history, resume
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
 from trainer_hooks.frameworks.settings import Settings
@@ -123,7 +123,7 @@ def test_no_order_of_launches_makes_a_run_load_other_weights(tmp_path, seed):
 
 
 def test_those_orders_and_the_audit_catch_a_launcher_that_trusts_file_times(tmp_path, monkeypatch):
-    monkeypatch.setattr(resume, "identity_of", lambda directory, rollout: None)
+    monkeypatch.setattr(history, "identity_of", lambda directory, rollout: None)
     assert any(wrong_resumes(tmp_path / str(seed), seed) for seed in range(12))
 
 
@@ -140,7 +140,7 @@ def test_an_actor_that_has_not_trained_yet_returns_only_to_its_initial_weights(t
         ("accepted", dict(rollout_id=0, samples=["0.0"], roles=["critic"])),
         ("committed", dict(role="critic", rollout_id=0, step_index=0, samples=["0.0"])),
     ]
-    events = [resume.Event(at, 1.0, kind, fields) for at, (kind, fields) in enumerate(events)]
+    events = [history.Event(at, 1.0, kind, fields) for at, (kind, fields) in enumerate(events)]
     assert resume.History(events).resume_point(args) == 0
     run_baseline(actor.save, 4)
     args.finetune = False  # The framework finds a checkpoint in --load.

@@ -10,9 +10,10 @@ import torch
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.train_group import NoCellCanGoOn, StepFailed
-from trainer_hooks.frameworks.checkpoints import last_save
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.driver import last_save
 from trainer_hooks.frameworks.rank.state import StatefulRank
+from trainer_hooks.frameworks.settings import Settings
 
 MANAGER_DIED = ray.exceptions.ActorDiedError()
 NAN = NoLiveEngines(BrokenWeights(shared=True).note_exit(0, 5, [0]))
@@ -25,10 +26,17 @@ class Group:
         self.role, self.args, self._calls, self.saver = role, args, calls, self
         self.trained, self.latest, self.pending = 4, 1, None
         self.is_within_rollout, self.is_finite, self.prunes = False, True, True
+        self.takes, self.gets_gpus = 0, True
         self.run = SimpleNamespace(trainers=threading.RLock())
         self.timeouts = SimpleNamespace(progress_s=1.0)
 
-    def take_gpus_from_servers(self): ...
+    @property
+    def is_writing(self):
+        return self.pending is not None
+
+    def take_gpus_from_servers(self):
+        self.takes += 1
+        return self.gets_gpus
 
     def has_finite_weights(self):
         return self.is_finite
@@ -40,7 +48,7 @@ class Group:
         if self.pending is not None:
             self.save(self.pending, force_sync=True)
 
-    def save(self, rollout, force_sync):
+    def save(self, rollout, force_sync, for_recovery=False):
         assert force_sync and not self.prunes
         self.latest = rollout
         self._calls.append((self.role, rollout))
@@ -61,6 +69,7 @@ def saves_after(monkeypatch, error, actor=(), critic=(), **options):
     groups = {role: Group(role, args, calls) for role in ("actor", "critic")}
     vars(groups["actor"]).update(actor)
     vars(groups["critic"]).update(critic)
+    Settings(args).position_directory = "."
     monkeypatch.setattr(last_save, "live_groups", groups)
     last_save.save_live_state(error)
     return calls
@@ -97,12 +106,32 @@ def test_only_the_loss_of_the_manager_or_the_servers_leads_to_a_save(monkeypatch
         (dict(actor={"is_within_rollout": True, "pending": 3}), [("actor", 3)], "only partly trained"),
         (dict(data_source_path="own.Source"), [], "custom --data-source-path"),
         (dict(data_source_path="own.Source", rollout_global_dataset=False), [("actor", 4), ("critic", 4)], ""),
+        (dict(data_source_path="slime.data.data_source.RolloutDataSource"), [("actor", 4), ("critic", 4)], ""),
+        (dict(actor={"gets_gpus": False}), [], "servers outlive their rollout manager"),
         (dict(actor={"save": lambda *_, **__: 1 / 0}), [], "ZeroDivisionError"),
     ],
 )
 def test_what_is_saved(monkeypatch, caplog, changes, saved, reason):
     assert saves_after(monkeypatch, MANAGER_DIED, **changes) == saved
     assert reason in caplog.text and ("have not saved" in caplog.text) == bool(reason)
+
+
+def test_the_servers_are_not_ended_for_a_save_that_is_refused(monkeypatch):
+    assert saves_after(monkeypatch, MANAGER_DIED, data_source_path="own.Source") == []
+    assert last_save.live_groups["actor"].takes == 0
+
+
+@pytest.mark.parametrize(
+    ("error", "completes"),
+    [
+        (KeyError("label"), True),
+        (StepFailed("a custom loss has raised"), True),
+        (NAN, False),
+        (NoLiveCells("no"), False),
+    ],
+)
+def test_another_error_only_lets_a_written_checkpoint_complete(monkeypatch, error, completes):
+    assert saves_after(monkeypatch, error, actor={"pending": 3}) == [("actor", 3)] * completes
 
 
 @pytest.mark.parametrize("value", [1.0, torch.nan, torch.inf])

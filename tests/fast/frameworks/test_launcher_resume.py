@@ -18,8 +18,10 @@ from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.frameworks.checkpoints import restart, resume
-from trainer_hooks.frameworks.checkpoints.resume import History, prepare_resume
+from trainer_hooks.frameworks.checkpoints import history, restart, resume
+from trainer_hooks.frameworks.checkpoints.history import History
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.driver import run as host_run
 from trainer_hooks.log import Event, EventLog, read_events
 
@@ -71,14 +73,15 @@ def critic(args, tmp_path, monkeypatch):
     vars(args).update(use_critic=True, num_critic_only_steps=0, ref_load="initial", ref_ckpt_step=None)
     (tmp_path / "critic").mkdir()
     critic = SimpleNamespace(**vars(args) | {"save": str(tmp_path / "critic")})
-    monkeypatch.setattr(resume, "_roles", lambda args: {"actor": copy(args), "critic": copy(critic)})
+    for module in (resume, history):
+        monkeypatch.setattr(module, "options_by_role", lambda args: {"actor": copy(args), "critic": copy(critic)})
     return critic
 
 
 def loaded(args, role):
     """Return the rollout of the checkpoint that Megatron would load for a role."""
     resume.load_own_checkpoint(own := copy(args), role)
-    return "initial" if own.finetune else int(Path(own.load, "latest_checkpointed_iteration.txt").read_text())
+    return "initial" if own.finetune else loaded_rollout(own)
 
 
 @pytest.mark.parametrize("in_place", [False, True])
@@ -213,7 +216,7 @@ def test_a_job_that_is_requeued_before_its_first_checkpoint_starts_over(args, tm
     before = (path := drive(args, (0, 1))).read_bytes()
     assert not prepare_resume(args) and not path.exists()
     assert [old.read_bytes() for old in tmp_path.glob("events*")] == [before]
-    assert "rollouts 0 to 1 is lost. Lower --save-interval" in caplog.text
+    assert "rollouts 0 to 1 is lost. Set --recovery-save-interval" in caplog.text
 
 
 @pytest.mark.parametrize("damage", [lambda path: path.write_text(""), Path.unlink])

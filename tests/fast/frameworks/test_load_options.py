@@ -8,7 +8,7 @@ import pytest
 from experiments import Experiment, no_ray, run_baseline  # noqa: F401
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks.frameworks.checkpoints import saves
+from trainer_hooks.frameworks.checkpoints import role_saver
 from trainer_hooks.frameworks.checkpoints.directories import path_of, tracked
 from trainer_hooks.frameworks.checkpoints.load_options import choices, given_load_options
 from trainer_hooks.log import read_events
@@ -125,9 +125,10 @@ def test_a_run_of_an_earlier_release_is_not_rolled_back_by_an_option_that_it_may
 ):
     run = Experiment(tmp_path, "a", in_place=True)
     with monkeypatch.context() as patched:
-        real = saves.Settings
-        old = lambda args: SimpleNamespace(checkpoint_identity=real(args).checkpoint_identity, load_options=None)  # noqa: E731
-        patched.setattr(saves, "Settings", old)
+        real = role_saver.Settings
+        unlogged = dict(load_options=None, position_directory="")
+        old = lambda args: SimpleNamespace(checkpoint_identity=real(args).checkpoint_identity, **unlogged)  # noqa: E731
+        patched.setattr(role_saver, "Settings", old)
         run.launch(4)
     assert [run.launch(1, options="--ckpt-step 1 --no-load-optim") for _ in range(2)] == [4, 5]
     assert "without --ckpt-step 1, --no-load-optim, because an earlier release" in caplog.text

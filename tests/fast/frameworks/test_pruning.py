@@ -6,10 +6,11 @@ from types import SimpleNamespace
 import pytest
 from experiments import Experiment, no_ray, run_baseline, write_checkpoint  # noqa: F401
 
-from trainer_hooks.frameworks.checkpoints import pruning, saves
+from trainer_hooks.frameworks.checkpoints import pruning, role_saver
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, path_of
-from trainer_hooks.frameworks.checkpoints.pruning import Pruner, is_retained
-from trainer_hooks.frameworks.checkpoints.saves import Saver
+from trainer_hooks.frameworks.checkpoints.pruning import Pruner
+from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
+from trainer_hooks.frameworks.checkpoints.save_schedule import is_retained
 from trainer_hooks.frameworks.settings import Settings
 
 
@@ -72,7 +73,7 @@ class Role:
         self.arbiter = SimpleNamespace(committed={})
         self.cell = SimpleNamespace(alive=True, index=0)
         self.writing = None
-        self.saver = Saver(self.args, self, pruner=pruner)
+        self.saver = RoleSaver(self.args, self, pruner=pruner)
 
     def save_on_one(self, *_, **__):
         return self.cell, []
@@ -122,12 +123,12 @@ def test_no_order_of_deaths_loses_the_last_common_checkpoint(tmp_path, seed):
 
 
 def test_those_orders_catch_roles_that_prune_on_their_own(tmp_path, monkeypatch):
-    monkeypatch.setattr(saves, "roles_in", lambda args, rollout: ())
+    monkeypatch.setattr(role_saver, "roles_in", lambda args, rollout: ())
     assert first_gap(tmp_path, 0) is not None
 
 
 def test_nothing_is_deleted_while_the_log_lacks_the_newer_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setattr(saves, "_LOG_WAIT_S", 0.0)
+    monkeypatch.setattr(role_saver, "_LOG_WAIT_S", 0.0)
     pruner = Pruner()
     critic = Role(
         tmp_path, "critic", pruner, SimpleNamespace(append=lambda *_, **__: None, flush=lambda: False, path="")

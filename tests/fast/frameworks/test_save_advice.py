@@ -28,27 +28,30 @@ def test_the_advice_comes_once_from_steps_without_their_saves(monkeypatch, caplo
     advisor = Advisor()
     for rollout in range(9):
         clock.now += 1200.0 if rollout else 5000.0
-        advisor.note_rollout(SimpleNamespace(save_interval=2), roles=2)
+        advisor.note_rollout(SimpleNamespace(save_interval=100), roles=2)
         for role in ("actor", "critic") if rollout % 2 else ():
             clock.now += 450.0
             advisor.note_stall(450.0)
             advisor.note_save(role, 450.0, 0.0)
     assert advisor.costs == SaveCosts(1200.0, 900.0, 0.0)
     (message,) = caplog.messages
-    assert re.findall(r"once a (\w+),.*? with --save-interval (\d+)", message) == [("day", "10"), ("week", "27")]
+    assert re.findall(r"once a (\w+),.*? with --recovery-save-interval (\d+)", message) == [
+        ("day", "10"),
+        ("week", "27"),
+    ]
 
 
 @pytest.mark.parametrize(
     ("given", "present", "absent"),
     [
-        (
-            {},
-            ["--save-interval 3 --save-retain-interval 21.", "--async-save --use-persistent-ckpt-worker,"],
-            "untested",
-        ),
+        ({}, ["with --recovery-save-interval 3.", "--async-save --use-persistent-ckpt-worker,"], " --save-"),
         ({"use_persistent_ckpt_worker": True}, ["With --async-save,"], "worker"),
-        ({"save_retain_interval": 100}, ["--save-interval 3 --save-retain-interval 102."], "21"),
-        ({"save_interval": 3}, ["--save-interval 3 is the best", "with --save-interval 7."], "retain"),
+        ({"save_retain_interval": 100, "save_hf": "hf"}, ["with --recovery-save-interval 3."], " --save-"),
+        ({"save_interval": 3}, ["no other --recovery-save-interval would pay"], "would cost"),
+        ({"save_interval": 5, "recovery_save_interval": 3}, ["would pay", "without --recovery-save"], " --save-"),
+        ({"custom_megatron_post_save_hook_path": "own.hook"}, [], "--async-save"),
+        ({"async_ckpt_use_cpu_shm": False, "offload_train": True}, [], "--async-save"),
+        ({"async_ckpt_use_cpu_shm": True, "offload_train": True}, ["--async-save"], "untested"),
         ({"async_save": True}, ["in the background"], "With --async-save"),
         ({"lora_rank": 8}, [], "--async-save"),
         ({"optimizer_cpu_offload": True}, ["with --optimizer-cpu-offload are untested on a GPU"], "background"),

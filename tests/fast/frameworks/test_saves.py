@@ -13,7 +13,7 @@ from trainer_hooks.cells.supervision import save_watch
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints import record
-from trainer_hooks.frameworks.checkpoints.saves import Saver
+from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.log import read_events
 
@@ -30,7 +30,7 @@ def test_a_save_may_outlast_its_limit_while_its_files_grow(tmp_path, monkeypatch
     with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, save_stall_s=0.04)) as (group, _):
         for cell in group.live:
             cell.actors[0].worker.save_model = lambda rollout, force_sync: time.sleep(0.3) or "saved"
-        assert Saver(SimpleNamespace(save=str(tmp_path)), group).save(0, force_sync=True) == ["saved"]
+        assert RoleSaver(SimpleNamespace(save=str(tmp_path)), group).save(0, force_sync=True) == ["saved"]
         assert [cell.incarnation for cell in group.live] == [1, 1]
 
 
@@ -39,7 +39,7 @@ def test_a_complete_checkpoint_is_kept_when_another_cell_repeats_the_save(tmp_pa
         first, second = (cell.actors[0].worker for cell in group.live)
         first.save_model = lambda rollout, force_sync: finish_checkpoint(tmp_path, rollout) or first.die()
         second.save_model = lambda rollout, force_sync, keep_checkpoint=False: keep_checkpoint
-        assert Saver(SimpleNamespace(save=str(tmp_path)), group).save(3, force_sync=True) == [True]
+        assert RoleSaver(SimpleNamespace(save=str(tmp_path)), group).save(3, force_sync=True) == [True]
     assert checkpoint_dirs.tracked(tmp_path) == 3
 
 
@@ -48,11 +48,11 @@ def test_an_asynchronous_save_is_repeated_when_its_cell_dies(tmp_path):
         first, second = group.live
         first.actors[0].worker.save_model = lambda rollout, force_sync: None
         second.actors[0].worker.save_model = lambda rollout, force_sync: finish_checkpoint(tmp_path, rollout)
-        saver = Saver(SimpleNamespace(save=str(tmp_path), async_save=True), group)
+        saver = RoleSaver(SimpleNamespace(save=str(tmp_path), async_save=True), group)
         saver.save(3, force_sync=False)
         group.mark_dead(first, DeathCause(DeathKind.EXIT))
         saver.finalize()
-    kinds = [event.kind for event in read_events(log.path) if event.kind.startswith("checkpoint")]
+    kinds = [event.kind for event in read_events(log.path) if event.kind in ("checkpoint", "checkpoint_failed")]
     assert kinds == ["checkpoint_failed", "checkpoint"] and checkpoint_dirs.tracked(tmp_path) == 3
 
 

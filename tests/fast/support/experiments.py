@@ -14,8 +14,9 @@ from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track, tracked
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
-from trainer_hooks.frameworks.checkpoints.saves import Saver
+from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import read_events
@@ -76,7 +77,7 @@ class Experiment:
         resume.prepare_resume(args)
         after_check()
         run = Run(args.output_dir, 1, False, ())
-        last = -1 if args.finetune else args.ckpt_step or tracked(args.load)
+        last = -1 if args.finetune else loaded_rollout(args)
         weights = [] if last < 0 else torch.load(path_of(args.load, last) / "common.pt", weights_only=False)["weights"]
         if not run.history.accepted:
             self.weights = {last: weights}
@@ -91,7 +92,8 @@ class Experiment:
 
         with run.log as log:
             cells = SimpleNamespace(role="actor", log=log, version=0, arbiter=run.arbiter, save_on_one=save_on_one)
-            saver = Saver(args, cells, pruner=run.pruner)
+            saver = RoleSaver(args, cells, pruner=run.pruner)
+            run.savers.append(saver)
             run.roll_back(last + 1)
             quorum = run.arbiter.quorum_ids.get("actor", 0) + 1
             log.append("heal", cell=0, incarnation=1, source=None, version=0)

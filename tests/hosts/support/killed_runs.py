@@ -30,25 +30,37 @@ ITEM_S = 0.01
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):
-    """Fail unless the prompts are this rollout's, wait while it is held, and return the job's synthetic samples."""
+    """Fail unless the prompts are this rollout's, obey the files `hold-N` and `raise-N`, and return synthetic samples."""
     assert data_source.get_samples(PROMPTS)[0][0].index == rollout_id * PROMPTS * ANSWERS
     Path(args.output_dir, "manager").write_text(str(os.getpid()))
     time.sleep(GENERATE_S)
     while Path(args.output_dir, f"hold-{rollout_id}").exists():
         time.sleep(0.1)
+    if Path(args.output_dir, f"raise-{rollout_id}").exists():
+        raise KeyError("the error of a reward function")
     sample = importlib.import_module(f"{FRAMEWORK}.utils.types").Sample
     saved = torch.load(Path(args.hf_checkpoint).with_name(f"{rollout_id}.pt"), weights_only=False)["samples"]
     return [list(map(sample.from_dict, saved[first : first + ANSWERS])) for first in range(0, len(saved), ANSWERS)]
 
 
 def slow_down_writes(args):
-    """Make every item of an asynchronous save take time, and leave the rank's process ID in a file."""
+    """Make every item of an asynchronous save take time, and leave the rank's process ID in a file.
+
+    While the file `stall` exists, the processes that write wait, and leave a file `writer-PID-PARENT`.
+    """
     from megatron.core.dist_checkpointing.strategies import filesystem_async
 
     Path(args.output_dir, f"rank-{Path(args.save).name}").write_text(str(os.getpid()))
     write = filesystem_async._write_item
+
+    def wrapped(*arguments, **named):
+        while Path(args.output_dir, "stall").exists():
+            Path(args.output_dir, f"writer-{os.getpid()}-{os.getppid()}").touch()
+            time.sleep(0.1)
+        time.sleep(ITEM_S)
+        return write(*arguments, **named)
+
     if args.async_save:
-        wrapped = lambda *arguments, **named: time.sleep(ITEM_S) or write(*arguments, **named)  # noqa: E731
         wrapped.__wrapped__ = write  # Megatron reads its signature.
         filesystem_async._write_item = wrapped
 
@@ -98,9 +110,9 @@ class KilledRun:
         self._command += options(job, *own.split(), *more, generates=True)
         self.driver = None
 
-    def start(self):
+    def start(self, *more):
         with self.log.open("a") as output:
-            self.driver = subprocess.Popen(self._command, env=self._environment, stdout=output, stderr=output)
+            self.driver = subprocess.Popen([*self._command, *more], env=self._environment, stdout=output, stderr=output)
 
     def finish(self):
         assert self.driver.wait(LIMIT_S) == 0, self.log.read_text()[-4000:]
@@ -121,9 +133,9 @@ class KilledRun:
     def kill(self, kill):
         """Return the last complete checkpoint at the kill, and whether a write was under way."""
         if kill.writer:
-            self._until(lambda: any(path_of(self.directory / kill.writer, kill.rollout).glob("*.distcp")))
+            self.until(lambda: any(path_of(self.directory / kill.writer, kill.rollout).glob("*.distcp")))
         else:
-            self._until(lambda: kill.rollout in self._accepted_since_the_last_start())
+            self.until(lambda: kill.rollout in self._accepted_since_the_last_start())
         time.sleep(kill.delay_s)
         name = "manager" if kill.victim == "manager" else f"rank-{kill.victim}"
         pid = self.driver.pid if kill.victim == "driver" else int((self.directory / name).read_text())
@@ -142,14 +154,14 @@ class KilledRun:
         """Run the command again if its driver is dead. Return the rollout that the run loads in that restart."""
         if self.driver is None or self.driver.poll() == -signal.SIGKILL:
             self.start()
-        self._until(lambda: len(self.events("restored")) >= restarts)
+        self.until(lambda: len(self.events("restored")) >= restarts)
         return self.events("loaded")[-1]["rollout_id"]
 
     def _accepted_since_the_last_start(self):
         started_at = max((event.time for event in self.events("run_started")), default=0)
         return [event["rollout_id"] for event in self.events("accepted") if event.time > started_at]
 
-    def _until(self, condition):
+    def until(self, condition):
         wait_until(condition, self.driver, self.log, time.monotonic() + LIMIT_S)
 
     def tensors(self, role, rollout):

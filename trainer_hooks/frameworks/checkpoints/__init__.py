@@ -1,4 +1,5 @@
 """Saves, restarts and resumes, which the launcher and the driver decide.
 
-`record.py` and `background.py` run in the train actors, and `data_position.py` and `open_samples.py` in the rollout manager.
+`record.py`, `background.py` and `loading.py` run in the train actors, and `data_position.py` and `open_samples.py` in the
+rollout manager.
 """

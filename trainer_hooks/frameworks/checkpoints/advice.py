@@ -1,4 +1,4 @@
-"""Tell the user what the run's saves cost, and which --save-interval would lose least.
+"""Tell the user what the run's saves cost, and which --recovery-save-interval would lose least.
 
 With a step of T seconds and an interval of n, saves come every P = nT + S seconds, where S is the time for which a save
 holds the run up. In the background, a write of W seconds adds what exceeds nT to S. Saves thus take S / P of the time. A
@@ -90,20 +90,24 @@ class Advisor:
 
 
 def advice(costs: SaveCosts, args: Namespace) -> str:
-    """Return the measured times, the best intervals and the options to add."""
-    current = args.save_interval
+    """Return the measured times, the best intervals and the options to add. The script's own intervals stay as they are."""
+    of_script = args.save_interval
+    current = min(option(args, "recovery_save_interval") or of_script, of_script)
     in_background = option(args, "async_save")
     text = f"A rollout takes {costs.step_s:.0f} s, and a save holds the run up for {costs.stall_s:.0f} s"
     text += f" and writes for {costs.write_s:.0f} s in the background." if in_background else "."
     for name, between_s in (("day", DAY_S), ("week", 7 * DAY_S)):
-        best = costs.best_interval(between_s)
+        best = min(costs.best_interval(between_s), of_script)
         text += f" If the whole run restarts once a {name}, saves and repeated rollouts cost "
         text += f"{100 * costs.loss(current, between_s):.1f} % of its time"
         if best == current:
-            text += f", and --save-interval {current} is the best."
+            text += ", and no other --recovery-save-interval would pay."
         else:
-            text += f", and would cost {100 * costs.loss(best, between_s):.1f} % with {_options(best, args)}."
-    if not in_background and not option(args, "lora_rank") and option(args, "ckpt_format") in (None, "torch_dist"):
+            change = (
+                "without --recovery-save-interval" if best == of_script else f"with --recovery-save-interval {best}"
+            )
+            text += f", and would cost {100 * costs.loss(best, between_s):.1f} % {change}."
+    if not in_background and _can_save_in_background(args):
         worker = "" if option(args, "use_persistent_ckpt_worker") else " --use-persistent-ckpt-worker"
         text += f" With --async-save{worker}, training would go on during the write, and a shorter interval would pay."
     if option(args, "optimizer_cpu_offload"):
@@ -114,9 +118,10 @@ def advice(costs: SaveCosts, args: Namespace) -> str:
     return text
 
 
-def _options(interval: int, args: Namespace) -> str:
-    """Return the options for an interval, with which about as many checkpoints stay as before."""
-    kept_every = option(args, "save_retain_interval") or args.save_interval
-    retain = math.ceil(kept_every / interval) * interval  # Megatron demands a multiple.
-    needs_retain = retain > interval or option(args, "save_retain_interval")
-    return f"--save-interval {interval}" + (f" --save-retain-interval {retain}" if needs_retain else "")
+def _can_save_in_background(args: Namespace) -> bool:
+    has_format = not option(args, "lora_rank") and option(args, "ckpt_format") in (None, "torch_dist")
+    # Miles would finalize the save on one rank alone, and the others would wait for it forever.
+    has_hook = option(args, "custom_megatron_post_save_hook_path")
+    # A Megatron with this option sends its writer GPU memory by CUDA IPC, which fails for memory that can be offloaded.
+    shares_gpu_memory = vars(args).get("async_ckpt_use_cpu_shm") is False
+    return has_format and not has_hook and not (shares_gpu_memory and option(args, "offload_train"))

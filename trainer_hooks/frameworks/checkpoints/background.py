@@ -1,20 +1,29 @@
-"""Keep training from changing what the writer of an asynchronous save has yet to read.
+"""The writer of an asynchronous save: keep training from changing what it has yet to read, and notice its failure.
 
 Megatron copies the GPU's tensors to pinned host memory, and hands them to another process together with the tensors that
 were on the host already, such as the state of --optimizer-cpu-offload. A fork gives that process a snapshot of ordinary
 memory, which costs nothing until training changes it. But both processes keep sharing pinned and shared memory, and a
-persistent worker receives every host tensor by sharing it.
+persistent worker receives every host tensor by sharing it. From release 0.7, the writer of nvidia-resiliency-ext
+copies the host tensors itself.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import importlib
-from collections.abc import Iterator, Mapping
+import importlib.metadata
+import os
+import signal
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from packaging.version import Version
 from torch import Tensor
+from torch.distributed.checkpoint.api import CheckpointException
 
 from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.process import end_with_parent
 
 
 def isolate_writer() -> None:
@@ -25,7 +34,7 @@ def isolate_writer() -> None:
         original: Original, sharded_state_dict: dict[str, Any], *arguments: object, **options: object
     ) -> object:
         """Give a background writer copies of the host tensors that it would share with training."""
-        if options.get("async_sharded_save"):
+        if options.get("async_sharded_save") and not _writer_copies():
             forks = _writer_is_forked()
             for _, shard in shards_of(sharded_state_dict):
                 data = shard.data
@@ -45,7 +54,38 @@ def isolate_writer() -> None:
 
             request.add_finalize_fn(staged.clear)
             request = request._replace(preload_fn=stage_and_keep)
+        if _writer_is_forked() and request.async_fn:
+            request = request._replace(async_fn=functools.partial(_write_or_die, request.async_fn))
         original(request)
+
+
+def finalize_write(*, blocking: bool) -> str:
+    """Finalize a background write that has ended, or wait for it. Return why it has failed, or "". Collective."""
+    from megatron.training.async_utils import maybe_finalize_async_save
+
+    try:
+        maybe_finalize_async_save(blocking=blocking)
+    except CheckpointException as error:  # All ranks get it, and the first one knows the causes.
+        causes = [str(cause) for cause, _ in error.failures.values()] or ["another rank's writer has failed"]
+        return "a writer process has died" if "results_queue" in causes[0] else causes[0]
+    return ""
+
+
+def _write_or_die(write: Callable[..., object], *arguments: object, **options: object) -> None:
+    """Run in the forked writer, which forks a process for each file. If any of them is killed, end them all.
+
+    The writer would wait for a dead child forever, and its orphans would write into the files of the repeated save.
+    """
+
+    def end_if_killed(*_: object) -> None:
+        with contextlib.suppress(ChildProcessError):
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if os.WIFSIGNALED(ended[1]):
+                    os._exit(1)
+
+    os.register_at_fork(after_in_child=end_with_parent)
+    signal.signal(signal.SIGCHLD, end_if_killed)
+    write(*arguments, **options)
 
 
 def shards_of(state: object, path: str = "") -> Iterator[tuple[str, Any]]:
@@ -57,8 +97,16 @@ def shards_of(state: object, path: str = "") -> Iterator[tuple[str, Any]]:
         yield path, state
 
 
+def _queue() -> Any:
+    module = importlib.import_module("megatron.training.async_utils")
+    return getattr(module, "_get_async_calls_queue", lambda: module._async_calls_queue)()
+
+
 def _writer_is_forked() -> bool:
     """--use-persistent-ckpt-worker does not tell, because older releases start that worker only in their own loop."""
-    module = importlib.import_module("megatron.training.async_utils")
-    queue = getattr(module, "_get_async_calls_queue", lambda: module._async_calls_queue)()
-    return not queue.persistent
+    return not _queue().persistent
+
+
+def _writer_copies() -> bool:
+    package = type(_queue()).__module__.partition(".")[0]
+    return package == "nvidia_resiliency_ext" and Version(importlib.metadata.version(package)) >= Version("0.7")

@@ -13,28 +13,41 @@ import contextlib
 import functools
 import inspect
 import logging
-from pathlib import Path
+import os
+from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.patches import patch, require
+from trainer_hooks.frameworks.checkpoints.directories import is_full, position_file
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples, has_stock_data_source
+from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due
 from trainer_hooks.frameworks.rollouts.staleness import flattened
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.trainer_protocols import PromptManager
 
 logger = logging.getLogger(__name__)
 
 
-def position_file(directory: str, rollout_id: int) -> Path:
-    """Return where the frameworks' own data sources save their position."""
-    return Path(directory, f"rollout/global_dataset_state_dict_{rollout_id}.pt")
+def position_problem(args: Namespace, rollout_id: int) -> str:
+    """Say why a checkpoint of a rollout for which none was planned would lack its dataset position, or return ""."""
+    if not option(args, "rollout_global_dataset"):
+        return ""
+    if not has_stock_data_source(args):
+        return "the position of a custom --data-source-path is saved only with the planned checkpoints"
+    path = position_file(Settings(args).position_directory, rollout_id)
+    with contextlib.suppress(OSError):
+        if path.name in os.listdir(path.parent):  # Unlike a lookup, this is current on NFS.
+            return ""
+    return f"the dataset position of rollout {rollout_id} is missing"
 
 
 def _may_checkpoint(manager: PromptManager, rollout_id: int) -> bool:
-    """Return whether the training script may save a checkpoint after this rollout."""
+    """Return whether the training script or --recovery-save-interval may save a checkpoint after this rollout."""
     args = manager.args
     done = rollout_id + 1
     if option(args, "save_trigger_sentinel"):  # Miles then saves on request, after any rollout.
+        return True
+    if is_recovery_due(args, rollout_id):
         return True
     if not args.save_interval:
         return False
@@ -50,7 +63,8 @@ def _save_if_possible(manager: Any, rollout_id: int) -> None:
     try:
         manager.data_source.save(rollout_id)
     except (OSError, RuntimeError) as error:  # torch reports a failed write as a RuntimeError.
-        logger.warning("The dataset position of rollout %d was not saved, and the run goes on: %s", rollout_id, error)
+        reason = f"the disk of --save {manager.args.save} is full" if is_full(manager.args.save) else error
+        logger.warning("The dataset position of rollout %d was not saved, and the run goes on: %s", rollout_id, reason)
         with contextlib.suppress(OSError):
             position_file(manager.args.save, rollout_id).unlink()
 

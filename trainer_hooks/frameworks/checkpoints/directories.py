@@ -5,10 +5,16 @@ The frameworks number their checkpoints by rollout.
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
+import tempfile
+from concurrent.futures import wait
 from pathlib import Path
+from typing import NamedTuple
 
 from megatron_rollout.directories import write_atomically
+from megatron_rollout.threads import in_daemon_thread
 
 #: Megatron truncates and rewrites this file after a checkpoint is complete.
 TRACKER = "latest_checkpointed_iteration.txt"
@@ -17,10 +23,51 @@ _MARK = "metadata.json"
 #: The same two for LoRA. Given Megatron's tracker, Miles alone would look for a whole model in the directory, and fail.
 _ADAPTER_TRACKER = "latest_adapter_iteration.txt"
 ADAPTER_MARK = "trainer_state.json"
+#: A disk counts as full if it refuses this many bytes within these seconds.
+_PROBE_BYTES = 1 << 20
+_PROBE_S = 10.0
+
+
+class SaveReport(NamedTuple):
+    """What a rank knows after a call that saves. The driver may see the same files only a minute later.
+
+    Attributes:
+        complete: The rollouts whose checkpoints the call has completed, or found complete.
+        failure: Why an earlier background write has failed, if it has.
+    """
+
+    complete: frozenset[int]
+    failure: str = ""
 
 
 def path_of(directory: str, rollout: int) -> Path:
     return Path(directory, f"iter_{rollout:07d}")
+
+
+def position_file(directory: str, rollout_id: int) -> Path:
+    """Return where the frameworks' own data sources save their position."""
+    return Path(directory, f"rollout/global_dataset_state_dict_{rollout_id}.pt")
+
+
+def refresh(directory: str, rollout: int) -> None:
+    """Make this node see a checkpoint that others have written. NFS hides new names until their folder is opened."""
+    for folder in (directory, path_of(directory, rollout)):
+        with contextlib.suppress(OSError):
+            os.scandir(folder).close()
+
+
+def is_full(directory: str) -> bool:
+    """Return whether the disk of `directory`, or the user's quota on it, has no space left."""
+
+    def write() -> None:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            file.write(os.urandom(_PROBE_BYTES))
+            file.flush()
+            os.fsync(file.fileno())
+
+    written = in_daemon_thread(write)
+    error = written.exception() if wait([written], _PROBE_S).done else None
+    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def is_same_directory(one: str | None, other: str | None) -> bool:
@@ -68,6 +115,11 @@ def finish_times(directory: str) -> dict[int, float]:
             if number.isdigit() and (mark.is_dir() or mark.stat().st_size):
                 times[int(number)] = mark.stat().st_mtime
     return times
+
+
+def holds_checkpoints(directory: str | None) -> bool:
+    """Return whether `directory` has a training checkpoint of any run."""
+    return directory is not None and (tracked(directory) is not None or bool(finish_times(directory)))
 
 
 def written_at(directory: str, rollout: int) -> float | None:

@@ -14,7 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.frameworks.checkpoints import adapters
-from trainer_hooks.frameworks.checkpoints.directories import holds_adapter, path_of, tracked, tracks_adapters
+from trainer_hooks.frameworks.checkpoints.directories import (
+    holds_adapter,
+    is_same_directory,
+    path_of,
+    tracked,
+    tracks_adapters,
+)
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -43,6 +49,8 @@ def identity_of(directory: str, rollout: int) -> str | None:
 
 def loaded_rollout(args: Namespace) -> int | None:
     """Return the rollout of the training checkpoint that a role's options select, or None if they select only weights."""
+    if (resumed := resumed_rollout(args, option(args, "load"))) is not None:
+        return resumed
     latest = None if option(args, "finetune") else tracked(option(args, "load"))
     if latest is None:
         return None
@@ -50,6 +58,12 @@ def loaded_rollout(args: Namespace) -> int | None:
     if step is None or (step == 0 and not tracks_adapters(args.load)):  # Megatron takes 0 for no step.
         return latest
     return int(step)
+
+
+def resumed_rollout(args: Namespace, directory: str | None) -> int | None:
+    """Return the rollout that a resume has chosen in `directory`, if any. The tracker file names it only after the load."""
+    chosen = Settings(args).resumes_from
+    return chosen[1] if chosen is not None and is_same_directory(chosen[0], directory) else None
 
 
 def _common_state(path: Path) -> dict[str, Any]:

@@ -12,13 +12,11 @@ import logging
 import os
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
+from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_same_directory, tracked
+from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.settings import Settings, option
-
-if TYPE_CHECKING:
-    from trainer_hooks.frameworks.checkpoints.resume import History
 
 logger = logging.getLogger(__name__)
 
@@ -85,11 +83,14 @@ def wanted_rollout(
     if len(steps) > 1:
         raise Unfitting(f"--ckpt-step {' and '.join(map(str, sorted(steps)))}: all roles must resume from one rollout")
     rollout = steps.pop() if steps else latest
+    saved = {role: history.checkpoints(role, roles) for role in roles}
+    own_places = {place for role, own in roles.items() for place in (option(own, "save"), *saved[role].values())}
     for role, own in roles.items():
         _check_start(new[role], rollout)
         load = _given(args, role).get("load")
-        if load and not any(is_same_directory(load, option(one, "save")) for one in roles.values()):
-            _check_other_directory(new[role], load, own, history, rollout)
+        if load and not any(is_same_directory(load, place) for place in own_places):
+            home = saved[role].get(rollout) or history.last_directory(role, own)
+            _check_other_directory(new[role], load, own, history, rollout, home)
     if rollout not in points:
         listed = ", ".join(["..."] * (len(points) > 10) + [str(point) for point in sorted(points)[-10:]])
         raise Unfitting(f"--ckpt-step {rollout}: the run's complete checkpoints are those of the rollouts {listed}")
@@ -99,7 +100,7 @@ def wanted_rollout(
             rollout,
             latest,
         )
-    for text in dict.fromkeys(_outgrown(args, role, history, rollout, new[role]) for role in roles):
+    for text in dict.fromkeys(_outgrown(args, role, history, rollout, new[role], own_places) for role in roles):
         if text:
             logger.warning(text)
     for name in sorted({name for role in roles for name in left_out(args, role, history, rollout)}):
@@ -137,9 +138,9 @@ def _check_start(new: Mapping[str, Any], rollout: int) -> None:
 
 
 def _check_other_directory(
-    new: Mapping[str, Any], load: str, role: argparse.Namespace, history: History, rollout: int
+    new: Mapping[str, Any], load: str, role: argparse.Namespace, history: History, rollout: int, home: str | None
 ) -> None:
-    """Raise Unfitting if a role's `new` options select a checkpoint in `load`, where the run does not save."""
+    """Raise Unfitting if a role's `new` options select a checkpoint in `load`, while its own are in `home`."""
     if tracked(load) is None or history.started_from(role):  # What the run began with may have been moved there.
         return
     if "load" in new:
@@ -147,18 +148,26 @@ def _check_other_directory(
     if "ckpt_step" in new and rollout in finish_times(load):
         raise Unfitting(
             f"--ckpt-step {rollout}, which is new and names another run's checkpoint in --load {load}; to roll back "
-            f"this run, pass --load {role.save}"
+            f"this run, pass --load {home}"
         )
 
 
-def _outgrown(args: argparse.Namespace, role: str, history: History, rollout: int, new: Mapping[str, Any]) -> str:
-    """Name the options that a role was given and does not apply, or return ""."""
+def _outgrown(
+    args: argparse.Namespace,
+    role: str,
+    history: History,
+    rollout: int,
+    new: Mapping[str, Any],
+    own_places: Collection[str | None],
+) -> str:
+    """Name the options that a role was given and does not apply, or return "". The run saves in `own_places`."""
     given = _given(args, role)
     if rollout not in history.accepted:  # The run is where it began.
         return ""
     applied = (new.keys() - set(_PARTS)) | left_out(args, role, history, rollout) | {"load"}
     flags = [_flag(name) + f" {value}" * (name in _NUMBERS) for name, value in given.items() if name not in applied]
-    if "load" in new and tracked(new["load"]) is None and not is_same_directory(new["load"], option(args, "save")):
+    is_own = any(is_same_directory(new.get("load"), place) for place in own_places)
+    if "load" in new and tracked(new["load"]) is None and not is_own:
         flags.append(f"--load {new['load']}")
     if not flags:
         return ""
@@ -168,13 +177,16 @@ def _outgrown(args: argparse.Namespace, role: str, history: History, rollout: in
         reason = "an earlier release has saved its checkpoint, and has not logged its own options"
     else:
         reason = "it has trained and saved since the start that they describe"
-    return f"The run resumes without {', '.join(flags)}, because {reason}. {choices(option(args, 'save'))}"
+    return (
+        f"The run resumes without {', '.join(flags)}, because {reason}. {choices(history.directory_to_continue(args))}"
+    )
 
 
 def choices(directory: str | None) -> str:
-    """Return the end of a refusal. Neither choice writes to `directory`, which holds the checkpoints in question."""
+    """Return the end of a refusal. Neither choice writes to `directory`, which is named only if it has checkpoints."""
+    load = directory if holds_checkpoints(directory) else "DIRECTORY"
     return (
-        f"To continue from a checkpoint, pass --load {directory or 'DIRECTORY'} with a new --output-dir and a new --save, "
+        f"To continue from a checkpoint, pass --load {load} with a new --output-dir and a new --save, "
         "and --ckpt-step N unless it is the latest. To start over, pass a new --output-dir and a new --save, and --load "
         "the initial model."
     )

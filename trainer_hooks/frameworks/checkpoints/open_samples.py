@@ -28,11 +28,14 @@ logger = logging.getLogger(__name__)
 
 _FILE = "rollout/open_samples_{}.pickle"
 _WRITE_S = 600.0
+#: slime 0.4.0 has moved its data sources to the second.
+_STOCK_MODULES = (".rollout.data_source.", "slime.data.data_source.")
 
 
 def has_stock_data_source(args: Namespace) -> bool:
     """Return whether the script uses one of the framework's own data sources."""
-    return ".rollout.data_source." in str(Settings(args).given_data_source_path or option(args, "data_source_path"))
+    path = str(Settings(args).given_data_source_path or option(args, "data_source_path"))
+    return any(module in path for module in _STOCK_MODULES)
 
 
 def keep_open_samples(args: Namespace) -> None:

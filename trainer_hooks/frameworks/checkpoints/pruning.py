@@ -1,4 +1,4 @@
-"""Delete old checkpoints for --save-retain-interval, but only once every role has completed a later one.
+"""Delete old checkpoints, but only once every role has completed a later one.
 
 Megatron would let each role delete its previous checkpoint as soon as it has saved, and the roles save one after the other.
 """
@@ -8,13 +8,16 @@ from __future__ import annotations
 import logging
 import shutil
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import Future, wait
 from pathlib import Path
+from typing import NamedTuple
 
 from megatron_rollout.threads import in_daemon_thread
-from trainer_hooks.frameworks.checkpoints.directories import is_complete, mark_incomplete, path_of
+from trainer_hooks.frameworks.checkpoints.directories import is_complete, mark_incomplete, path_of, refresh
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
+from trainer_hooks.frameworks.checkpoints.save_schedule import Kept
+from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 
@@ -22,62 +25,63 @@ logger = logging.getLogger(__name__)
 _DELETE_S = 600.0
 
 
-def is_retained(rollout: int, retain_interval: int, save_interval: int) -> bool:
-    """Return whether a checkpoint is kept for good.
+class Begun(NamedTuple):
+    """The latest save of a rollout that a role has begun. `identity` is that of its driver."""
 
-    Megatron keeps the multiples of `retain_interval`. If that exceeds `save_interval`, the rollouts before them stay too,
-    because the frameworks evaluate after those.
-    """
-    return rollout % retain_interval == 0 or (retain_interval > save_interval and (rollout + 1) % retain_interval == 0)
+    identity: str
+    kept: Kept
 
 
 class Pruner:
     """Knows which checkpoints of a run's roles are complete, and which may go.
 
+    It deletes only in the directories where the roles save now, and never what another run has written there.
+
     Args:
-        temporary: The rollouts that earlier drivers have trained with a --save-retain-interval that does not keep them.
-        identities: Those of the earlier drivers. Another run's checkpoint is never deleted.
+        begun: The saves of the earlier drivers, by role and rollout.
     """
 
-    def __init__(self, temporary: Iterable[int] = (), identities: Iterable[str] = ()) -> None:
-        self._identities = set(identities)
-        self._earlier = set(temporary)
+    def __init__(self, begun: Mapping[tuple[str, int], Begun] | None = None) -> None:
+        self._begun = dict(begun or {})
         self._directories: dict[str, str] = {}
-        self._temporary: dict[str, set[int]] = {}
         self._complete: dict[int, set[str]] = defaultdict(set)
         self._deletions: list[Future[None]] = []
 
-    def note_save(self, role: str, directory: str, rollout: int, identity: str, *, is_temporary: bool) -> None:
-        """Record that a role with --save-retain-interval begins a save."""
-        self._identities.add(identity)
+    def note_save(self, role: str, directory: str, rollout: int, save: Begun) -> None:
+        """Record that a role begins a save."""
         self._directories[role] = directory
-        temporary = self._temporary.setdefault(role, set(self._earlier))
-        if is_temporary:
-            temporary.add(rollout)
-        else:
-            temporary.discard(rollout)
+        self._begun[role, rollout] = save
 
-    def note_complete(self, role: str, rollout: int, needed: Collection[str]) -> None:
-        """Record a checkpoint that a restart could load. If all `needed` roles have it, delete the older ones."""
+    def note_complete(self, role: str, rollout: int, needed: Collection[str], log: EventLog) -> None:
+        """Record a checkpoint that a restart could load. If all `needed` roles have it, delete those that it replaces."""
         self._complete[rollout].add(role)
         if not self._complete[rollout].issuperset(needed):
             return
+        replaced = {Kept.UNTIL_NEXT}
+        if all(self._begun[one, rollout].kept != Kept.UNTIL_NEXT for one in needed):
+            replaced.add(Kept.UNTIL_NEXT_OF_SCRIPT)
         paths = []
-        for owner, directory in self._directories.items():
-            older = {one for one in self._temporary[owner] if one < rollout}
-            self._temporary[owner] -= older
-            paths += [path_of(directory, one) for one in sorted(older) if self._release(directory, one)]
+        for (owner, older), save in sorted(self._begun.items()):
+            if older >= rollout or save.kept not in replaced or owner not in self._directories:
+                continue
+            del self._begun[owner, older]
+            if self._release(self._directories[owner], older, save.identity):
+                path = path_of(self._directories[owner], older)
+                names = {"checkpoint": path.name, "replaced_by": path_of("", rollout).name}
+                log.append("checkpoint_deleted", role=owner, path=str(path), **names)
+                paths.append(path)
         if paths:  # Deleting terabytes takes minutes.
             self._deletions = [
                 *(one for one in self._deletions if not one.done()),
                 in_daemon_thread(lambda: _delete(paths)),
             ]
 
-    def _release(self, directory: str, rollout: int) -> bool:
+    def _release(self, directory: str, rollout: int, identity: str) -> bool:
         """Return whether a checkpoint may be deleted. It then stops counting as complete, before any other file goes."""
         path = path_of(directory, rollout)
+        refresh(directory, rollout)
         try:
-            if not path.is_dir() or path.is_symlink() or not self._is_ours(directory, rollout):
+            if not path.is_dir() or path.is_symlink() or not _is_written_by(directory, rollout, identity):
                 return False
             mark_incomplete(directory, rollout)
         except OSError as error:
@@ -85,15 +89,16 @@ class Pruner:
             return False
         return True
 
-    def _is_ours(self, directory: str, rollout: int) -> bool:
-        """An unfinished save may have no identity yet. A complete one whose identity cannot be read may be anyone's."""
-        identity = identity_of(directory, rollout)
-        return not is_complete(directory, rollout) if identity is None else identity in self._identities
-
     def finish(self) -> None:
         """Wait for the deletions that are under way."""
         if self._deletions:
             wait(self._deletions, _DELETE_S)
+
+
+def _is_written_by(directory: str, rollout: int, identity: str) -> bool:
+    """An unfinished save may have no identity yet. A complete one whose identity cannot be read may be anyone's."""
+    found = identity_of(directory, rollout)
+    return not is_complete(directory, rollout) if found is None else found == identity
 
 
 def _delete(paths: Iterable[Path]) -> None:

@@ -21,7 +21,7 @@ from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.failures import save_traceback
-from trainer_hooks.frameworks.checkpoints.resume import History
+from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.log import iter_events
 
 #: Holds "ROLLOUT:COUNT": how often the run has been restarted from the checkpoint of that rollout.

@@ -37,9 +37,10 @@ from trainer_hooks.cells.supervision.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
-from trainer_hooks.frameworks.checkpoints.last_save import live_groups
+from trainer_hooks.frameworks.checkpoints.data_position import position_problem
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
-from trainer_hooks.frameworks.checkpoints.saves import Saver
+from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
+from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.skipping import SKIPPED, token_share, without, zero_advantage_rows
@@ -52,6 +53,9 @@ from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 from trainer_hooks.zero_advantages import SKIP, SavingAdvice
 
+#: The cell groups of this process's run that have started and not ended, by role.
+live_groups: dict[str, FrameworkCells] = {}
+
 
 @renamed_method(old="start_host", new="start_actors")
 @renamed_method(old="cut", new="build_micro_batches")
@@ -63,6 +67,7 @@ class FrameworkCells:
 
     #: Whether a critic runs on the actor's GPUs.
     shares_gpus = True
+    servers_outlive_manager = False
     _slots: SlotTable | None = None
 
     def __init__(self, args: Namespace, num_nodes: int, num_gpus_per_node: int, pg: Placement, **options: Any) -> None:
@@ -109,7 +114,8 @@ class FrameworkCells:
         )
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.add_group(self.cells)
-        self.saver = Saver(args, self.cells, pruner=self.run.pruner, advisor=self.run.advisor)
+        self.saver = RoleSaver(args, self.cells, pruner=self.run.pruner, advisor=self.run.advisor)
+        self.run.savers.append(self.saver)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
         self.cells.on_down = lambda cell, why: self._stop_if_state_is_lost()
         atexit.register(self._end)
@@ -228,7 +234,9 @@ class FrameworkCells:
     ) -> list[ObjectRef]:
         """Train on a rollout until all its steps are committed. Return references to a critic's values, by rank."""
         with self.run.timed("train"):
-            return self._train(rollout_id, rollout_data_ref, external_data)
+            values = self._train(rollout_id, rollout_data_ref, external_data)
+        self._save_for_recovery(rollout_id)
+        return values
 
     def _train(
         self, rollout_id: int, rollout_data_ref: object, external_data: Sequence[ObjectRef] | None
@@ -240,7 +248,7 @@ class FrameworkCells:
             if self._lost_place(cell.index) and not self.cells.needed_for(cell.index):
                 self.cells.mark_dead(cell, DeathCause(DeathKind.NODE_LOST, "its GPUs were lost or excluded"))
         self.cells.gather()
-        self.saver.finalize()
+        self._finalize_save(rollout_id)
         batch = self.store(self.fetch(rollout_data_ref))
         self.run.faults.point("convert")
         steps = plan_steps(self.args, _counted(batch))
@@ -350,8 +358,22 @@ class FrameworkCells:
         raise NotImplementedError
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
-        with self.run.trainers, self.run.saving(self.args, self.role, rollout_id) as restarts, self.run.timed("save"):
-            return self.saver.save(rollout_id, force_sync or restarts)
+        return self._save(rollout_id, force_sync, for_recovery=False)
+
+    def _save(self, rollout_id: int, force_sync: bool, *, for_recovery: bool) -> list[object]:
+        saving = self.run.saving(self.args, self.role, rollout_id, for_recovery=for_recovery)
+        with self.run.trainers, saving as restarts, self.run.timed("save"):
+            return self.saver.save(rollout_id, force_sync or restarts, for_recovery=for_recovery)
+
+    def _finalize_save(self, rollout_id: int) -> None:
+        if self.saver.finalize():  # A critic has already passed its turn to save this rollout.
+            self.run.makes_up_after = rollout_id + (self.role == "actor" and bool(option(self.args, "use_critic")))
+
+    def _save_for_recovery(self, rollout_id: int) -> None:
+        """Save after a rollout if that is due and the script will not. The role still has its GPUs."""
+        makes_up = rollout_id == self.run.makes_up_after and not position_problem(self.args, rollout_id)
+        if (makes_up or is_recovery_due(self.args, rollout_id)) and not script_saves_after(self.args, rollout_id):
+            self._save(rollout_id, makes_up or rollout_id + 1 == self.args.num_rollout, for_recovery=True)
 
     @property
     def is_within_rollout(self) -> bool:
@@ -362,14 +384,17 @@ class FrameworkCells:
         """Ask a live cell. One that is still busy gets no more time than it would in a step."""
         return all(self.cells.on_one(_remote_call("has_finite_weights"), self.timeouts.progress_s)[1])
 
-    def take_gpus_from_servers(self) -> None:
-        """Before a restart, end the rollout manager and with it the servers, if they hold the trainer's GPU memory."""
+    def take_gpus_from_servers(self) -> bool:
+        """If the servers hold the trainer's GPU memory, end them with their manager. Return whether it is free."""
         if self._manager is None or not option(self.args, "colocate") or option(self.args, "debug_train_only"):
-            return
+            return True
+        if self.servers_outlive_manager:
+            return False
         if self.run.pool is not None:
             self.run.pool.close()
         ray.kill(self._manager, no_restart=True)
         time.sleep(self.timeouts.kill_s)  # Only the manager knew the servers' processes.
+        return True
 
     def export_hf(self, rollout_id: int, path: str) -> None:
         """Let one cell export the model in the Hugging Face format. Only Miles' actors have this method."""

@@ -17,9 +17,10 @@ from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.advice import Advisor
+from trainer_hooks.frameworks.checkpoints.history import History, ledger_of_earlier_logs
 from trainer_hooks.frameworks.checkpoints.pruning import Pruner
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
-from trainer_hooks.frameworks.checkpoints.resume import History, ledger_of_earlier_logs
+from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.phases import timed
@@ -38,7 +39,10 @@ class Run(RunBase[TrainGroup]):
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
         super().__init__(log, self.history.ledger, faults, resumed=self.history.first is not None, **started)
-        self.pruner = Pruner(self.history.temporary, self.history.drivers)
+        self.pruner = Pruner(self.history.begun)
+        self.savers: list[RoleSaver] = []
+        #: The rollout after which all roles save in the foreground, to make up for a background write that has failed.
+        self.makes_up_after: int | None = None
         self.advisor = Advisor()
         self.slots: SlotTable | None = None
         self.accepted: set[tuple[int, str]] = set()
@@ -57,19 +61,25 @@ class Run(RunBase[TrainGroup]):
             self._growth = GpuRequest(gpus)
 
     @contextlib.contextmanager
-    def saving(self, args: Namespace, role: str, rollout_id: int) -> Iterator[bool]:
+    def saving(self, args: Namespace, role: str, rollout_id: int, *, for_recovery: bool = False) -> Iterator[bool]:
         """Wrap a role's checkpoint. Yield whether the run will restart from it, so that it must be synchronous.
+
+        The script saves the actor first. For recovery, each role saves after its training, and so the critic does.
 
         Raises:
             MoreGpus: All roles have saved, and the requested GPUs have arrived or a cell that is cut off must move.
         """
-        is_first = role == "actor" or rollout_id < args.num_critic_only_steps
-        if is_first and rollout_id + 1 < args.num_rollout:
+        order = ["actor"]
+        if "critic" in self.groups:
+            order = ["critic"] if rollout_id < args.num_critic_only_steps else ["actor", "critic"]
+        if for_recovery:
+            order.reverse()
+        if role == order[0] and rollout_id + 1 < args.num_rollout:
             granted = self._growth is not None and self._growth.granted()
             if granted or any(group.exclude_unreachable() for group in self.groups.values()):
                 self._grows_after = rollout_id
         yield self._grows_after == rollout_id
-        if self._grows_after == rollout_id and (role == "critic" or "critic" not in self.groups):
+        if self._grows_after == rollout_id and role == order[-1]:
             raise MoreGpus(f"the run can resume on more GPUs after rollout {rollout_id}")
 
     def roll_back(self, next_rollout: int) -> None:
@@ -77,6 +87,8 @@ class Run(RunBase[TrainGroup]):
         history = self.history
         if history.first is None:
             return
+        for saver in self.savers:
+            saver.return_to(next_rollout - 1, history)
         steps = {role: history.last_step(role, next_rollout) for role in (*self.groups, *self.arbiter.committed)}
         checkpoint = f"iter_{next_rollout - 1:07d}" if next_rollout else None
         if checkpoint is not None:  # The framework may save asynchronously. Loading has proved this one complete.

@@ -37,12 +37,14 @@ from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.compat._adapters import host_keyword
 from trainer_hooks.failures import needed_directory, reject, reject_usage, suggestion
 from trainer_hooks.frameworks.auth import choose_token
-from trainer_hooks.frameworks.checkpoints.last_save import save_live_state
+from trainer_hooks.frameworks.checkpoints.directories import is_full
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus, fit_to_cluster
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, restart
 from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.driver.last_save import save_live_state
 from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
 from trainer_hooks.frameworks.launcher.args import (
     add_launcher_arguments,
@@ -142,10 +144,21 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
         if _cell_runs and _is_command(framework):
             if isinstance(error, MoreGpus):
                 grow()
+            save_live_state(error)
             if fatal_loss(error):
-                save_live_state(error)
                 restart(_cell_runs[-1], error)
+            _note_full_disk(_cell_runs[-1], error)
         raise
+
+
+def _note_full_disk(args: argparse.Namespace, error: Exception) -> None:
+    """Add to `error` that a disk of the checkpoints is full, if one is. torch reports only an error of its stream."""
+    directories = [option(own, "save") for own in (args, *options_by_role(args).values())]
+    if full := next(filter(is_full, dict.fromkeys(filter(None, directories))), None):
+        error.add_note(
+            f"error: The disk of --save {full} is full. Free space there, or pass a --save on another disk. The same "
+            f"command with --output-dir {args.output_dir} then resumes from the last complete checkpoint."
+        )
 
 
 def _is_command(framework: Framework) -> bool:
@@ -198,6 +211,8 @@ def install(framework: Framework) -> None:
             warn_about_rope(args)
         if args.num_trainer_cells is not None and not option(args, "debug_rollout_only"):
             use_trainer_cells(framework, args)
+        elif args.recovery_save_interval:
+            logger.warning("--recovery-save-interval has no effect, because this run has no trainer cells.")
         if is_tested:
             keep_open_samples(args)
         found = framework_version(framework)
@@ -226,6 +241,8 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     problems = trainer_cell_problems(args)
     if framework.cells is None:
         problems = [f"{framework.name} has no trainer cells yet"]
+    if option(args, "recovery_save_interval") and not option(args, "save"):
+        problems.append(f"--recovery-save-interval {args.recovery_save_interval} needs a directory; add --save")
     raise_if(problems, "--num-trainer-cells")
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     # Ray's actors may start elsewhere, so they need an absolute path.

@@ -25,6 +25,7 @@ from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
 from megatron_rollout.patches.process_groups import bind_groups_to_own_gpu
 from trainer_hooks.frameworks.checkpoints.background import isolate_writer
+from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
@@ -45,6 +46,7 @@ def install(rank: FrameworkRank, model: ModuleType) -> None:
     rank.record = CheckpointRecord()
     rank.record.install(model)
     isolate_writer()
+    load_chosen_checkpoint(model)
     _gradients(rank, model)
     _losses(rank, model)
     _steps(rank, model)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from ray.actor import ActorHandle
 
 from megatron_rollout.fault_injection import fault_point
@@ -30,12 +31,18 @@ from trainer_hooks.cells.ranks.state import (
 )
 from trainer_hooks.cells.ranks.state_transfer import round_trip
 from trainer_hooks.cells.supervision.health import Phase, first_line
+from trainer_hooks.frameworks.checkpoints.background import finalize_write
+from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
 from trainer_hooks.frameworks.rank.offloading import Offloading
+from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups
 
 if TYPE_CHECKING:
     from megatron.core.optimizer import MegatronOptimizer
     from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
+
+#: The options that make the frameworks do more in a save than write the checkpoint.
+_AFTER_CHECKPOINT = ("save_hf", "custom_megatron_post_save_hook_path")
 
 
 class StatefulRank(CellRank):
@@ -62,6 +69,8 @@ class StatefulRank(CellRank):
     loads_frozen_weights = False
     #: Whether the running save must leave Megatron's checkpoint as it is.
     keeps_checkpoint = False
+    #: The rollout of this rank's latest save.
+    _writes: int | None = None
     #: Whether an attempt has started and not completed.
     _unfinished = False
     #: The rows of the batch that this rank trains.
@@ -71,12 +80,24 @@ class StatefulRank(CellRank):
     def offloading(self) -> Offloading:
         return Offloading()
 
-    def save_model(self, *arguments: object, keep_checkpoint: bool = False, **options: object) -> None:
-        """Run the framework's save. With `keep_checkpoint`, do only what follows Megatron's checkpoint."""
+    def save_model(
+        self, rollout_id: int, force_sync: bool = False, *, keep_checkpoint: bool = False, for_recovery: bool = False
+    ) -> SaveReport:
+        """Run the framework's save. After a background write that has failed, this one is in the foreground.
+
+        Args:
+            keep_checkpoint: Do only what follows Megatron's checkpoint, such as an export.
+            for_recovery: Do nothing of that.
+        """
         with self._onloaded("save"):
             fault_point("checkpoint")
+            earlier = self._finalize(blocking=True)
+            turned_off = [*_AFTER_CHECKPOINT * for_recovery, *["async_save"] * bool(force_sync or earlier.failure)]
             self.keeps_checkpoint = keep_checkpoint
-            super().save_model(*arguments, **options)  # type: ignore[misc]
+            self._writes = rollout_id
+            with _without(self.args, turned_off):
+                super().save_model(rollout_id, force_sync=force_sync)  # type: ignore[misc]
+            return SaveReport(earlier.complete | self._completed(), earlier.failure)
 
     def has_finite_weights(self) -> bool:
         """Return whether this rank's weights are free of NaN and infinity. Of quantized ones, the scales count."""
@@ -96,20 +117,26 @@ class StatefulRank(CellRank):
             if not was_awake:
                 self.sleep()
 
-    def finalize_save(self) -> None:
+    def finalize_save(self) -> SaveReport:
         """Finalize an asynchronous save if its files are written. The frameworks do so only at their next save."""
-        from megatron.training.async_utils import maybe_finalize_async_save
-
+        self.wake_up()
         with self.phase("save"):
-            self.wake_up()
-            maybe_finalize_async_save(blocking=False)
+            return self._finalize(blocking=False)
 
-    def complete_save(self) -> None:
+    def complete_save(self) -> SaveReport:
         """Wait for the files of an asynchronous save, and finalize it."""
-        from megatron.training.async_utils import maybe_finalize_async_save
-
         with self._onloaded("save"):
-            maybe_finalize_async_save(blocking=True)
+            return self._finalize(blocking=True)
+
+    def _finalize(self, *, blocking: bool) -> SaveReport:
+        failure = finalize_write(blocking=blocking) if option(self.args, "async_save") else ""
+        return SaveReport(self._completed(), failure)
+
+    def _completed(self) -> frozenset[int]:
+        """Return the rollout of this rank's latest save, if it is complete. The first rank writes its last file."""
+        if self._writes is None or dist.get_rank() != 0 or not is_complete(self.args.save or "", self._writes):
+            return frozenset()
+        return frozenset({self._writes})
 
     def sleep(self, *arguments: object) -> object:
         """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""
@@ -231,3 +258,14 @@ class StatefulRank(CellRank):
     def memory_use(self) -> RankMemory:
         """Estimate the memory that this rank's training state needs."""
         return measure_rank(self.model, self.optimizer, backups=self._backups(), offloads=self.args.offload_train)
+
+
+@contextlib.contextmanager
+def _without(args: Namespace, names: Sequence[str]) -> Iterator[None]:
+    """Turn these options off within the block."""
+    given = {name: value for name in names if (value := getattr(args, name, None))}
+    vars(args).update({name: False if value is True else None for name, value in given.items()})
+    try:
+        yield
+    finally:
+        vars(args).update(given)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import sys
 from argparse import ArgumentParser, Namespace
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -17,6 +18,7 @@ from megatron_rollout.patches import Original, patch, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.driver.last_save import save_live_state
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.generation_time import GenerationTimer
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
@@ -61,6 +63,7 @@ class _Rank(SlimeRank):
 class _Cells(SlimeCells):
     _rank_class = _Rank
     _splitter = _SPLITTER
+    servers_outlive_manager = True
     #: The options that `_withhold` has removed, and the groups that are running.
     withheld: ClassVar[dict[str, object]] = {}
     running: ClassVar[list[_Cells]] = []
@@ -223,6 +226,8 @@ def _end_cells_first() -> None:
     def close_after_cells(original: Original, startup: object, **options: object) -> None:
         """End the cells before slime 0.4.0 releases their GPUs, which would look like the death of all."""
         try:
+            if isinstance(error := sys.exception(), Exception):  # The launcher sees it only after the cells' end.
+                save_live_state(error)
             for group in _Cells.running[::-1]:
                 group._end()
         finally:
@@ -233,6 +238,7 @@ def _withhold(args: Namespace) -> dict[str, object]:
     """Remove and return the options that concern only cells. slime reuses servers only if all others are unchanged."""
     groups = [one for one in add_launcher_arguments(ArgumentParser())._action_groups if "cells" in str(one.title)]
     names = [action.dest for group in groups for action in group._group_actions]
+    names.remove("recovery_save_interval")  # The rollout manager saves the dataset position by it.
     return {name: vars(args).pop(name) for name in (*names, SETTINGS) if name in args}
 
 

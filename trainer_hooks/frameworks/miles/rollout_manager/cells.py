@@ -16,7 +16,7 @@ from trainer_hooks.cells.supervision.health import DeathKind, first_line
 from trainer_hooks.frameworks.actor_start import RayWithThreads, require_rendezvous_port
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
-from trainer_hooks.frameworks.checkpoints.resume import miles_critic_options
+from trainer_hooks.frameworks.checkpoints.roles import miles_critic_options
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.driver.weight_update import Assignment, Sender, Sent
 from trainer_hooks.frameworks.launcher.args import wants_megatron

@@ -21,6 +21,7 @@ from miles.utils.workers.ray_worker_manager import RayWorkerManager
 from miles.utils.workers.worker_spec import MASTER_PORT_NAME
 from ray.actor import ActorHandle
 
+from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.ranks.rank import CONCURRENCY
@@ -31,6 +32,7 @@ from trainer_hooks.frameworks.driver.weight_update import Pairing, repeat_update
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
+from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
@@ -190,6 +192,10 @@ def _use_one_controller() -> None:
 
 def use_trainer_cells(args: Namespace) -> None:
     """Make Miles train in cells. Call this in the driver."""
+    if option(args, "recovery_save_interval"):
+        raise ConfigError(
+            ["--recovery-save-interval: Miles' development commit lacks it; use --save-interval or v0.1.0"]
+        )
     args.delay_split_train_data_by_dp = True  # Only the controller knows which cells are alive.
     args.output_dir = os.path.abspath(args.output_dir)  # The controller has another working directory.
     patch(train, "TRAINER_CONTROLLER_WORKER_CLASS", f"{__name__}.WorkerCells", reason="Train in independent cells.")

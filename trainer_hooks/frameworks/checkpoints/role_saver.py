@@ -4,22 +4,28 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import time
 from argparse import Namespace
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from ray import ObjectRef
 from ray.actor import ActorHandle
 
+from megatron_rollout.directories import set_aside
 from megatron_rollout.threads import wait_until
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints.advice import Advisor
-from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
-from trainer_hooks.frameworks.checkpoints.pruning import Pruner, is_retained
+from trainer_hooks.frameworks.checkpoints.directories import SaveReport
+from trainer_hooks.frameworks.checkpoints.history import History
+from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout, resumed_rollout
+from trainer_hooks.frameworks.checkpoints.pruning import Begun, Pruner
+from trainer_hooks.frameworks.checkpoints.save_schedule import how_long_kept
 from trainer_hooks.frameworks.settings import Settings, option, roles_in
 
 logger = logging.getLogger(__name__)
@@ -36,6 +42,7 @@ class _Save:
     """
 
     rollout_id: int
+    for_recovery: bool
     step: Position | None
     cell: Cell
     began: float
@@ -43,7 +50,7 @@ class _Save:
     returned_at: float
 
 
-class Saver:
+class RoleSaver:
     """Runs the framework's `save_model` for the role of `cells`. `args` are that role's options.
 
     Create it once the cells have started, because it logs which checkpoint they have loaded. The roles of a run share
@@ -62,64 +69,89 @@ class Saver:
         self._pruner = pruner or Pruner()
         self._advisor = advisor or Advisor()
         self._prunes = True
-        retains = option(args, "save_retain_interval"), option(args, "save_interval") or 1
-        self._retains = retains if retains[0] else None
         #: With --async-save, the checkpoint that its cell has yet to finalize.
         self._pending: _Save | None = None
         self._last_rollout: int | None = None
         self._had_directory = False
-        if option(args, "save") and option(args, "save_interval"):
+        if option(args, "save") and (option(args, "save_interval") or option(args, "recovery_save_interval")):
             with contextlib.suppress(OSError):  # A restart can then tell missing storage from a missing checkpoint.
                 Path(args.save).mkdir(parents=True, exist_ok=True)
                 self._had_directory = True
-        self._identity = Settings(args).checkpoint_identity
+        settings = Settings(args)
+        self._identity = settings.checkpoint_identity
         rollout = loaded_rollout(args)
         loaded = None if rollout is None else identity_of(args.load, rollout)
-        given = {"load_options": (Settings(args).load_options or {}).get(cells.role), "retains": self._retains}
-        given = {name: value for name, value in given.items() if value is not None}
+        directories = {"save": option(args, "save"), "positions": settings.position_directory}
+        given: dict[str, object] = {name: os.path.abspath(path) for name, path in directories.items() if path}
+        if (load_options := (settings.load_options or {}).get(cells.role)) is not None:
+            given["load_options"] = load_options
         cells.log.append(
             "loaded", role=cells.role, rollout_id=rollout, identity=loaded, saves_as=self._identity, **given
         )
         #: The identities in --save that need no warning, or no further one.
         self._known = {None, self._identity, loaded}
 
-    def save(self, rollout_id: int, force_sync: bool) -> list[object]:
-        """Save on one cell, or on the next if it dies. Return the results by rank. Raises NoLiveCells."""
+    def return_to(self, rollout: int, history: History) -> None:
+        """Move the tracker file of --save back, now that all roles have loaded their state after `rollout`."""
+        directory = option(self._args, "save")
+        self._known |= history.drivers - {""}
+        if (chosen := resumed_rollout(self._args, directory)) is not None:
+            checkpoint_dirs.track(directory, chosen)
+        elif saved := history.saved(directory):  # The role has loaded from elsewhere, or has not trained by then.
+            if earlier := [one for one in saved if one <= rollout]:
+                checkpoint_dirs.track(directory, max(earlier))
+            else:
+                set_aside(checkpoint_dirs.tracker_of(directory))
+
+    def save(self, rollout_id: int, force_sync: bool, *, for_recovery: bool = False) -> list[object]:
+        """Save on one cell, or on the next if it dies. Return the results by rank. Raises NoLiveCells.
+
+        A checkpoint `for_recovery` is not exported, and the next one replaces it. If the script then saves the same
+        rollout, it becomes the script's.
+        """
         directory = self._args.save
+        if self._pending is not None and self._pending.rollout_id == rollout_id:
+            self.complete_pending()
+        is_new = rollout_id != self._last_rollout
+        if directory and (is_new or not for_recovery):
+            kept = how_long_kept(self._args, rollout_id, for_recovery=for_recovery)
+            self._cells.log.append("checkpoint_began", role=self._cells.role, rollout_id=rollout_id, kept=kept.value)
+            self._pruner.note_save(self._cells.role, directory, rollout_id, Begun(self._identity, kept))
         self._await_log()
-        if directory and rollout_id != self._last_rollout:
+        if directory and is_new:
             self._warn_if_shared(directory)
             checkpoint_dirs.mark_incomplete(directory, rollout_id)  # The run may have been here before a restart.
-            if self._retains:
-                is_temporary = not is_retained(rollout_id, *self._retains)
-                self._pruner.note_save(
-                    self._cells.role, directory, rollout_id, self._identity, is_temporary=is_temporary
-                )
+        kind = {"for_recovery": True} if for_recovery else {}
 
         def begin(cell: Cell) -> list[ObjectRef]:
+            options = {"force_sync": force_sync, **kind}
             if directory and rollout_id == self._last_rollout:
                 self._await_directory()
+                # The previous cell may have died after the checkpoint, for example in --save-hf.
+                if self.latest == rollout_id or self._sees_complete(rollout_id):
+                    options["keep_checkpoint"] = True
             self._last_rollout = rollout_id
-            options = {"force_sync": force_sync}
-            # The previous cell may have died after the checkpoint, for example in --save-hf.
-            if directory and checkpoint_dirs.is_complete(directory, rollout_id):
-                options["keep_checkpoint"] = True
             return [actor.save_model.remote(rollout_id, **options) for actor in cell.actors]
 
         def settle(cell: Cell, actor: ActorHandle) -> ObjectRef:
-            return actor.save_model.remote(rollout_id, force_sync=True, keep_checkpoint=True)
+            return actor.save_model.remote(rollout_id, force_sync=True, keep_checkpoint=True, **kind)
 
         previous = self._pending
         began = time.monotonic()
         # Only its own cell can finalize a save. If that happened after a later save, the tracker would move backward.
         writer = None if previous is None else previous.cell
         cell, results = self._cells.save_on_one(begin, self._directories(rollout_id), prefer=writer, settle=settle)
+        report = _report_of(results)
         self._pending = None
-        save = _Save(rollout_id, self._last_step(), cell, began, time.monotonic() - began, time.time())
+        save = _Save(rollout_id, for_recovery, self._last_step(), cell, began, time.monotonic() - began, time.time())
         self._advisor.note_stall(save.stall_s)
-        if previous is not None and not self._record(previous) and previous.cell is not cell:
-            self._report_loss(previous)
-        if self._record(save):
+        if (
+            previous is not None
+            and not self._record(previous, report)
+            and (report.failure or previous.cell is not cell)
+        ):
+            self._report_loss(previous, report.failure)
+        if self._record(save, report):
             return results
         if option(self._args, "async_save") and not force_sync:
             self._pending = save
@@ -127,42 +159,50 @@ class Saver:
             self._note_complete(save)  # Only the tracker shows that a checkpoint of the legacy format is complete.
         return results
 
-    def finalize(self) -> None:
-        """Finalize an asynchronous save whose files are written. If its cell has died, try to repeat it.
+    @property
+    def is_writing(self) -> bool:
+        """Whether an asynchronous save is not finalized yet."""
+        return self._pending is not None
+
+    def finalize(self) -> bool:
+        """Finalize an asynchronous save whose files are written. If it has failed or its cell has died, try to repeat it.
 
         Call this before training, while the role has the GPUs and its state has not changed since the last rollout.
+
+        Returns:
+            Whether a write has failed and cannot be repeated, because the role has trained since.
         """
         save = self._pending
         if save is None:
-            return
-        if save.cell.alive:
-            self._cells.save_on_one(
-                lambda cell: [actor.finalize_save.remote() for actor in cell.actors],
-                self._directories(save.rollout_id),
-                prefer=save.cell,
-            )
-        if self._record(save):
+            return False
+        report = self._ask_writer(save, lambda actor: actor.finalize_save.remote())
+        if self._record(save, report):
             self._pending = None
-        elif not save.cell.alive:
+        elif report.failure or not save.cell.alive:
             self._pending = None
-            self._report_loss(save)
-            if save.step == self._last_step():
-                self.save(save.rollout_id, force_sync=True)
+            self._report_loss(save, report.failure)
+            if save.step != self._last_step():
+                return bool(report.failure)
+            self.save(save.rollout_id, force_sync=True, for_recovery=save.for_recovery)
+        return False
 
     def complete_pending(self) -> None:
         """Wait for an asynchronous save, if there is one, and finalize it."""
         save = self._pending
         if save is None:
             return
-        if save.cell.alive:
-            self._cells.save_on_one(
-                lambda cell: [actor.complete_save.remote() for actor in cell.actors],
-                self._directories(save.rollout_id),
-                prefer=save.cell,
-            )
+        report = self._ask_writer(save, lambda actor: actor.complete_save.remote())
         self._pending = None
-        if not self._record(save):
-            self._report_loss(save)
+        if not self._record(save, report):
+            self._report_loss(save, report.failure)
+
+    def _ask_writer(self, save: _Save, call: Callable[[ActorHandle], ObjectRef]) -> SaveReport:
+        if not save.cell.alive:
+            return _report_of([])
+        _, results = self._cells.save_on_one(
+            lambda cell: [call(actor) for actor in cell.actors], self._directories(save.rollout_id), prefer=save.cell
+        )
+        return _report_of(results)
 
     def stop_pruning(self) -> None:
         """Let no further checkpoint of this role replace an older one."""
@@ -179,12 +219,18 @@ class Saver:
             directories.append(exported.format(rollout_id=rollout_id))
         return directories
 
-    def _record(self, save: _Save) -> bool:
+    def _sees_complete(self, rollout_id: int) -> bool:
+        checkpoint_dirs.refresh(self._args.save, rollout_id)
+        return checkpoint_dirs.is_complete(self._args.save, rollout_id)
+
+    def _record(self, save: _Save, report: SaveReport) -> bool:
         """If the checkpoint is complete, log it, so that a restart knows that there is one. Return whether it is."""
         directory = self._args.save
-        if not directory or not checkpoint_dirs.is_complete(directory, save.rollout_id):
+        # The files tell of a cell that has died before it could report.
+        if not directory or not (self._sees_complete(save.rollout_id) or save.rollout_id in report.complete):
             return False
-        if (checkpoint_dirs.tracked(directory) or 0) <= save.rollout_id:  # Its cell may have died before the tracker.
+        is_tracked = save.rollout_id in report.complete  # Otherwise its cell may have died before the tracker.
+        if not is_tracked and (checkpoint_dirs.tracked(directory) or 0) <= save.rollout_id:
             checkpoint_dirs.track(directory, save.rollout_id)
         self._cells.log.append(
             "checkpoint",
@@ -208,7 +254,7 @@ class Saver:
                 write_s = min(write_s, max(0.0, written_at - save.returned_at))
         self._advisor.note_save(role, save.stall_s, write_s)
         if self._prunes and self._cells.log.flush():  # A restart passes over a checkpoint that the log does not cover.
-            self._pruner.note_complete(role, save.rollout_id, roles_in(self._args, save.rollout_id))
+            self._pruner.note_complete(role, save.rollout_id, roles_in(self._args, save.rollout_id), self._cells.log)
 
     def _warn_if_shared(self, directory: str) -> None:
         """Warn if another run was the last to save in `directory`. It may have begun after this one."""
@@ -218,9 +264,11 @@ class Saver:
             self._known.add(identity)
             logger.warning("Another run has saved rollout %d in --save %s. %s", latest, directory, SHARED_DIRECTORY)
 
-    def _report_loss(self, save: _Save) -> None:
+    def _report_loss(self, save: _Save, failure: str) -> None:
         name = checkpoint_dirs.path_of("", save.rollout_id).name
         cause = f"{self._cells.role} cell {save.cell.index} left the run before it had finalized its asynchronous save"
+        if failure:
+            cause = f"the {self._cells.role}'s background write has failed ({failure})"
         logger.warning("Checkpoint %s is incomplete: %s.", name, cause)
         self._cells.log.append("checkpoint_failed", checkpoint=name, cause=cause)
 
@@ -234,3 +282,8 @@ class Saver:
         log = self._cells.log
         if not wait_until(log.flush, _LOG_WAIT_S, 1.0):
             logger.warning("Until %s can be written, the next checkpoint needs a new --output-dir.", log.path)
+
+
+def _report_of(results: Sequence[object]) -> SaveReport:
+    """Return the first rank's report. A user's own actor class may return none."""
+    return results[0] if results and isinstance(results[0], SaveReport) else SaveReport(frozenset())

@@ -1,0 +1,170 @@
+"""The framework's own script keeps the same checkpoints with cells as without, also with saves for recovery."""
+
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from framework_modules import framework_module
+from framework_runs import LIMIT_S, forks, running
+from killed_runs import Kill, KilledRun
+
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.job import make_job
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.chaos.testbed.nodes import local_nodes
+from trainer_hooks.frameworks.checkpoints.directories import tracked
+from trainer_hooks.log import read_events
+
+pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(3 * LIMIT_S)]
+ROLLOUTS = 8
+ASYNC = f"--num-rollout {ROLLOUTS} --async-save --use-persistent-ckpt-worker"
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory):
+    return make_job(tmp_path_factory.mktemp("job"), rollouts=ROLLOUTS)
+
+
+@pytest.fixture
+def saving_runs(monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path, str(Path(__file__).parents[1] / "fast/support")])
+    import saving_runs
+
+    return saving_runs
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """The environment of a driver."""
+    for name, value in forks().variables.items():
+        monkeypatch.setenv(name, value)
+    with local_nodes(gpus=1) as nodes:
+        yield nodes.environment
+
+
+def kept(directory):
+    return sorted(int(path.name[5:]) for path in directory.glob("iter_*"))
+
+
+def files_left(job, directory, options):
+    """Return the rollouts of the checkpoints and of the exports after a whole run."""
+    directory.mkdir()
+    options += f" --num-rollout {ROLLOUTS} --disable-rollout-global-dataset --save {directory}/save"
+    options += f" --save-hf {directory}/hf/{{rollout_id}}"
+    if "--num-trainer-cells" in options:
+        options += f" --output-dir {directory}/run"
+    with running(job, directory / "log", *options.split()) as run:
+        assert run.wait(LIMIT_S) == 0, (directory / "log").read_text()[-4000:]
+    return {"actor": kept(directory / "save")}, sorted(int(path.name) for path in directory.glob("hf/*"))
+
+
+def test_equal_intervals_leave_the_frameworks_files_also_with_saves_for_recovery(job, tmp_path, saving_runs):
+    options = "--save-interval 3 --save-retain-interval 3"
+    alone = files_left(job, tmp_path / "alone", options)
+    assert alone == ({"actor": [7]}, [2, 5, 7])
+    assert files_left(job, tmp_path / "cells", f"{options} --num-trainer-cells 1 --recovery-save-interval 1") == alone
+    given = dict(save_interval=3, save_retain_interval=3, num_rollout=ROLLOUTS, save_hf="hf")
+    assert saving_runs.leftovers(tmp_path / "stand-in", ROLLOUTS, **given) == (alone, alone)
+
+
+def test_the_released_recipe_also_keeps_the_evaluated_rollouts(job, tmp_path, saving_runs):
+    options = f"{ASYNC} --save-interval 1 --save-retain-interval 3 --num-trainer-cells 1"
+    found = files_left(job, tmp_path / "cells", options)
+    assert found == ({"actor": [0, 2, 3, 5, 6, 7]}, list(range(ROLLOUTS)))
+    given = dict(save_interval=1, save_retain_interval=3, num_rollout=ROLLOUTS, save_hf="hf", async_save=True)
+    assert saving_runs.leftovers(tmp_path / "stand-in", ROLLOUTS, **given)[1] == found
+
+
+def test_the_recipe_with_a_critic_and_kills_leaves_the_scripts_checkpoints(job, tmp_path, cluster):
+    roles = "actor", "critic"
+    options = f"{ASYNC} --save-interval 4 --recovery-save-interval 1"
+    run = KilledRun(job, tmp_path, cluster, roles, *options.split())
+    kills = [Kill(3, "actor", "actor", 0.0), Kill(5, "manager", "", 0.5)]
+    run.hold(kills)
+    run.start()
+    try:
+        for number, kill in enumerate(kills, 1):
+            complete, _ = run.kill(kill)
+            assert run.resume(number) >= complete
+        run.finish()
+    finally:
+        run.driver.kill()
+    assert audit(read_events(tmp_path / "events.jsonl")).problems == []
+    assert [kept(tmp_path / role) for role in roles] == [[3, 7], [3, 7]]
+
+
+@pytest.mark.only("slime")
+def test_dead_writers_an_error_of_the_user_and_a_rollback(job, tmp_path, cluster):
+    run = KilledRun(job, tmp_path, cluster, ("actor",), *f"{ASYNC} --save-interval 2".split())
+    for name in ("stall", "hold-2", "hold-3", "hold-4", "raise-6"):
+        (tmp_path / name).touch()
+
+    def kill_a_writer(which):
+        run.until(lambda: any(tmp_path.glob("writer-*")))
+        pid = int(next(tmp_path.glob("writer-*")).name.split("-")[which])
+        os.kill(pid, signal.SIGKILL)
+        stalled = [Path("/proc", path.name.split("-")[1], "cmdline") for path in tmp_path.glob("writer-*")]
+        run.until(lambda: not any(path.exists() and path.read_bytes() for path in stalled))  # No orphan writes on.
+        for path in (tmp_path / "stall", *tmp_path.glob("writer-*")):
+            path.unlink()
+
+    run.start()
+    try:
+        kill_a_writer(2)  # The process that forks one for each file.
+        (tmp_path / "hold-2").unlink()
+        run.until(lambda: run.events("checkpoint"))
+        (tmp_path / "stall").touch()
+        (tmp_path / "hold-3").unlink()
+        kill_a_writer(1)
+        (tmp_path / "hold-4").unlink()
+        assert run.driver.wait(LIMIT_S) == 1 and "the error of a reward function" in run.log.read_text()
+        assert [event["checkpoint"][-1] for event in run.events("checkpoint_failed")] == ["1", "3"]
+        assert [event["checkpoint"][-1] for event in run.events("checkpoint")] == ["1", "3", "5"]
+        assert not run.events("cell_dead") and not run.events("restored")
+
+        (tmp_path / "hold-2").touch()
+        run.start("--ckpt-step", "1")
+        run.until(lambda: "Resuming the run" in run.log.read_text())
+        assert tracked(tmp_path / "actor") == 5
+        run.until(lambda: run.events("restored"))
+        assert (tracked(tmp_path / "actor"), run.events("restored")[0]["lost_rollouts"]) == (1, [2, 3, 4, 5])
+        before = run.tensors("actor", 3)
+        (tmp_path / "hold-2").unlink()
+        assert run.driver.wait(LIMIT_S) == 1
+    finally:
+        run.driver.kill()
+    assert before and all(torch.equal(one, before[name]) for name, one in run.tensors("actor", 3).items())
+
+
+def generate_rollout(args, rollout_id, data_source, evaluation=False):
+    """Fail unless the prompts are this rollout's, and return synthetic samples."""
+    assert data_source.get_samples(2)[0][0].index == 8 * rollout_id
+    saved = torch.load(Path(args.hf_checkpoint).parents[1] / "job/0.pt", weights_only=False)["samples"]
+    samples = list(map(framework_module("utils.types").Sample.from_dict, saved))
+    return [samples[:4], samples[4:8]]
+
+
+@pytest.mark.only("miles-0.1")
+def test_the_same_command_resumes_although_its_script_draws_a_new_save(tmp_path):
+    from trial_shell import CHECKOUT, shell
+
+    with shell(tmp_path) as terminal:
+        root, script = terminal.root, terminal.checkout / "scripts/run_qwen3_4b.py"
+        command = f"""python3 -m trainer_hooks.{FRAMEWORK} {script} --model-dir {root}/models --data-dir {root}/datasets
+            --output-dir {tmp_path}/saves --no-enable-eval -- --num-trainer-cells 1 --output-dir {tmp_path}/run
+            --context-parallel-size 1 --debug-train-only --rollout-function-path {__name__}.generate_rollout
+            --debug-exit-after-rollout 8"""
+        scripts = [script, CHECKOUT / "miles/utils/external_utils/command_utils.py"]
+        for number in range(3):
+            with terminal.run(re.sub(r"\s+", " ", command), scripts, log := tmp_path / f"{number}.log") as process:
+                assert process.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+            assert log.read_text().count("Its next checkpoints go to the new --save") == bool(number)
+    events = read_events(tmp_path / "run/events.jsonl")
+    assert [event["rollout_id"] for event in events if event.kind == "loaded"] == [None, 7, 15]
+    assert audit(events, unfinished=True).problems == []
+    # The testbed saves every 4 rollouts, and the script retains every 20.
+    assert [kept(one) for one in sorted(tmp_path.glob("saves/*/checkpoints"))] == [[7], [15], [19, 23]]

@@ -1,0 +1,81 @@
+"""Save what the live cells can before an error ends or restarts the run."""
+
+from __future__ import annotations
+
+import logging
+
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.checkpoints.data_position import position_problem
+from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, spares_trainers
+from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
+from trainer_hooks.frameworks.driver.cell_group import FrameworkCells, live_groups
+from trainer_hooks.frameworks.settings import option, roles_in
+
+logger = logging.getLogger(__name__)
+
+
+class _CannotSave(RuntimeError):
+    pass
+
+
+def save_live_state(error: Exception) -> None:
+    """Complete the checkpoints that are being written, unless `error` is the loss of the cells or of their weights.
+
+    After the loss of the rollout manager or the servers, also save the last trained rollout. A failure is logged.
+    """
+    restarts = bool(fatal_loss(error))
+    actor = live_groups.get("actor")
+    if actor is None or not option(actor.args, "save") or (restarts and not spares_trainers(error)):
+        return
+    lock = actor.run.trainers
+    try:
+        if not lock.acquire(timeout=actor.timeouts.progress_s):
+            raise _CannotSave("the cells are still sending their weights")
+        try:
+            _save(actor, restarts)
+        finally:
+            lock.release()
+    except Exception as failure:
+        reason = failure if isinstance(failure, _CannotSave) else first_line(failure)
+        logger.warning("The cells have not saved before the %s: %s.", "restart" if restarts else "end", reason)
+
+
+def _save(actor: FrameworkCells, restarts: bool) -> None:
+    groups = list(live_groups.values())
+    rollout = max((group.trained for group in groups if group.trained is not None), default=None)
+    if rollout is None:  # The run still has the state that it has loaded.
+        return
+    due = [group for group in groups if restarts and group.role in roles_in(actor.args, rollout)]
+    is_saved = all(group.saver.latest == rollout for group in due)
+    if any(group.saver.is_writing for group in groups):
+        _prepare(actor, groups)
+        for group in groups:
+            group.saver.complete_pending()
+        _check(due, rollout)
+    elif not is_saved:
+        _check(due, rollout)  # Ending the servers takes time, so the cheap reasons come first.
+        _prepare(actor, groups)
+    if unsaved := [group for group in due if group.saver.latest != rollout]:
+        logger.warning("The trainer is alive, so it saves rollout %d before the restart.", rollout)
+    for group in unsaved:
+        group.saver.save(rollout, force_sync=True, for_recovery=not script_saves_after(group.args, rollout))
+
+
+def _prepare(actor: FrameworkCells, groups: list[FrameworkCells]) -> None:
+    """Give the cells their GPUs, and raise _CannotSave if their weights are not worth it."""
+    if not actor.take_gpus_from_servers():
+        raise _CannotSave("the colocated servers outlive their rollout manager, and keep the GPUs' memory")
+    for group in groups:
+        group.saver.stop_pruning()  # The servers may have died of these weights after all.
+        if not group.has_finite_weights():
+            raise _CannotSave(f"the {group.role}'s weights are not finite")
+
+
+def _check(due: list[FrameworkCells], rollout: int) -> None:
+    """Raise _CannotSave if a role lacks its checkpoint of `rollout`, and the run could not resume from one."""
+    if all(group.saver.latest == rollout for group in due):
+        return
+    if not all(group.trained == rollout and not group.is_within_rollout for group in due):
+        raise _CannotSave("a rollout is only partly trained")
+    if problem := position_problem(due[0].args, rollout):
+        raise _CannotSave(problem)
