@@ -21,7 +21,7 @@ from trainer_hooks.trainer.spill import Spill
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ARCHIVES = Path(__file__).with_name("stored_runs")
-RELEASES = ["b584427", "e1b3eb7", "a5018e4", "31bfec3", "5eb94af", "24cfd57", "373a6b7"]
+RELEASES = ["b584427", "e1b3eb7", "a5018e4", "31bfec3", "5eb94af", "24cfd57", "373a6b7", "1898d3d"]
 
 
 @pytest.fixture(params=RELEASES)
