@@ -101,8 +101,10 @@ class Batch:
         return replace(self, sampling=n, counts=np.ones(n, np.int32), width=1, lag=self.lag + self.width - 1, **arrays)
 
     @classmethod
-    def dummy(cls, block: int, block_size: int, slot: int, *, prefill: bool, tokens: int = 1) -> Batch:
-        """Return a batch of one request that writes only to a spare `block` and a spare state `slot`."""
+    def dummy(
+        cls, block: int, block_size: int, slot: int, *, prefill: bool, tokens: int = 1, state_slot: int | None = None
+    ) -> Batch:
+        """Return a batch of one request that writes only to a spare `block`, `slot` and `state_slot`, by default `slot`."""
         zero = np.zeros(1, np.int32)
         return cls(
             decoding=int(not prefill),
@@ -115,5 +117,5 @@ class Batch:
             tokens=zero.repeat(tokens),
             positions=zero.repeat(tokens),
             places=zero.repeat(tokens) + block * block_size,
-            states=np.array([[-1, slot, 0, 0]], np.int32),
+            states=np.array([[-1, slot if state_slot is None else state_slot, 0, 0]], np.int32),
         )

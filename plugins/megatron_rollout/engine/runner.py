@@ -93,7 +93,9 @@ class ModelRunner:
         self._vision = vision
         self.constraints = Constraints(groups)
         self._dtype = model.config.params_dtype
+        # The spare block and state are the last ones, so that an index of -1 cannot reach those of a request.
         self._spare_block = size.blocks
+        self._spare_state = config.max_requests + size.snapshots
         self._shards = groups.tp.size() if model.config.sequence_parallel else 1
         # Triton compiles a second variant for sizes that 16 does not divide.
         self._multiple = self._shards * (16 if on_gpu() else 1)
@@ -105,7 +107,7 @@ class ModelRunner:
             layers + [architecture.num_layers] * (config.speculative_algorithm == "mtp"),
             blocks=size.blocks + 1,
             block_size=config.block_size_tokens,
-            slots=config.max_requests + 1 + size.snapshots,
+            slots=self._spare_state + 1,
             tp=groups.tp.size(),
             dtype=self._dtype,
             unverified=config.max_verified_tokens,
@@ -164,8 +166,9 @@ class ModelRunner:
             logger.warning(_CANNOT_SCORE)
 
     def _dummy(self, *, prefill: bool, tokens: int = 1) -> Batch:
+        block_size, slot = self.config.block_size_tokens, self.config.max_requests
         return Batch.dummy(
-            self._spare_block, self.config.block_size_tokens, self.config.max_requests, prefill=prefill, tokens=tokens
+            self._spare_block, block_size, slot, prefill=prefill, tokens=tokens, state_slot=self._spare_state
         )
 
     def _capture(self) -> None:

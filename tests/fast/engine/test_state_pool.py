@@ -18,7 +18,7 @@ def _text(seed, length):
 
 
 def _second_turns(rank, world, checkpoint):
-    engine = gpu_like_engine(checkpoint, 40, max_requests=13)
+    engine = gpu_like_engine(checkpoint, 40, snapshots=0, max_requests=13)
     assert engine.size.snapshots == 0
 
     def turn(prompt):

@@ -4,6 +4,7 @@ import itertools
 import random
 from collections import Counter
 from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 from megatron_ranks import build_rank, drain
@@ -15,8 +16,12 @@ BLOCK = EngineConfig().block_size_tokens
 _DRAFT_SIZES = {"speculative_algorithm", "speculative_num_steps", "max_requests", "max_tokens"}
 
 
-def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
-    """Build a float32 engine with a GPU's block size, asynchronous scheduling, a real context and `blocks` KV blocks."""
+def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, snapshots=3, **options):
+    """Build a float32 engine with a GPU's block size, asynchronous scheduling, a real context and `blocks` KV blocks.
+
+    Like a real server, it has slots for recurrent states beyond those of its requests, although so small a cache would not.
+    """
+    from megatron_rollout.engine.cache import cache_size
     from megatron_rollout.engine.cache.cache_size import _selection_bytes, kv_bytes_per_token, state_bytes
     from megatron_rollout.model.hf_config import read_architecture
 
@@ -33,13 +38,15 @@ def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
     if architecture.mamba and options.get("speculative_algorithm"):  # Unverified inputs would take most of the blocks.
         tokens = EngineConfig(**{key: options[key] for key in options.keys() & _DRAFT_SIZES}).max_verified_tokens
         size += 4 * tokens * architecture.mamba.width * len(architecture.mamba.layers) // layout["tp"]
-    size += (options["max_requests"] + 1) * state_bytes(architecture, **layout)
+    snapshots *= options.get("enable_prefix_caching", not options.get("deterministic"))
+    size += (options["max_requests"] + 1 + snapshots) * state_bytes(architecture, **layout)
     if architecture.indexer:
         options["return_indexer_topk"] = True
         step = EngineConfig(max_requests=1, max_tokens=options.get("max_tokens"), return_indexer_topk=True)
         size += _selection_bytes(architecture, step)
     options |= dict(buffer_size_gb=size / 2**30, return_routed_experts=architecture.experts is not None)
-    return build_rank(checkpoint, tp=tp, pp=pp, **options).engine
+    with mock.patch.object(cache_size, "_snapshots", return_value=snapshots):
+        return build_rank(checkpoint, tp=tp, pp=pp, **options).engine
 
 
 def run_alone(engine, request):

@@ -76,7 +76,7 @@ class RecurrentAttention(Attention):
         if batch.speculative:
             out[: batch.decode_tokens] = self.advance(x)
         elif n:
-            slots = self.context.inputs["state_requests"].view(-1, 6)[:n, 2].long()
+            slots = self.context.inputs["state_requests"].view(-1, 6)[:n, 3].long()  # A dummy has no source.
             out[:n] = self.module.decode(x[:n], slots, history, states)
             for _, target, snapshot, _ in batch.states[:n][batch.states[:n, 3] > 0].tolist():
                 self._save(snapshot, history[target], states[target])

@@ -80,8 +80,7 @@ class PagedContext(ContextWithoutCache):
         self.max_ends = size.blocks
         if recurrent:
             pool = config.max_requests + size.snapshots
-            # Warm-up steps use the slot `max_requests`, here as in the per-request tables.
-            self.snapshots = StateSnapshots(slot for slot in range(pool + 1) if slot != config.max_requests)
+            self.snapshots = StateSnapshots(range(pool))  # The cache has one more slot, for dummy steps.
             # A conversation that runs has its state beside the two that it leaves.
             self.max_ends = max(size.snapshots, 2 * pool // 3, 1)
         self.windows = WindowPages(size, config) if size.window_pages else None
