@@ -20,6 +20,11 @@ from megatron_rollout.patches.storage_pickles import repair_storage_pickles
 from megatron_rollout.types import OtherRankFailed
 
 
+def engine_groups(groups: Any, attention_dp: int) -> tuple[dist.ProcessGroup, ...]:
+    """Return those of a model's process groups that together connect all ranks of its server."""
+    return (groups.tp, groups.pp, groups.dp) if attention_dp > 1 else (groups.tp, groups.pp)
+
+
 def init_world(store: dist.Store, *, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
     """Join this cell's default process group, whose collectives time out after `timeout_s`."""
     survive_peer_failures()

@@ -18,6 +18,7 @@ from megatron.core.inference.utils import InferenceMode
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 
 from megatron_rollout.device import device, synchronize, to_device, to_host
+from megatron_rollout.distributed.parallel import engine_groups
 from megatron_rollout.engine.free_memory import all_ranks_have_room
 from megatron_rollout.engine.sampler.memory import BYTES_PER_TOP_LOGPROB, rows_at_once
 from megatron_rollout.model.architecture import Architecture
@@ -140,8 +141,7 @@ def require_room_for_plain_pass(model: Any, architecture: Architecture, length: 
         widths.append(a.experts.top_k * (2 * a.hidden_size + 3 * a.experts.ffn_hidden_size) // tp)
     scores = ScoredChunk(range(length), PromptScoring(), range(length), 1.0, a.vocab_size)
     needed = length * (6 * a.hidden_size + max(widths)) * model.config.params_dtype.itemsize + scores.device_bytes
-    cell = (groups.tp, groups.pp, groups.dp) if a.attention_dp > 1 else (groups.tp, groups.pp)
-    if not all(all_ranks_have_room([needed], *cell)):
+    if not all(all_ranks_have_room([needed], *engine_groups(groups, a.attention_dp))):
         raise torch.OutOfMemoryError(NO_MEMORY.format(length))
 
 

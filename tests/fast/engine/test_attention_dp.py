@@ -68,11 +68,36 @@ def test_four_ranks_equal_one(one_rank, four_ranks, models, model, options):
         ("mamba", dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6)),
         ("mla", dict(max_tokens=65, async_scheduling=False)),
         ("mla", dict(max_tokens=100, speculative_algorithm="mtp", **DRAFTS)),
+        ("plain", dict(max_tokens=100, speculative_algorithm="ngram")),
     ],
 )
 def test_two_groups_equal_one_rank_in_more_scenarios(one_rank, two_ranks, models, model, options):
     seen = _check_lives(one_rank, two_ranks, models[model], [0, 5, 6], options | dict(attention_dp=2))
     assert seen["preemption"]
+
+
+def _second_turn(rank, world, checkpoint, prompt):
+    """One group decodes while the other is idle, whose dummy steps must not advance the snapshot that it has."""
+    engine = build_rank(checkpoint, tp=world, attention_dp=2, max_requests=2, max_sequence_length=256).engine
+    assert engine.size.snapshots
+
+    def run(group, *prompts):
+        for number, tokens in enumerate(prompts):
+            sampling = SamplingParams(max_new_tokens=3 + number, ignore_eos=True, seed=0)
+            engine.add_to_group(group, GenerationRequest(str(number), tokens, sampling))
+        return drain(engine)["0"]
+
+    run(0, (1,), (2,))  # They give their slots back in such an order that the next snapshot gets the pool's last one.
+    run(0, prompt)
+    run(1, prompt[::-1])
+    return run(0, (*prompt, 5, 6))
+
+
+@pytest.mark.parametrize("model", ["delta", "mamba"])
+def test_an_idle_group_leaves_its_recurrent_states_alone(two_ranks, models, model):
+    output, _ = two_ranks.run(_second_turn, models[model], tuple(range(1, 34)))
+    expected = logprobs(load_reference(models[model]), list(output.prompt_ids), list(output.output_ids))
+    assert output.cached_tokens == 32 and output.logprobs == pytest.approx(expected, abs=1e-4)
 
 
 def _tokens_held(rank, world, checkpoint, groups):

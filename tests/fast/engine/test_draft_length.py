@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine.attention_dp.draft_length import SharedDraftLength
 from megatron_rollout.engine.sampler.sampler import gumbel_noise
 from megatron_rollout.engine.speculation.timed_length import TimedDraftLength
 
@@ -97,6 +98,36 @@ def test_a_rank_with_another_clock_takes_the_same_decisions():
 def test_a_fixed_length_depends_only_on_the_batch_size(settings):
     machine = Machine(0, per_token=1, **settings)
     assert [machine.step(requests, 0.0) for requests in [4] * 50 + [300, 600]][-3:] == [3, 2, 0]
+
+
+def _speed_of_groups(groups, cost, seed):
+    """Return the speed over that without drafts. Steps are padded to the widest group, and a draft adds `cost` steps."""
+    rng, now, chances = np.random.default_rng(seed), 0.0, np.array([0.43, 0.45, 0.48])
+    config = EngineConfig(speculative_algorithm="ngram", max_tokens=8192)
+    lengths = [SharedDraftLength(TimedDraftLength(config, float, lambda: now)) for _ in range(groups)]
+    wanted = rng.lognormal(np.log(1500), 0.6, (groups, 64)).clip(max=4096).astype(int)
+    done = np.zeros_like(wanted)
+    while (running := done < wanted).any():
+        loads = list(zip(running.sum(1).tolist(), ((done + 200) * running).sum(1).tolist(), strict=True))
+        reports = [length.report(*load) for length, load in zip(lengths, loads, strict=True)]
+        for length in lengths:
+            length.agree(reports)
+        (drafts,) = {length.choose(*load) for length, load in zip(lengths, loads, strict=True)}
+        now += 1 + cost * drafts
+        accepted = (rng.random((groups, 64, drafts)) < chances[:drafts]).cumprod(2).sum(2).astype(int)
+        done += (1 + accepted) * running
+        for group in np.flatnonzero(running.any(1)):
+            lengths[group].observe(accepted[group, running[group]], drafts)
+    return wanted.max() / now
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
+@pytest.mark.parametrize(("cost", "least"), [(0.05, 1.3), (0.3, 1.0), (0.6, 0.97)])
+def test_eight_attention_dp_groups_agree_on_one_length_and_do_not_lose(cost, least, seed):
+    speed = _speed_of_groups(8, cost, seed)
+    print(f"{speed:.3f}")
+    assert speed >= least
 
 
 def test_gumbel_noise_follows_the_distribution_over_seeds_and_over_positions():

@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device
+from megatron_rollout.engine.attention_dp.draft_length import SharedDraftLength
 from megatron_rollout.engine.attention_dp.placement import Placement
 from megatron_rollout.engine.attention_dp.reports import Report, exchange
 from megatron_rollout.engine.batch import Batch
@@ -72,16 +73,23 @@ class GroupedEngine(Engine):
             super().add(request)
 
     def step(self) -> StepResult:
-        return self._share(super().step())
+        own = super().step()
+        length = getattr(self.context, "draft_length", None) if self.built else None
+        if not isinstance(length, SharedDraftLength):
+            return self._share(own)
+        shared = self._share(own, drafts=length.report(self.context.total_request_count, self.context.running_tokens))
+        length.agree([report.drafts for report in self._reports])
+        return shared
 
     def abort(self, request_ids: list[str] | None = None) -> list[GenerationOutput]:
         return list(self._share(StepResult(tuple(super().abort(request_ids)))).finished)
 
-    def _share(self, own: StepResult) -> StepResult:
-        """Return the result of all groups, and note their states."""
+    def _share(self, own: StepResult, **reported: Any) -> StepResult:
+        """Return the result of all groups, and note their states, which include the `reported` fields."""
         ended = tuple(output.request_id for output in own.finished)
         in_flight = self._pending is not None
-        report = Report(ended, in_flight, super().occupancy[:2], super().lockstep_state, counters=self._counters)
+        states = super().occupancy[:2], super().lockstep_state
+        report = Report(ended, in_flight, *states, counters=self._counters, **reported)
         self._reports, results = exchange(report, own, self._peers, with_leader=self.groups.tp.rank() == 0)
         others = {output.request_id: output for result in results for output in result.finished}
         outputs = others | dict(zip(ended, own.finished, strict=True))

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from megatron_rollout.engine.attention_dp.draft_length import DraftReport
 from megatron_rollout.engine.counters import Counters
 from megatron_rollout.engine.engine import StepResult
 from megatron_rollout.engine.routed_experts import Int32Bytes
@@ -30,6 +31,7 @@ class Report:
         result_bytes: The size of the result that it sends to the leader.
         prefill: Unused. Earlier releases reported these counts apart.
         counters: The group's own counts.
+        drafts: What the groups need to agree on the next draft length, after a step of an engine with drafts.
     """
 
     finished: tuple[str, ...]
@@ -39,6 +41,7 @@ class Report:
     result_bytes: int = 0
     prefill: PrefillCounts = PrefillCounts()
     counters: Counters = field(default_factory=Counters)
+    drafts: DraftReport = DraftReport()
 
 
 def exchange(

@@ -8,6 +8,7 @@ because the next step overwrites their keys and values.
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 
 import numpy as np
 import torch
@@ -17,6 +18,8 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device
+from megatron_rollout.distributed.parallel import engine_groups
+from megatron_rollout.engine.attention_dp.draft_length import SharedDraftLength
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cache.context import PagedContext
@@ -25,9 +28,9 @@ from megatron_rollout.engine.speculation.timed_length import TimedDraftLength
 from megatron_rollout.model.architecture import Architecture
 
 
-def _slowest(groups: ProcessGroupCollection, seconds: float) -> float:
+def _slowest(groups: Sequence[dist.ProcessGroup], seconds: float) -> float:
     """Return the longest of the times that the ranks have measured. With several ranks, this waits for the device."""
-    for group in (groups.tp, groups.pp):
+    for group in groups:
         if group.size() > 1:
             longest = torch.tensor([seconds], device=device())
             dist.all_reduce(longest, dist.ReduceOp.MAX, group)
@@ -47,7 +50,9 @@ class SpeculativeContext(PagedContext):
         architecture: Architecture,
     ) -> None:
         super().__init__(model_config, config, size, groups, recurrent=bool(architecture.recurrent))
-        self.draft_length = TimedDraftLength(config, functools.partial(_slowest, groups))
+        slowest = functools.partial(_slowest, engine_groups(groups, architecture.attention_dp))
+        chooser = TimedDraftLength(config, slowest)
+        self.draft_length = SharedDraftLength(chooser) if architecture.attention_dp > 1 else chooser
         # These count the drafts per request of the next step and of unfinished ones.
         self._drafts = self._in_flight = 0
         #: For each slot, its response's snapshot holds only block boundaries beyond this length.
