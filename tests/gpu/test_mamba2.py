@@ -24,7 +24,8 @@ SLOTS, PADDING = 16, 5
 #: Heads, their size, groups and state size: Nano 30B, Nano 4B, one rank of Ultra, sizes that fill no tile, and a
 #: large state, which gets shorter chunks.
 SIZES = sized([(64, 64, 8, 128), (96, 80, 8, 128), (32, 64, 1, 128)], [(4, 64, 2, 128), (3, 80, 1, 128)])
-SIZES += [(6, 12, 2, 10), (2, 64, 1, 256)]
+SMALLEST = (6, 12, 2, 10)
+SIZES += [SMALLEST, (2, 64, 1, 256)]
 
 
 def _layer(heads, head_dim, groups, state_size, dtype):
@@ -64,6 +65,8 @@ def test_the_kernels_equal_the_recurrence(sizes, dtype, tolerance):
 
     torch.manual_seed(0)
     layer, requests = _layer(*sizes, dtype), np.array(DECODES + PREFILLS)
+    if sizes == SMALLEST:  # Its few terms cancel most, and only a long prefill builds up a state whose rounding shows.
+        requests[len(DECODES), 0] = 2100
     counts = requests[:, 0]
     requests = np.column_stack((counts.cumsum() - counts, requests))
     x = torch.randn(counts.sum() + PADDING, layer.mamba.width).to(dtype)

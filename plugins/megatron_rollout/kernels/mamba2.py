@@ -86,8 +86,11 @@ def _chunk(x, b, c, dt, rate, state):
     spans = (high[:, None] - high[None]) + (low[:, None] - low[None])
     weights = tl.exp(tl.where(token[:, None] >= token[None], spans, -float("inf"))) * dt[None]
     scores = tl.dot(c, b.T, input_precision="ieee") * weights
-    out = tl.dot(c, state.T.to(c.dtype), input_precision="ieee") * tl.exp(high)[:, None]
-    out = tl.dot(scores.to(x.dtype), x, out, input_precision="ieee")
+    rounded = state.T.to(c.dtype)
+    out = tl.dot(c, rounded, input_precision="ieee")
+    if c.dtype != tl.float32:  # A long memory makes the state much larger than its product with C, so its rest counts.
+        out = tl.dot(c, (state.T - rounded.to(tl.float32)).to(c.dtype), out, input_precision="ieee")
+    out = tl.dot(scores.to(x.dtype), x, out * tl.exp(high)[:, None], input_precision="ieee")
     remaining = x.to(tl.float32) * (tl.exp((total - sums).to(tl.float32)) * dt)[:, None]
     return out, tl.dot(remaining.to(x.dtype).T, b, state * tl.exp(total.to(tl.float32)), input_precision="ieee")
 
