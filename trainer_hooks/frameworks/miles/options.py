@@ -107,7 +107,7 @@ def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> lis
         )
     shares_outer = option(args, "experts_shared_outer_loras") and not option(args, "lora_train_only")
     if shares_outer and (model := model_of(args)) and model.family == FAMILIES["qwen3_5_moe"]:
-        hint = "this model's experts are one tensor, which takes no adapter; train without theirs"
+        hint = "Miles' bridge sends this model's experts one after the other under the same name; leave it out"
         found.append(f"--experts-shared-outer-loras: {hint}")
     if (option(args, "sglang_pp_size") or 1) > 1 and not _counts_stages():
         found.append("--sglang-pp-size: this Miles gives an engine GPUs for one stage; leave it out")
