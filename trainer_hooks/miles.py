@@ -21,6 +21,7 @@ from trainer_hooks.frameworks.miles.lora_start import use_loaded_adapter
 from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
 from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
+from trainer_hooks.frameworks.servers.drafts import log_acceptance
 from trainer_hooks.frameworks.servers.process import server_command
 from trainer_hooks.frameworks.servers.router import extend_retries
 
@@ -40,6 +41,7 @@ def use_servers(args: Namespace) -> None:
     extend_retries(args)
     use_loaded_adapter(args)
     if has_rollout_manager():
+        log_acceptance(args)
         importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").use_servers()
     else:
         _use_servers_as_workers(server_command(args))

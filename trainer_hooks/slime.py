@@ -17,6 +17,7 @@ from trainer_hooks.frameworks.checkpoints.data_position import with_early_positi
 from trainer_hooks.frameworks.launcher.args import common_problems, group_problems
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, launch, submit_by_shell
 from trainer_hooks.frameworks.launcher.rules import ROLLOUTS, rule_problems
+from trainer_hooks.frameworks.servers.drafts import log_acceptance
 from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
@@ -29,6 +30,7 @@ TESTED = "624b824a898ab0ec1fcb4d373004c7f3852bf515"
 def use_servers(args: argparse.Namespace) -> None:
     """Make slime start Megatron servers instead of SGLang."""
     adapt_options(args)
+    log_acceptance(args)
     if importlib.util.find_spec("slime.backends.sglang_utils.server_control") is None:
         derive_actor("slime.ray.rollout", "RolloutManager", with_megatron_servers)  # An older commit.
         return

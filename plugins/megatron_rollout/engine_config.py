@@ -51,6 +51,8 @@ class EngineConfig:
         speculative_adaptive: Draft fewer tokens when acceptance is low or the batch is large. `deterministic` turns it off.
         one_shot_all_reduce: Deprecated. It has no effect, since all-reduces always use NCCL.
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
+        draft_defaults: The fields that nobody has asked for, and which only the default for drafts has set. The engine
+            resets them if the drafts' kernels fail their check, or if memory is short.
     """
 
     max_sequence_length: int = option(4096, count, exact=True)
@@ -220,6 +222,7 @@ class EngineConfig:
         "Most seconds for which a request waits so that conversations stay cached.",
         exact=True,
     )
+    draft_defaults: tuple[str, ...] = option((), None, exact=True)
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())
@@ -267,6 +270,11 @@ class EngineConfig:
             return self
         tokens = min(tokens if tokens > 0 else self.max_sequence_length, 65536)
         return replace(self, max_tokens=max(tokens, self.max_requests))
+
+    def without_draft_defaults(self) -> EngineConfig:
+        """Return the settings that were asked for."""
+        asked: dict[str, Any] = {name: getattr(EngineConfig, name) for name in self.draft_defaults}
+        return replace(self, draft_defaults=(), **asked)
 
     def _wrong_values(self) -> Iterator[str]:
         for one in fields(self):
@@ -356,5 +364,11 @@ ENGINE_FLAGS = (
         None,
         "Speculative decoding that needs no draft model: make n-gram drafts and Gumbel noise the defaults.",
         implies={"speculative_algorithm": "ngram", "sampling_noise": "gumbel"},
+    ),
+    Flag(
+        "--no-rollout-drafts",
+        None,
+        "Turn off the n-gram drafts and the Gumbel noise that servers of slime and Miles have by default.",
+        only=("server", "launcher"),
     ),
 )

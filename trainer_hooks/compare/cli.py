@@ -55,7 +55,7 @@ def parser() -> argparse.ArgumentParser:
     add("--rollout-python", str, "The Python of the Megatron servers (default: this one).")
     add("--sglang-python", str, "The Python, or its command, that has SGLang and its router (default: this one).")
     add("--no-sglang", None, "Compare only variants of the Megatron engine.")
-    add("--variant", str, "One more engine, as in 'megatron --rollout-drafts'. Repeatable.", [], action="append")
+    add("--variant", str, "One more engine, as in 'megatron --no-rollout-drafts'. Repeatable.", [], action="append")
     running = "A running server or router, as NAME=URL. Repeatable, and the first is the baseline."
     add("--url", str, running, [], action="append")
     add("--api-key", str, "The bearer token of the running servers.")

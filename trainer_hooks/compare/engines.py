@@ -13,7 +13,9 @@ from urllib.parse import urlsplit
 
 from megatron_rollout.config import ENGINE_FLAGS
 from megatron_rollout.flags import Number, count, option_group
+from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.frameworks.rollouts.run_settings import Options, by_name, is_passed_on
+from trainer_hooks.frameworks.servers.drafts import makes_ngram_drafts
 
 SGLANG, MEGATRON = "sglang", "megatron"
 #: What slime gives every server and its router, as far as it matters here.
@@ -37,6 +39,7 @@ class Engine:
         flags: Those of each server, except its place.
         concurrency: How many episodes run at once, or None for all.
         script_options: What a launch script needs in order to get this engine.
+        ngram_drafts: Whether it is ours and drafts without an option of SGLang, as it does for dense models by default.
     """
 
     name: str
@@ -50,6 +53,7 @@ class Engine:
     router_flags: Sequence[str] = ()
     concurrency: int | None = None
     script_options: Sequence[str] = ()
+    ngram_drafts: bool = False
 
     @property
     def is_seeded(self) -> bool:
@@ -57,7 +61,8 @@ class Engine:
 
     @property
     def drafts(self) -> bool:
-        return any(flag == "--rollout-drafts" or flag.startswith("--speculative-algo") for flag in self.flags)
+        has_algorithm = any(flag.startswith("--speculative-algo") for flag in self.flags)
+        return has_algorithm or (self.ngram_drafts and not self.is_seeded)
 
     @property
     def has_router(self) -> bool:
@@ -161,7 +166,7 @@ def _started(text: str, script: argparse.Namespace, others: Options, gpus: int |
             script_options += [name, *values]
     python = sglang_python = shlex.split(args.sglang_python or shlex.quote(sys.executable))
     if kind == MEGATRON:
-        flags += _megatron_options(args)
+        flags += [BY_DEFAULT, *_megatron_options(args)]
         if return_nuclei:  # The router drops that field of the requests.
             flags.append("--enable-return-top-p-token-ids")
         backend = ["--rollout-backend", MEGATRON]
@@ -182,6 +187,7 @@ def _started(text: str, script: argparse.Namespace, others: Options, gpus: int |
         router_flags=_without_prefix("--router-", _routing(args, passed)),
         concurrency=servers * args.sglang_server_concurrency,
         script_options=script_options,
+        ngram_drafts=kind == MEGATRON and makes_ngram_drafts(args),
     )
 
 
@@ -209,7 +215,7 @@ def _variant(text: str, script: argparse.Namespace) -> tuple[str, argparse.Names
 
     kind, *words = shlex.split(text) or [""]
     if kind not in (SGLANG, MEGATRON):
-        reject(f"must begin with {SGLANG} or {MEGATRON}, as in 'megatron --rollout-drafts'")
+        reject(f"must begin with {SGLANG} or {MEGATRON}, as in 'megatron --no-rollout-drafts'")
     parser = argparse.ArgumentParser(allow_abbrev=False, add_help=False)
     parser.error = reject  # type: ignore[method-assign,assignment]
     add_server_options(parser)

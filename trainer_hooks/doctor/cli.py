@@ -17,6 +17,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 
+from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.doctor import checks
 from trainer_hooks.doctor.probe import PREFIX
 
@@ -69,7 +70,8 @@ def server_flags(args: argparse.Namespace, given: Sequence[str]) -> list[str]:
     unwanted.add_argument("--await-weights", "--enable-score-centering", action="store_true")
     _, rest = unwanted.parse_known_args([re.sub("^--sglang-", "--", word) for word in given])
     sleep = ["--enable-memory-saver", "--discard-weights-on-sleep"] * args.colocate
-    return ["--model-path", args.hf_checkpoint, "--tp-size", str(args.rollout_num_gpus_per_engine), *sleep, *rest]
+    model = ["--model-path", args.hf_checkpoint, "--tp-size", str(args.rollout_num_gpus_per_engine)]
+    return [*model, BY_DEFAULT, *sleep, *rest]
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import httpx
 import torch
 
 from megatron_rollout import __version__, device
+from megatron_rollout.engine.speculation.start_check import DROPPED, LACKS_MEMORY
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
@@ -38,6 +41,9 @@ def examine(
     print(f"Starting a server with {shlex.join(flags)}; its log is {log}", file=sys.stderr)
     try:
         with start(flags, log) as server:
+            if dropped := re.search(f"{DROPPED}.*", log.read_text(errors="replace")):
+                yield Finding(WARNING if LACKS_MEMORY in dropped[0] else ERROR, "default drafts", dropped[0])
+                spec = replace(spec, engine=spec.engine.without_draft_defaults())
             comparison = Comparison(server, spec, architecture, lora="--enable-lora" in flags)
             precision = str(comparison.precision).removeprefix("torch.")
             yield Finding(OK, name, f"the limits are three times the effect of rounding to {precision}")
@@ -66,7 +72,8 @@ def _alternatives(
         (failed == {"sleep"} and engine.kv_cache_management_mode == "offload", "--rollout-kv-mode recompute", ""),
         (failed == {"sleep"} and spec.releasable_weights, "", "--enable-memory-saver"),
         (with_prefixes, "--disable-radix-cache", "--rollout-prefix-cache"),
-        (engine.draft_tokens, "--speculative-num-draft-tokens 1", ""),
+        (engine.draft_defaults, "--no-rollout-drafts", ""),
+        (engine.without_draft_defaults().draft_tokens, "--speculative-num-draft-tokens 1", ""),
         (engine.kv_cache_dtype != "auto", "--kv-cache-dtype auto", ""),
         (fp8, "--rollout-fp8-weights dequantize", ""),
         (spec.attention_dp > 1, "--dp-size 1", ""),

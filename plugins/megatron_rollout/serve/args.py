@@ -37,7 +37,7 @@ from megatron_rollout.serve.memory import can_shard, describe, room_for_cache, w
 from megatron_rollout.serve.rank_process import START_S
 from megatron_rollout.serve.sglang_variables import Variables, read_variables
 from megatron_rollout.serve.slowdowns import Server, slowdowns
-from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
+from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings, with_draft_defaults
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
@@ -142,6 +142,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         if (value := getattr(args, name)) is not None:
             problems += count.problems(f"--{name.replace('_', '-')}", value)
     _settle_timeouts(args)
+    args.rollout_drafts &= not args.no_rollout_drafts
     args.disable_cuda_graph |= args.cuda_graph_backend_decode == "disabled"
     if args.cuda_graph_backend_prefill == "disabled" or args.disable_piecewise_cuda_graph:
         # SGLang's own graphs do not work with its memory saver. Ours do.
@@ -310,6 +311,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         speculative_num_steps=drafting.speculative_num_steps,
     )
     engine = EngineConfig.for_device("cuda" if device.on_gpu() else "cpu", **settings)
+    engine = with_draft_defaults(engine, args, architecture)
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
     if cap := attention_dp.requests_per_group(getattr(args, "max_running_requests_cap", None), groups):
@@ -370,14 +372,14 @@ def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp:
 
 
 def _with_cache_of(limit: int, engine: EngineConfig, architecture: Architecture, tp: int, pp: int) -> EngineConfig:
-    """Shrink the cache to the least memory that holds `limit` tokens, rounded up to whole blocks."""
+    """Shrink the cache to the least memory that holds `limit` tokens and a request's drafts, in whole blocks."""
 
     def holds(kib: int) -> bool:
         try:
             size = cache_size(architecture, replace(engine, buffer_size_gb=kib / 2**20), tp=tp, pp=pp)
         except ValueError:  # The recurrent states do not fit.
             return False
-        return size.blocks * engine.block_size_tokens >= limit
+        return size.blocks * engine.block_size_tokens >= limit + engine.lookahead
 
     most = int(engine.buffer_size_gb * 2**20)
     least = bisect.bisect_left(range(most), True, key=holds)

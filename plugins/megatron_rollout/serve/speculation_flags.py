@@ -1,16 +1,24 @@
-"""Translates SGLang's `--speculative-*` flags. What has no counterpart gets a warning, since it cannot change a sample."""
+"""Translates SGLang's `--speculative-*` flags, and decides which servers draft without them.
+
+What has no counterpart gets a warning, since it cannot change a sample.
+"""
 
 from __future__ import annotations
 
 import argparse
 import logging
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.config import ENGINE_FLAGS, MAX_DRAFT_TOKENS
+from megatron_rollout.config import ENGINE_FLAGS, MAX_DRAFT_TOKENS, EngineConfig
 from megatron_rollout.flags import field_values, option_group
+from megatron_rollout.model.architecture import Architecture
 
 logger = logging.getLogger(__name__)
+
+#: The launchers give this flag to every server. One of an earlier release ignores it with a warning, because of its prefix.
+BY_DEFAULT = "--speculative-by-default"
 
 _ALGORITHMS = {"EAGLE": "mtp", "NEXTN": "mtp", "MTP": "mtp", "NGRAM": "ngram"}
 _NO_EFFECT = "speculative-%s %s has no effect on Megatron rollout cells: %s"
@@ -26,6 +34,11 @@ def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
     add("--speculative-num-draft-tokens", int, "Most verified tokens per step, which is one more than the drafts.")
     add("--speculative-eagle-topk", int, "Ignored. Drafts form one chain instead of a tree.", 1)
     add("--speculative-draft-model-path --speculative-draft-model", str, "Ignored. Only the model's MTP head drafts.")
+    add(
+        BY_DEFAULT,
+        None,
+        "Draft as servers of slime and Miles do: with Gumbel noise, and for dense models with n-grams.",
+    )
 
 
 def speculation_settings(args: argparse.Namespace) -> dict[str, Any]:
@@ -42,8 +55,33 @@ def speculation_settings(args: argparse.Namespace) -> dict[str, Any]:
         logger.warning(_NO_EFFECT, "draft-model-path", path, "only the checkpoint's own MTP head can draft")
     if args.speculative_eagle_topk > 1:
         logger.warning(_NO_EFFECT, "eagle-topk", args.speculative_eagle_topk, "drafts form one chain")
-    steps, verified = args.speculative_num_steps, args.speculative_num_draft_tokens
-    limits = [limit for limit in (steps, verified and verified - 1) if limit is not None]
-    if (drafts := min(*limits, MAX_DRAFT_TOKENS) if limits else None) == 0:
+    if (drafts := _most_drafts(args)) == 0:
         return settings
     return settings | {"speculative_algorithm": _ALGORITHMS[name.upper()], "speculative_num_steps": drafts}
+
+
+def _most_drafts(args: argparse.Namespace) -> int | None:
+    """Return the limit that the flags set on the drafts per step, if any."""
+    steps, verified = args.speculative_num_steps, args.speculative_num_draft_tokens
+    limits = [limit for limit in (steps, verified and verified - 1) if limit is not None]
+    return min(*limits, MAX_DRAFT_TOKENS) if limits else None
+
+
+def drafts_by_default(architecture: Architecture) -> bool:
+    """Return whether a model gets n-gram drafts unasked. They cost more with experts or recurrent layers."""
+    return architecture.experts is None and architecture.recurrent is None
+
+
+def with_draft_defaults(engine: EngineConfig, args: argparse.Namespace, architecture: Architecture) -> EngineConfig:
+    """Add what `BY_DEFAULT` stands for to the settings that were asked for."""
+    if not getattr(args, "speculative_by_default", False) or args.no_rollout_drafts or engine.deterministic:
+        return engine
+    defaults: dict[str, Any] = {}
+    if not engine.speculative_algorithm:
+        most = _most_drafts(args)
+        if not drafts_by_default(architecture) or (most is not None and most < 1):
+            return engine
+        defaults = {"speculative_algorithm": "ngram", "speculative_num_steps": most or engine.speculative_num_steps}
+    if "sampling_noise" not in field_values(_FLAGS, args, "server"):
+        defaults["sampling_noise"] = "gumbel"
+    return replace(engine, draft_defaults=tuple(defaults), **defaults)

@@ -124,6 +124,11 @@ def test_a_restart_continues_with_its_adapter_and_its_prompts(cells):
     assert sorted(sample["index"] for rollout in rollouts for sample in rollout["samples"]) == list(range(5 * 16))
 
 
+def test_the_servers_draft_by_default(cells):
+    rollouts = [torch.load(path, weights_only=False) for path in (cells.directory / "samples").iterdir()]
+    assert sum(sample["spec_info"]["spec_accept_token_num"] for one in rollouts for sample in one["samples"]) > 0
+
+
 def test_servers_have_the_trainers_adapter_after_every_fault(cells):
     for rollout in range(5):
         apart = cells.logprobs(rollout, "log_probs") - cells.logprobs(rollout, "rollout_log_probs")

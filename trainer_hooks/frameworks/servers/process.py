@@ -26,9 +26,11 @@ from megatron_rollout.flags import server_words
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.patches import patch, require
 from megatron_rollout.serve.exits import NOT_FINITE
+from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.frameworks.auth import authorize_engine_actor, token_of
 from trainer_hooks.frameworks.launcher.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
 from trainer_hooks.frameworks.launcher.versions import compare_version
+from trainer_hooks.frameworks.servers.drafts import OUR_DRAFTS
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.states import EXIT_S, Probe
 from trainer_hooks.frameworks.settings import Settings, option
@@ -59,7 +61,8 @@ def server_command(args: Namespace) -> list[str]:
     unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
     command = ["env", *(word for name in unset for word in ("-u", name))]
     command += [f"{TOKEN_VARIABLE}={token}"] if (token := token_of(args)) else []
-    command += [python or sys.executable, "-m", _MODULE, "--end-with-parent", *server_words(ENGINE_FLAGS, args)]
+    command += [python or sys.executable, "-m", _MODULE, "--end-with-parent", BY_DEFAULT]
+    command += server_words(ENGINE_FLAGS, args)
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
         command += ["--rollout-pipeline-model-parallel-size", str(stages)]
     if timeout := option(args, "rollout_request_timeout"):
@@ -328,7 +331,7 @@ def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Se
     asked = {
         name: value
         for name in names
-        if (value := getattr(options, name)) not in (None, False, [], getattr(defaults, name))
+        if (value := getattr(options, name)) not in (None, False, [], OUR_DRAFTS, getattr(defaults, name))
     }
     if option(args, "lora_adapter_path"):  # The trainer loads that adapter, and sends it before the first rollout.
         asked.pop("lora_paths", None)

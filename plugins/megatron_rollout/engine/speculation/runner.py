@@ -158,6 +158,37 @@ class SpeculativeRunner(ModelRunner):
         self._last[:requests] = self._rows[:requests] * width + accepted
         self._newest[slots] = sampled.gather(1, accepted[:, None])[:, 0]
 
+    def verify_fixed_step(self, *, fused: bool) -> list[Tensor]:
+        """Return what `_locate` and `_accept` make of fixed inputs, with the kernels or with torch. It leaves no trace."""
+        config, inputs = self.config, self.forward.inputs
+        width = min(config.draft_tokens + 1, config.max_verified_tokens)
+        requests = min(config.max_requests, config.max_verified_tokens // width, 2 * width)
+        *_, drawn = self.sampler.generators
+        touched = [inputs[name] for name in ("slots", "lengths", "table", "tokens", "positions", "places", "visible")]
+        touched += [self._counts, self._newest, drawn, self._locations, self._sampled]
+        touched += [self._accepted, self._gained, self._last]
+        before, was_fused = [tensor.clone() for tensor in touched], self.fused
+        for number, tensor in enumerate(touched):
+            tensor.copy_(torch.arange(number, number + tensor.numel(), device=device()).view(tensor.shape) % 101)
+        rows = self._rows[:requests]
+        inputs["slots"][:requests] = rows.flip(0)
+        self._counts[:requests] = rows % width + 1
+        # The requests end on both sides of a block boundary, if the context has one.
+        end = min(config.block_size_tokens + width, self.forward.table_width * config.block_size_tokens - width)
+        inputs["lengths"][:requests] = (end - rows).clamp(min=width + 1)
+        self.fused = fused
+        self._describe(requests, True)
+        self._locate(width, requests)
+        # Request i has the wrong draft i, if it has so many, and its later drafts are right again.
+        sampled, chain = (x[: requests * width].view(-1, width) for x in (self._sampled, inputs["tokens"]))
+        sampled[:, :-1] = chain[:, 1:] + (self._offsets[1:width] == rows[:, None] % width)
+        self._accept(width, requests)
+        found = [tensor.clone() for tensor in touched]
+        self.fused = was_fused
+        for tensor, saved in zip(touched, before, strict=True):
+            tensor.copy_(saved)
+        return found
+
     def _sample(self, step: Launched, hidden: Tensor) -> Tensor:
         batch, inputs = step.batch, self.forward.inputs
         n, slots = batch.decoding, inputs["slots"][: batch.sampling]

@@ -1,0 +1,29 @@
+"""Let slime and Miles log the acceptance of drafts that their scripts have not asked SGLang for."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve.speculation_flags import drafts_by_default
+from trainer_hooks.frameworks.settings import option
+
+#: The frameworks record and log acceptance if they have any algorithm. This one is not passed on to the servers.
+OUR_DRAFTS = "MEGATRON_NGRAM"
+
+
+def makes_ngram_drafts(args: Namespace) -> bool:
+    """Return whether our servers draft for --hf-checkpoint without an option of SGLang. False if it cannot be read."""
+    if args.no_rollout_drafts or args.deterministic or option(args, "sglang_enable_deterministic_inference"):
+        return False
+    try:
+        return args.rollout_drafts or drafts_by_default(read_architecture(args.hf_checkpoint))
+    except (ValueError, OSError):
+        return False
+
+
+def log_acceptance(args: Namespace) -> None:
+    """Turn on the framework's own `spec_accept_length` and `spec_accept_rate` if the servers draft."""
+    is_untouched = not (option(args, "sglang_speculative_algorithm") or option(args, "rollout_external"))
+    if is_untouched and makes_ngram_drafts(args):
+        args.sglang_speculative_algorithm = OUR_DRAFTS
