@@ -5,10 +5,6 @@ The frameworks derive flags from their options and from the fields of their SGLa
 
 import asyncio
 import dataclasses
-import genericpath
-import inspect
-import os
-import shlex
 import sys
 import tempfile
 from pathlib import Path
@@ -17,6 +13,7 @@ from unittest import mock
 import pytest
 import scripts
 from framework_modules import framework_module
+from script_servers import carry, command_of, on_hopper, options_of_server
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.serve import args as server_args
@@ -24,13 +21,14 @@ from trainer_hooks.chaos.testbed.job import options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
-from trainer_hooks.frameworks.servers import process
 
 ROOT = Path(__file__).parents[2]
 #: The server's options for layout and memory. The benchmark gets the same values.
 PLACE = ("tp_size", "pp_size", "attention_dp", "dp_size", "nnodes", "mem_fraction_static", "max_total_tokens")
 #: Where the KV cache is while the trainer has the GPU.
 MEMORY = {"kv_cache_management_mode"}
+#: What follows from asking for drafts, or for repeatable samples.
+DRAFTS = "sampling_noise draft_defaults"
 #: The fields of the engine that an option of a script asks for. The default number of requests follows from the memory.
 ASKS = {
     "--sglang-context-length": "max_sequence_length max_requests",
@@ -40,40 +38,13 @@ ASKS = {
     "--sglang-disable-cuda-graph": "cuda_graph_impl",
     "--sglang-disable-overlap-schedule": "async_scheduling",
     "--sglang-disable-radix-cache": "enable_prefix_caching",
-    "--sglang-enable-deterministic-inference": "deterministic",
-    "--sglang-speculative-algorithm": "speculative_algorithm speculative_num_steps max_requests buffer_size_gb",
+    "--sglang-enable-deterministic-inference": "deterministic speculative_algorithm " + DRAFTS,
+    "--sglang-speculative-algorithm": "speculative_algorithm speculative_num_steps max_requests buffer_size_gb "
+    + DRAFTS,
     "--use-rollout-routing-replay": "return_routed_experts",
     "--use-rollout-indexer-replay": "return_indexer_topk",
     "--true-on-policy-mode": "true_on_policy",
 }
-
-
-class Started(Exception):
-    """Carries a command line out of the code that would run it."""
-
-
-def command_of(start):
-    with pytest.raises(Started) as started:
-        start()
-    words = list(map(str, started.value.args[0]))
-    return words[words.index("megatron_rollout.serve") + 1 :]
-
-
-def carry(command, **_):
-    raise Started(command)
-
-
-def server_of_script(args):
-    """Start the first server of a run as far as its command line."""
-    engine = framework_module("backends.sglang_utils.sglang_engine")
-    place = dict(dist_init_addr="127.0.0.1:1", nccl_port=2, host="127.0.0.1", port=3, base_gpu_id=0)
-    if "node_rank" in inspect.signature(engine._compute_server_args).parameters:  # Miles' development commit.
-        spec = framework_module("ray.specs.inference").specs_inference_engine(args)[0]
-        addresses = mock.MagicMock(**{"__getitem__.return_value": mock.Mock(host="127.0.0.1", port=3)})
-        carry(shlex.split(spec.launch_command(mock.Mock(self_addrs=addresses, worker_in_cell_index=0, gpu_ids=[0]))))
-    process.use_our_server(engine, args, None)
-    with mock.patch.object(process, "_spawn", carry):
-        process.start_server(args, engine.ServerArgs(**engine._compute_server_args(args, 0, **place)[0]))
 
 
 def server_of_benchmark():
@@ -93,16 +64,15 @@ def unasked(args):
     if args.debug_train_only:
         return None
     asked = MEMORY | {name for word in sys.argv for name in ASKS.get(word.partition("=")[0], "").split()}
-    os.path.exists = genericpath.exists  # For the script, every path has existed, and so no name was one of the Hub.
-    try:  # --sglang-config may name the model again, by a path of the script's author.
-        script = server_args.parse([*command_of(lambda: server_of_script(args)), "--model-path", args.hf_checkpoint])
+    try:
+        script = options_of_server(args)
     except ConfigError as error:
         return {"rejected": error.problems}
     with mock.patch.object(server_args, "model_problems", return_value=[]):  # The benchmark's one GPU may not suit it.
         benchmark = server_args.parse([*command_of(server_of_benchmark), "--model-path", script.model_path])
     vars(benchmark).update({name: getattr(script, name) for name in PLACE})
     # Every model fits on this GPU. The tables of scripts say which fit on real ones.
-    with mock.patch.multiple("megatron_rollout.device", on_gpu=lambda: True, total_memory=lambda: 4096 << 30):
+    with on_hopper(4096 << 30):
         ours, theirs = (dataclasses.asdict(server_args.make_spec(one).engine) for one in (script, benchmark))
     return {name: (ours[name], theirs[name]) for name in ours.keys() - asked if ours[name] != theirs[name]}
 

@@ -1,15 +1,17 @@
 """Estimate the rollout memory of example scripts, and render docs/reference/scripts_FRAMEWORK.md."""
 
 import re
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.engine.cache.cache_size import kv_bytes_per_sample
+from script_servers import on_hopper, options_of_server
+
+from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
-from megatron_rollout.serve.args import _SGLANG_FRACTION, layout
-from megatron_rollout.serve.attention_dp import obstacle
+from megatron_rollout.serve.args import _SGLANG_FRACTION, make_spec
+from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.memory import weight_bytes
 from megatron_rollout.serve.slowdowns import Server, slowdowns
 
@@ -31,31 +33,21 @@ the clients of the server run. Miles' functions are those of v0.1.0. The other s
 
 @dataclass(frozen=True)
 class Memory:
-    """The memory of one rollout server. Sizes are bytes per GPU, and `fraction` is --mem-fraction-static."""
+    """One rollout server of a script.
+
+    Attributes:
+        caches: For each of `GPUS`, its attention DP groups and the tokens of each, or None if one response does not fit.
+        asked_groups: The groups that it has with enough memory.
+        weights, slowdowns: On the larger GPU, its bytes per GPU, why it will be slower than SGLang, and what to use instead.
+        drafts: Its speculative algorithm, if any.
+    """
 
     gpus: int
+    caches: list[tuple[int, int] | None]
+    asked_groups: int
     weights: float
-    kv_per_token: float
-    kv_share: float
-    fraction: float | None
-    response_length: int
-    #: Why it will be slower than with SGLang, and what to use instead, on the larger GPU.
     slowdowns: tuple[list[str], list[str]]
-    groups: int = 1
-    context: int = 0
-    #: With attention DP, the same server without it.
-    plain: "Memory | None" = None
-
-    def kv_tokens(self, total):
-        """Return the capacity of one group's KV cache on GPUs of `total` bytes, or 0 if it cannot hold one response."""
-        cache = self.fraction * total - self.weights if self.fraction else EngineConfig.buffer_size_gb * 2**30
-        tokens = int(cache * self.kv_share / self.kv_per_token)
-        return tokens if tokens >= self.response_length and self.weights + cache <= total else 0
-
-    def on(self, total):
-        """Return the layout that the server takes on GPUs of `total` bytes: it gives up groups that are too small."""
-        too_small = self.plain and self.kv_tokens(total) < min(self.context, self.plain.kv_tokens(total))
-        return self.plain if too_small else self
+    drafts: str | None
 
 
 @dataclass(frozen=True)
@@ -80,43 +72,45 @@ def estimate_memory(args):
     """Return the `Memory` for a framework's parsed options, or None if the script starts no rollout server."""
     if args.debug_train_only:
         return None
-    model, gpus = read_architecture(args.hf_checkpoint), args.rollout_num_gpus_per_engine
-    stages = getattr(args, "sglang_pp_size", None) or 1
-    asked = max(1, gpus // stages)
-    model = with_fp8(model, args.hf_checkpoint, EngineConfig(fp8_weights="keep"))  # This is the default on both GPUs.
-    groups = getattr(args, "sglang_dp_size", 1) if getattr(args, "sglang_enable_dp_attention", False) else 1
-    plain = _memory(args, model, *layout(model, asked, stages), groups)
-    deterministic = getattr(args, "sglang_enable_deterministic_inference", False)
-    if groups == 1 or obstacle(model, tp=asked, pp=stages, groups=groups, deterministic=deterministic):
-        return plain
-    grouped = _memory(args, model.with_attention_dp(groups), asked // groups, 1, groups)
-    context = getattr(args, "sglang_context_length", None) or model.max_positions
-    return replace(grouped, groups=groups, context=context, plain=plain)
-
-
-def _memory(args, model, tp, pp, attention_dp):
-    fraction = getattr(args, "sglang_mem_fraction_static", None)
-    budget = (fraction or _SGLANG_FRACTION) * max(GPUS.values())
-    server = Server(args.hf_checkpoint, model, tp, pp, args.num_gpus_per_node, attention_dp, budget)
-    length = args.rollout_max_response_len or 1
-    dtype = "fp8_e4m3" if getattr(args, "sglang_kv_cache_dtype", None) == "fp8_e4m3" else "bfloat16"
+    flags = options_of_server(args)
+    if not flags.true_on_policy:
+        flags.rollout_fp8_weights = "keep"  # This is the default on both GPUs.
+    *specs, roomy = (_spec_on(flags, total) for total in (*GPUS.values(), 4096 << 30))
+    caches = [spec and (spec.attention_dp, group_tokens(spec)) for spec in specs]
+    caches = [cache if cache and cache[1] >= (args.rollout_max_response_len or 1) else None for cache in caches]
+    last = specs[-1]
+    groups, tp, pp = (last.attention_dp, last.attention_tp, last.pp) if last else (1, flags.tp_size, flags.pp_size)
+    model = with_fp8(read_architecture(args.hf_checkpoint), args.hf_checkpoint, EngineConfig(fp8_weights="keep"))
+    model, budget = (
+        model.with_attention_dp(groups),
+        (flags.mem_fraction_static or _SGLANG_FRACTION) * max(GPUS.values()),
+    )
     return Memory(
         gpus=args.rollout_num_gpus_per_engine,
+        caches=caches,
+        asked_groups=roomy.attention_dp,
         weights=weight_bytes(model, tp, pp),
-        kv_per_token=kv_bytes_per_sample(model, length, tp=tp, pp=pp, dtype=dtype) / length,
-        kv_share=0.5 if model.recurrent else 1.0,  # Recurrent states and snapshots take up to about half of the cache.
-        fraction=fraction,
-        response_length=length,
-        slowdowns=slowdowns(server),
+        slowdowns=slowdowns(Server(args.hf_checkpoint, model, tp, pp, args.num_gpus_per_node, flags.dp_size, budget)),
+        drafts=roomy.engine.speculative_algorithm,
     )
+
+
+def _spec_on(flags, total):
+    """Return the server's settings on GPUs of `total` bytes, or None if it rejects them."""
+    try:
+        with on_hopper(total):
+            return make_spec(flags)
+    except ConfigError:
+        return None
 
 
 def render(examples, framework, commit):
     accepted = [one for one in examples if not one.problems and not one.failure]
     serving = [one.memory for one in accepted if one.memory]
+    drafts = Counter(memory.drafts for memory in serving)
     single = sum(one.cells == 1 for one in accepted)
     fitting = " and ".join(
-        f"**{sum(bool(m.on(size).kv_tokens(size)) for m in serving)}** on {gpu}" for gpu, size in GPUS.items()
+        f"**{sum(bool(m.caches[number]) for m in serving)}** on {gpu}" for number, gpu in enumerate(GPUS)
     )
     text = f"""\
 # {framework} example scripts with Megatron rollouts
@@ -131,13 +125,17 @@ launcher and the framework's parser, with a `config.json` reconstructed from tho
 {CHECKED}
 ## Accepted
 
-Memory is calculated, not measured. A server fits if the script's `--sglang-mem-fraction-static` holds the weights and the
-KV cache of at least one full-length response. The KV cache capacity per server is in parentheses; a small one limits the
+Memory is what the server's own option code calculates, and is not measured. A server fits if the script's
+`--sglang-mem-fraction-static` holds the weights and the KV cache of at least one full-length response.
+The KV cache capacity per server is in parentheses; a small one limits the
 batch size. With [attention DP](../layouts.md#attention-dp), it is the number of groups × the capacity of each. Activations,
 the trainer's memory and per-group settings in `--sglang-config` are not included.
 
 [INT4 checkpoints](../models.md) run in bfloat16, so they need more memory than in SGLang.
 If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
+
+**{drafts["ngram"]}** scripts get [n-gram drafts](../servers.md#speculative-decoding), and **{drafts["mtp"]}** ask for
+the MTP head of their checkpoint.
 
 "Most cells" is the largest `--num-trainer-cells` that the script's GPUs, parallel sizes and options allow.
 [Memory](../fault_tolerance.md#choosing-the-number-of-trainer-cells) can lower it. **{single}** scripts allow only one cell,
@@ -152,6 +150,7 @@ and so [return to a checkpoint](../checkpoints.md#a-run-with-one-cell) when a tr
         "GPUs per server",
         "Weights per GPU",
         *(f"Fits {gpu}" for gpu in GPUS),
+        "Drafts",
     ]
     rows = [
         [
@@ -161,8 +160,7 @@ and so [return to a checkpoint](../checkpoints.md#a-run-with-one-cell) when a tr
         for one in accepted
     ]
     text += _table([*header, "`--true-on-policy`", "`--skip-zero-advantages`", "Checked"], rows)
-    on_largest = {one.script: one.memory.on(max(GPUS.values())) for one in accepted if one.memory}
-    if slower := [(script, *memory.slowdowns) for script, memory in on_largest.items() if memory.slowdowns[0]]:
+    if slower := [(one.script, *one.memory.slowdowns) for one in accepted if one.memory and one.memory.slowdowns[0]]:
         text += f"""
 ## Probably slower than with SGLang
 
@@ -227,17 +225,18 @@ def _quoted(remedy):
 
 def _memory_columns(memory):
     if memory is None:
-        return ["no rollouts", "", *[""] * len(GPUS)]
-    fits = [_capacity(memory, total) for total in GPUS.values()]
-    return [str(memory.gpus), f"{memory.on(max(GPUS.values())).weights / 1e9:.1f} GB", *fits]
+        return ["no rollouts", "", *[""] * len(GPUS), ""]
+    fits = [_capacity(cache, memory.asked_groups) for cache in memory.caches]
+    drafts = {"ngram": "n-grams", "mtp": "MTP", None: "none"}[memory.drafts]
+    return [str(memory.gpus), f"{memory.weights / 1e9:.1f} GB", *fits, drafts]
 
 
-def _capacity(asked, total):
-    memory = asked.on(total)
-    if not (tokens := memory.kv_tokens(total)):
+def _capacity(cache, asked_groups):
+    if cache is None:
         return "**no**"
-    groups = f"{memory.groups} × " * (memory.groups > 1)
-    return f"yes ({groups}{tokens // 1000:,}k tokens{', without attention DP' * (memory is not asked)})"
+    groups, tokens = cache
+    each = f"{groups} × " * (groups > 1)
+    return f"yes ({each}{tokens // 1000:,}k tokens{', without attention DP' * (groups < asked_groups)})"
 
 
 def _table(header, rows):

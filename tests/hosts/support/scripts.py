@@ -344,8 +344,8 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             problems = [_short(line, directory) for line in ours]
             return Example(script, model["model_type"], problems, "" if problems else _describe(error))
         unskippable = skip_problems(argparse.Namespace(**vars(args) | {"num_trainer_cells": 1}))
-        found = estimate_memory(args), exact_problems(directory), most_cells(args), unskippable
-        return Example(script, model["model_type"], [], "", *found)
+        found = exact_problems(directory), most_cells(args), unskippable
+        return Example(script, model["model_type"], [], "", estimate_memory(args), *found)  # The estimate comes last.
 
 
 def _raise_error(_: argparse.ArgumentParser, message: str) -> None:
@@ -362,6 +362,7 @@ def examples(checkout: Path) -> Iterator[Example]:
     framework_module("utils.arguments")
     framework_module("backends.megatron_utils.arguments")
     framework_module("utils.external_utils.command_utils")
+    framework_module("backends.sglang_utils.sglang_engine")
     gc.freeze()  # This makes forking cheap.
     for path, words in starts(checkout):
         yield alone(examine, path, words, checkout)

@@ -1,0 +1,61 @@
+"""The server that a script's options start. The framework's own code builds its command, and the server's reads it."""
+
+import contextlib
+import genericpath
+import inspect
+import os
+import shlex
+from unittest import mock
+
+from framework_modules import framework_module
+
+from megatron_rollout.serve import args as server_args
+from trainer_hooks.frameworks.servers import process
+
+
+class Started(Exception):
+    """Carries a command line out of the code that would run it."""
+
+
+def carry(command, **_):
+    raise Started(command)
+
+
+def command_of(start):
+    """Return the server's flags in the command that `start` hands to `carry`."""
+    try:
+        start()
+    except Started as started:
+        words = list(map(str, started.args[0]))
+        return words[words.index("megatron_rollout.serve") + 1 :]
+    raise AssertionError("no server was started")
+
+
+def _start_first_server(args):
+    engine = framework_module("backends.sglang_utils.sglang_engine")
+    place = dict(dist_init_addr="127.0.0.1:1", nccl_port=2, host="127.0.0.1", port=3, base_gpu_id=0)
+    if "node_rank" in inspect.signature(engine._compute_server_args).parameters:  # Miles' development commit.
+        spec = framework_module("ray.specs.inference").specs_inference_engine(args)[0]
+        addresses = mock.MagicMock(**{"__getitem__.return_value": mock.Mock(host="127.0.0.1", port=3)})
+        carry(shlex.split(spec.launch_command(mock.Mock(self_addrs=addresses, worker_in_cell_index=0, gpu_ids=[0]))))
+    process.use_our_server(engine, args, None)
+    with mock.patch.object(process, "_spawn", carry):
+        process.start_server(args, engine.ServerArgs(**engine._compute_server_args(args, 0, **place)[0]))
+
+
+def options_of_server(args):
+    """Return the parsed flags of a run's first server, or raise ConfigError. This changes the process."""
+    os.path.exists = genericpath.exists  # For the script, every path has existed, and so no name was one of the Hub.
+    # --sglang-config may name the model again, by a path of the script's author.
+    return server_args.parse([*command_of(lambda: _start_first_server(args)), "--model-path", args.hf_checkpoint])
+
+
+@contextlib.contextmanager
+def on_hopper(memory):
+    """Let the server's option code see a GPU of so many bytes, and an MTP head if the model's family has one."""
+    with (
+        mock.patch.multiple("megatron_rollout.device", on_gpu=lambda: True, total_memory=lambda: memory),
+        mock.patch("megatron_rollout.engine.speculation.support.HFReader"),
+        mock.patch("megatron_rollout.model.weights.MTPWeightMap.shapes", return_value={}),
+    ):
+        yield
