@@ -136,6 +136,7 @@ SHAPES |= {
 }
 _FP8 = dict(quant_method="fp8", fmt="e4m3", activation_scheme="dynamic", weight_block_size=[128, 128])
 SHAPES |= {f"{name}-fp8": SHAPES[name] | {"quantization_config": _FP8} for name in ("qwen3-4b", "30b-a3b")}
+SHAPES["qwen3.5-4b-mtp"] = SHAPES["qwen3.5-4b"] | dict(mtp_num_hidden_layers=1)
 # These are the layers that one tensor-parallel rank computes, without communication. The vocabulary stays whole, because
 # each rank samples from all of it. Our rank has an eighth of the experts, and SGLang's has an eighth of each expert.
 _RANK_OF_8 = SHAPES["30b-a3b"] | dict(num_attention_heads=4, num_key_value_heads=1)
@@ -189,11 +190,13 @@ def write_checkpoint(name: str, directory: Path) -> Path:
 
     from megatron_rollout.model.hf_config import read_architecture
     from megatron_rollout.model.quantization import Fp8Matrix
-    from megatron_rollout.model.weights import hf_shapes
+    from megatron_rollout.model.weights import MTPWeightMap, hf_shapes
 
     path = write_config(name, directory, tokenizer=True)
     device = f"cuda:{torch.cuda.current_device()}" if torch.cuda.is_available() else "cpu"  # Threads begin on GPU 0.
-    shapes = list(hf_shapes(read_architecture(path)).items())
+    shapes = list(hf_shapes(architecture := read_architecture(path)).items())
+    if "mtp_num_hidden_layers" in SHAPES[name]:
+        shapes += MTPWeightMap.for_rank(architecture).shapes().items()
     files = 1 + sum(torch.Size(shape).numel() for _, shape in shapes) // 2**29  # Each file has about 1 GB.
 
     def write(number: int) -> dict[str, str]:

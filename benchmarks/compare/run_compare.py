@@ -58,7 +58,7 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true")
     args, options = parser.parse_known_args()
     if args.quick:
-        options += ["--no-sglang", "--variant", "megatron --rollout-drafts", "--repeats", "1"]
+        options += ["--no-sglang", "--variant", "megatron --no-rollout-drafts", "--repeats", "1"]
     with tempfile.TemporaryDirectory(prefix="run-compare-") as directory:
         # Drawing the weights takes GPU memory, so it has a process of its own.
         subprocess.run([sys.executable, "-m", "benchmarks.shapes", args.shape, directory], check=True)

@@ -3,22 +3,24 @@
     python -m benchmarks.drafts.bench_speculation ngram --prompts gsm8k/test.jsonl [--samples FILE]
     python -m benchmarks.drafts.bench_speculation head --samples FILE
     python -m benchmarks.drafts.bench_speculation mtp
-    python -m benchmarks.drafts.bench_speculation speed [--figures math worst speedup]    # needs a GPU
+    python -m benchmarks.drafts.bench_speculation real --data FOLDER
+    python -m benchmarks.drafts.bench_speculation speed [--shape qwen3-4b] [--figures math worst speedup]    # needs a GPU
     python -m benchmarks.drafts.bench_speculation --quick    # mtp and speed with tiny sizes, on a CPU
 
 The first three measure tokens per step, for groups of 8 at temperature 1 with three drafts per step. `ngram` runs four
 rollouts of new questions on SmolLM2-135M-Instruct with Gumbel noise, and reports the last. The others only fill the table,
 so they run without drafts. `head` distills a draft head from the first three of those rollouts, and tries it on the last.
-`mtp` trains a tiny model with an MTP head.
+`mtp` trains a tiny model with an MTP head. `real` replays published responses, which `real_responses.py` lists.
 
-`speed` runs engines of the Qwen3-4B shape. Their weights are random, so acceptance is SIMULATED: all drafts are computed and
-verified, and then a coin decides. Each figure is relative to a default engine, which has neither drafts nor Gumbel noise.
+`speed` runs engines with random weights, so acceptance is SIMULATED: all drafts are computed and verified, and then a coin
+decides. Each figure is relative to an engine with neither drafts nor Gumbel noise. Models of the shape's kind may draft by
+default if `math` is at least 1.1 and `worst` at least 0.95.
 
-| Figure | Drafts | Acceptance | Workloads | Target |
-| --- | --- | --- | --- | --- |
-| `math` | N-grams | As `ngram` has measured it | `math` | 1.3 |
-| `worst` | N-grams | None | The worse of `math` and `medium` | 0.98 |
-| `speedup` | A full-size MTP layer | 2 tokens per step | `math` | 1.5 |
+| Figure | Drafts | Acceptance | Workloads |
+| --- | --- | --- | --- |
+| `math`, `medium` | N-grams | That of the worst set of `real` | The one of that name |
+| `worst` | N-grams | None | The worse of `math` and `medium` |
+| `speedup` | A full-size MTP layer | 2 tokens per step | `math` |
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ import numpy as np
 import torch
 
 from benchmarks import RESULTS
+from benchmarks.drafts.simulated_acceptance import chances_for_two_tokens, real_chances, simulate
 from benchmarks.result_file import machine
 from benchmarks.server.rollout_workloads import WARMUPS, WORKLOADS, Workload, conversations
 from benchmarks.shapes import write_config
@@ -209,6 +212,13 @@ def mtp(args: argparse.Namespace, directory: Path) -> Figures:
     return {"tokens_per_step": {name: run["tokens_per_step"] for name, run in runs.items()}, "runs": runs}
 
 
+def real(args: argparse.Namespace, directory: Path) -> Figures:
+    from benchmarks.drafts.real_responses import acceptance
+
+    sets = acceptance(args.data)
+    return {"tokens_per_step": {"real": min(one["tokens_per_step"] for one in sets.values())}, "real_responses": sets}
+
+
 def speed(args: argparse.Namespace, directory: Path) -> Figures:
     from megatron_rollout.engine.engine import Engine
     from megatron_rollout.model.build import build_model, randomize, transformer_config
@@ -223,8 +233,8 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
     model = build_model(
         a, transformer_config(a, dtype=getattr(torch, config.dtype)), max_sequence_length=a.max_positions
     )
-    mtp_head = MTPHead(a, model)
-    randomize(torch.nn.ModuleList([model, mtp_head]), seed=0)
+    mtp_head = MTPHead(a, model) if "speedup" in args.figures else None
+    randomize(torch.nn.ModuleList(filter(None, [model, mtp_head])), seed=0)
 
     def run(engine: Engine, work: Workload, scale: float) -> Figures:
         def request(number: int, prompt: list[int], rng: random.Random) -> GenerationRequest:
@@ -238,11 +248,8 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
         """Use a new engine, which has to time its draft lengths during the measurement."""
         drafting = dict(speculative_algorithm=algorithm, speculative_num_steps=len(acceptance), sampling_noise="gumbel")
         settings = replace(config, **drafting) if algorithm else config
-        engine: Any = Engine(model, a, settings, groups=model.pg_collection, mtp=mtp_head)
-        if algorithm:
-            chances = torch.tensor(acceptance, device=device.device())
-            engine.runner.matches = lambda _, drafts: torch.rand_like(drafts.float()) < chances[: drafts.shape[1]]
-            engine.recapture_graphs()  # The coin is part of a graph.
+        simulate(acceptance)
+        engine = Engine(model, a, settings, groups=model.pg_collection, mtp=mtp_head)
         run(engine, WARMUPS[0], 0.01 if args.quick else 1.0)
         found = {name: run(engine, WORKLOADS[name], 0.005 if args.quick else args.scale) for name in workloads}
         del engine
@@ -250,26 +257,26 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
         gc.collect()
         return found
 
-    # With this probability p for each draft, 1 + p + ... + p^drafts = 2.
-    p = float(np.roots([1] * args.drafts + [-1]).real.max())
     cases = {
-        "math": ("ngram", json.loads(_RESULTS.read_text())["runs"]["ngram_gumbel"]["acceptance"], ["math"]),
+        "math": ("ngram", real_chances(), ["math", "medium"]),
         "worst": ("ngram", [0.0] * 3, ["math", "medium"]),
-        "speedup": ("mtp", [p] * args.drafts, ["math"]),
+        "speedup": ("mtp", chances_for_two_tokens(args.drafts), ["math"]),
     }
-    runs = {"plain": measure(None, [], ["math", "medium"] if "worst" in args.figures else ["math"])}
+    runs = {"plain": measure(None, [], sorted({name for figure in args.figures for name in cases[figure][2]}))}
     result: Figures = {"runs": runs, "speed_method": {}}
     for figure in args.figures:
         runs[figure] = measure(*cases[figure])
-        ratios = [found["tokens_per_s"] / runs["plain"][name]["tokens_per_s"] for name, found in runs[figure].items()]
-        result[figure] = round(min(ratios), 3)
+        speeds = {name: found["tokens_per_s"] for name, found in runs[figure].items()}
+        ratios = {name: round(speed / runs["plain"][name]["tokens_per_s"], 3) for name, speed in speeds.items()}
+        result |= ratios if figure == "math" else {figure: min(ratios.values())}
+        print(figure, ratios, flush=True)
         method = {"acceptance": "simulated", "chances": cases[figure][1], "shape": args.shape, "scale": args.scale}
         result["speed_method"][figure] = method
     return result
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (ngram, head, mtp, speed)}
+    parts = {part.__name__: part for part in (ngram, head, mtp, real, speed)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", nargs="?", choices=parts, help="default: mtp and speed")
     parser.add_argument("--prompts", type=Path, help="for ngram: JSON lines with a `question`")
@@ -278,6 +285,7 @@ def main() -> None:
     parser.add_argument(
         "--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="for ngram and head: a name or directory"
     )
+    parser.add_argument("--data", type=Path, help="for real: the folder with the responses")
     parser.add_argument("--figures", nargs="+", choices=SPEED_FIGURES, default=SPEED_FIGURES, help="for speed")
     parser.add_argument("--shape", default="qwen3-4b", help="for speed: a name in shapes.py")
     parser.add_argument("--drafts", type=int, default=2, help="for `speedup`: --speculative-num-steps")
@@ -287,6 +295,8 @@ def main() -> None:
     args = parser.parse_args()
     if args.part == "ngram" and not args.prompts:
         parser.error("ngram needs --prompts, for example the test.jsonl of GSM8K")
+    if args.part == "real" and not args.data:
+        parser.error("real needs --data, a folder with the files that real_responses.py lists")
     if args.part == "head" and not (args.samples and args.samples.is_file()):
         parser.error("head needs --samples, a file that ngram has written with the same option")
     device.setup_process()
@@ -297,7 +307,7 @@ def main() -> None:
     for name in [args.part] if args.part else ["mtp", "speed"]:
         with tempfile.TemporaryDirectory() as directory:
             result = parts[name](args, Path(directory))
-        result["machine"] = dict.fromkeys(result["runs"], machine())
+        result["machine"] = dict.fromkeys(result.get("runs", [name]), machine())
         print(json.dumps(result))
         if not args.quick:
             kept = json.loads(args.output.read_text()) if args.output.exists() else {}

@@ -3,39 +3,49 @@
     python -m benchmarks.server.bench_rollouts --model qwen3-4b --sglang "SGLANG_ENV/bin/python -m sglang.launch_server"
     python -m benchmarks.server.bench_rollouts --quick      # a tiny model on a CPU, also with --sglang
 
-Both servers get the same --mem-fraction-static and, except for `sglang_flags` in PLANS, otherwise their defaults. Both
-are warmed up, and the weights are random. For an FP8 model, run compile_deep_gemm.py first.
+Both servers get the same --mem-fraction-static and are warmed up. Ours is the one that slime and Miles start. SGLang is
+tuned as a script would tune it: it gets CUDA graphs for the largest batch, and runs once with each of --policies, of which
+the better counts for each workload. For an FP8 model, run compile_deep_gemm.py first.
 
-The models named `...-rank-of-N` are what one rank computes at TP N, on one GPU and WITHOUT COMMUNICATION.
+The weights are random, so our drafts are useless, and `ratio` is their worst case. Each of --also runs our server once more:
 
-The last line is one JSON object. A run with both servers also updates the model's entries in --output, after each
-workload of ours, so that an interruption keeps the figures so far. `ratio` is ours / SGLang in generated tokens per
-second, and `logprob_diff` is the mean absolute difference between a server's logprobs and those of a Megatron training
-forward in the same dtype.
+| Name | Server | Figure |
+| --- | --- | --- |
+| `plain` | With --no-rollout-drafts | `plain_ratio`, over SGLang |
+| `drafts` | With drafts at the SIMULATED acceptance of real responses, on long answers | `drafts_ratio`, over SGLang |
+| `fp8_cache` | With an FP8 KV cache | `fp8_cache_ratio`, over our first run |
 
---fp8-cache runs our server once more with an FP8 KV cache. The entries are then named MODEL-fp8-cache, and
-`fp8_cache_ratio` is that run / our first one.
+The models named `...-rank-of-N` are what one rank computes at TP N, on one GPU and WITHOUT COMMUNICATION. With those named
+`...-mtp`, both servers make two drafts with the MTP head, at a SIMULATED acceptance of two tokens per step.
+
+The last line is one JSON object. The run also updates the model's entries in --output after each workload of ours, so that
+an interruption keeps the figures so far. Ratios are of generated tokens per second, and `logprob_diff` is the mean absolute
+difference between a server's logprobs and those of a Megatron training forward in the same dtype.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
+import functools
 import json
 import shlex
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median_low
 from typing import Any
 
 from benchmarks import RESULTS
+from benchmarks.drafts.simulated_acceptance import chances_for_two_tokens, real_chances
 from benchmarks.result_file import commit, machine, write_json
-from benchmarks.server.rollout_workloads import WARMUPS, WORKLOADS, Answer, measure
+from benchmarks.server.rollout_workloads import WARMUPS, WORKLOADS, Answer, Workload, measure
+from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.compare.client import Client
 from trainer_hooks.compare.servers import Process, free_ports
 
@@ -44,6 +54,11 @@ _RESULTS = RESULTS / "rollouts-h200.json"
 _START_S, _WORKLOAD_S = 600.0, 300.0
 #: These are compared with our own `short`, so SGLang does not run them.
 _CLIFFS = ("top_p", "stop")
+#: The simulated acceptance is that of long answers.
+_LONG_ANSWERS = ("math", "medium", "few")
+_POLICIES = ("fcfs", "lpm")
+_MTP = "--speculative-algorithm EAGLE --speculative-num-steps 2 --speculative-eagle-topk 1 --speculative-num-draft-tokens 3"
+_SERVER = "-m megatron_rollout.serve"
 #: Answers per workload that are scored by the training forward.
 _SCORED = 4
 _SGLANG_ON_CPU = "--device cpu --attention-backend torch_native --disable-overlap-schedule --max-total-tokens 32768"
@@ -62,8 +77,8 @@ class Plan:
 
 
 PLANS = {
-    "qwen3-4b": Plan(("short", *_CLIFFS, "tail3", "document", "agent", "math", "overflow")),
-    "qwen3-4b-fp8": Plan(("short",), repeats=3),
+    "qwen3-4b": Plan(("short", "gsm", "few", "math", "medium", "document", "agent", "swe")),
+    "qwen3-4b-fp8": Plan(("short", "gsm", "few")),
     "30b-a3b": Plan(("medium",), memory=0.7, routing=True),
     "qwen3-4b-rank-of-2": Plan(("short", "math")),
     "30b-a3b-rank-of-8": Plan(("short", "math"), sglang_shape="30b-a3b-sliced-rank-of-8"),
@@ -78,6 +93,7 @@ PLANS = {
         sglang_flags="--mamba-radix-cache-strategy extra_buffer --max-mamba-cache-size 1280",
         repeats=3,
     ),
+    "qwen3.5-4b-mtp": Plan(("math", "few"), memory=0.6, sglang_flags="--mamba-radix-cache-strategy extra_buffer"),
     # SGLang needs five states per request here too.
     "nemotron-3-nano": Plan(("short", "document"), memory=0.88, sglang_flags="--max-mamba-cache-size 1280"),
     "nemotron-3-super-rank-of-8": Plan(("short", "document"), memory=0.7, sglang_flags="--max-mamba-cache-size 1280"),
@@ -92,40 +108,61 @@ async def _wait_until_healthy(client: Client, server: Process) -> None:
             await asyncio.sleep(0.5)
 
 
-async def run_server(
-    label: str, command: str, model: Path, plan: Plan, scale: float, measured: Callable[[Figures], None] | None = None
-) -> tuple[Figures, list[Answer]]:
-    """Start a server, run the plan's workloads, and kill it. Return the figures and some of the answers.
+@dataclass(frozen=True)
+class Serving:
+    """A server that is warmed up. `measure` takes a workload and its seed."""
 
-    `measured` gets the figures so far after each workload.
-    """
+    http: Client
+    measure: Callable[[Workload, str], Awaitable[tuple[Figures, list[Answer]]]]
+    start: Figures
+
+
+@contextlib.asynccontextmanager
+async def serving(label: str, command: str, model: Path, plan: Plan, scale: float) -> AsyncIterator[Serving]:
+    """Start a server, warm it up, and kill it afterwards. SGLang's `label` begins with its name."""
     (port,) = free_ports(1)
     flags = ["--model-path", str(model), "--host", "127.0.0.1", "--port", str(port)]
     flags += ["--mem-fraction-static", str(plan.memory), *["--enable-return-routed-experts"] * plan.routing]
-    flags += plan.sglang_flags.split() if label == "sglang" else []
+    if label.startswith("sglang"):
+        batch = max(work.prompts * work.samples for work in (*WARMUPS, *map(WORKLOADS.__getitem__, plan.workloads)))
+        flags += ["--cuda-graph-max-bs", str(batch), *plan.sglang_flags.split()]
+    flags += [BY_DEFAULT] * (label in ("ours", "fp8_cache"))
     vocab = json.loads((model / "config.json").read_text())["vocab_size"]
-    options: dict[str, Any] = dict(vocab=vocab, scale=scale, limit_s=_WORKLOAD_S)
-    start, kept = time.monotonic(), []
+    start = time.monotonic()
     server = Process(label, [*shlex.split(command), *flags], verbose=True)
     try:
         async with Client(f"http://127.0.0.1:{port}", routed_experts=plan.routing) as http:
+
+            def run(work: Workload, seed: str) -> Awaitable[tuple[Figures, list[Answer]]]:
+                return measure(http, work, seed=seed, vocab=vocab, scale=scale, limit_s=_WORKLOAD_S)
+
             await _wait_until_healthy(http, server)
-            figures: Figures = {"start_s": round(time.monotonic() - start), "warmup_s": []}
-            for work in WARMUPS:
-                figures["warmup_s"].append((await measure(http, work, seed=str(work), **options))[0]["seconds"])
+            figures: Figures = {"start_s": round(time.monotonic() - start)}
+            figures["warmup_s"] = [(await run(work, str(work)))[0]["seconds"] for work in WARMUPS]
             print(label, figures, flush=True)
-            for name in plan.workloads:
-                if label != "sglang" or name not in _CLIFFS:
-                    work = WORKLOADS[name]
-                    runs = [await measure(http, work, seed=f"{name}{i}", **options) for i in range(plan.repeats)]
-                    speeds = [run["tokens_per_s"] for run, _ in runs]
-                    figures[name] = runs[speeds.index(median_low(speeds))][0] | {"repeats": speeds}
-                    kept += runs[0][1][:_SCORED] * (name not in _CLIFFS)
-                    print(label, name, figures[name], flush=True)
-                    if measured:
-                        measured(figures)
+            yield Serving(http, run, figures)
     finally:
         server.kill()
+
+
+async def run_server(
+    label: str, command: str, model: Path, plan: Plan, scale: float, measured: Callable[[Figures], None] | None = None
+) -> tuple[Figures, list[Answer]]:
+    """Run the plan's workloads on a new server. Return the figures and some of the answers.
+
+    `measured` gets the figures so far after each workload.
+    """
+    kept = []
+    async with serving(label, command, model, plan, scale) as server:
+        figures = dict(server.start)
+        for name in plan.workloads:
+            runs = [await server.measure(WORKLOADS[name], f"{name}{i}") for i in range(plan.repeats)]
+            speeds = [run["tokens_per_s"] for run, _ in runs]
+            figures[name] = runs[speeds.index(median_low(speeds))][0] | {"repeats": speeds}
+            kept += runs[0][1][:_SCORED] * (name not in _CLIFFS)
+            print(label, name, figures[name], flush=True)
+            if measured:
+                measured(figures)
     return figures, kept
 
 
@@ -166,10 +203,36 @@ def _checkpoint(shape: str, directory: Path) -> Path:
     return directory / shape
 
 
-def speed_ratios(ours: Figures, theirs: Figures) -> dict[str, float]:
-    """Divide the tokens per second of the workloads that both have run."""
-    shared = [name for name in ours if name in WORKLOADS and name in theirs]
-    return {name: round(ours[name]["tokens_per_s"] / theirs[name]["tokens_per_s"], 3) for name in shared}
+def speed_ratios(ours: Figures, *others: Figures) -> dict[str, float]:
+    """Divide our tokens per second by those of the fastest of the `others`, for each workload that one of them has run."""
+    ratios = {}
+    for name in filter(WORKLOADS.__contains__, ours):
+        if speeds := [theirs[name]["tokens_per_s"] for theirs in others if name in theirs]:
+            ratios[name] = round(ours[name]["tokens_per_s"] / max(speeds), 3)
+    return ratios
+
+
+def _only(plan: Plan, workloads: Iterable[str]) -> Plan:
+    return replace(plan, workloads=tuple(name for name in plan.workloads if name in workloads))
+
+
+def _simulated(command: str, chances: list[float]) -> str:
+    """Return the command of our server with a simulated acceptance."""
+    if _SERVER not in command:
+        raise SystemExit(f"--ours {command}: a simulated acceptance needs a command with `{_SERVER}`")
+    return command.replace(_SERVER, f"-m benchmarks.drafts.simulated_acceptance {','.join(map(str, chances))}")
+
+
+def _our_servers(args: argparse.Namespace, name: str, plan: Plan) -> dict[str, tuple[str, Plan]]:
+    """Return the command and the plan of each run of our server."""
+    if name.endswith("-mtp"):  # This is what the default would add. Its check of the kernels would notice the coin.
+        command = f"{_simulated(args.ours, chances_for_two_tokens(2))} {_MTP} --rollout-sampling-noise gumbel"
+        return {"ours": (command, plan)}
+    servers = {"ours": (args.ours, plan)}
+    if "drafts" in args.also:
+        servers["drafts"] = f"{_simulated(args.ours, real_chances())} --rollout-drafts", _only(plan, _LONG_ANSWERS)
+    others = {"plain": (args.ours, plan), "fp8_cache": (f"{args.ours} --kv-cache-dtype fp8_e4m3", plan)}
+    return servers | {label: others[label] for label in args.also if label in others}
 
 
 def store(path: Path, name: str, result: Figures) -> None:
@@ -182,9 +245,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", choices=PLANS, default="qwen3-4b")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, help="default: those of the model")
-    parser.add_argument("--ours", default=f"{sys.executable} -m megatron_rollout.serve", help="our server's command")
+    parser.add_argument("--ours", default=f"{sys.executable} {_SERVER}", help="our server's command, or '' for none")
     parser.add_argument("--sglang", help="the command of the server to compare with")
-    parser.add_argument("--fp8-cache", action="store_true", help="also run our server with an FP8 KV cache")
+    parser.add_argument(
+        "--policies", nargs="+", choices=_POLICIES, default=_POLICIES, help="SGLang's --schedule-policy"
+    )
+    parser.add_argument("--also", nargs="+", choices=("plain", "drafts", "fp8_cache"), default=[])
     parser.add_argument("--weights-dir", type=Path, help="keep and reuse the weights here, for example in /dev/shm")
     parser.add_argument("--skip-logprobs", action="store_true", help="do not compare with the training forward")
     parser.add_argument("--output", type=Path, help=f"default: results/{_RESULTS.name}, or none with --quick")
@@ -198,31 +264,33 @@ def main() -> int:
     result: Figures = {"ratio": {}, "logprob_diff": {}, "runs": runs, "commit": commit()}
     if "-rank-of-" in name:
         result["method"] = "one rank's shapes, without communication"
+    sglang = f"env SGLANG_SIMULATE_ACC_LEN=2 {args.sglang} {_MTP}" if name.endswith("-mtp") else args.sglang
 
     def save() -> None:
-        if output and (args.sglang or args.fp8_cache):
-            store(output, name + "-fp8-cache" * args.fp8_cache, result)
+        if output and args.ours and (args.sglang or args.also):
+            store(output, name, result)
 
-    def report(ours: Figures) -> None:
-        runs["ours"] = ours
-        result["ratio"] = speed_ratios(ours, runs.get("sglang", {}))
-        print(json.dumps({"ratio": result["ratio"]}), flush=True)
+    def report(label: str, figures: Figures) -> None:
+        runs[label] = figures
+        baseline = "ours" if label == "fp8_cache" else "sglang"
+        key = "ratio" if label == "ours" else f"{label}_ratio"
+        result[key] = speed_ratios(figures, *(run for other, run in runs.items() if other.startswith(baseline)))
+        print(json.dumps({key: result[key]}), flush=True)
         save()
 
     with tempfile.TemporaryDirectory(prefix="bench-rollouts-") as temporary:
         directory = args.weights_dir or Path(temporary)
         model = _checkpoint(name, directory)
-        if args.sglang:
-            theirs = _checkpoint(plan.sglang_shape or name, directory)
-            runs["sglang"], some = asyncio.run(run_server("sglang", args.sglang, theirs, plan, scale))
+        for policy in args.policies if args.sglang else ():
+            label, theirs = f"sglang_{policy}", _checkpoint(plan.sglang_shape or name, directory)
+            command, its_plan = f"{sglang} --schedule-policy {policy}", _only(plan, WORKLOADS.keys() - _CLIFFS)
+            runs[label], some = asyncio.run(run_server(label, command, theirs, its_plan, scale))
             if theirs == model:
-                answers["sglang"] = some
-        if args.ours:
-            _, answers["ours"] = asyncio.run(run_server("ours", args.ours, model, plan, scale, report))
-        if args.fp8_cache:
-            command = f"{args.ours} --kv-cache-dtype fp8_e4m3"
-            runs["fp8_cache"], answers["fp8_cache"] = asyncio.run(run_server("fp8_cache", command, model, plan, scale))
-            result["fp8_cache_ratio"] = speed_ratios(runs["fp8_cache"], runs["ours"])
+                answers.setdefault("sglang", some)
+        for label, (command, its_plan) in _our_servers(args, name, plan).items() if args.ours else ():
+            _, some = asyncio.run(run_server(label, command, model, its_plan, scale, functools.partial(report, label)))
+            if "simulated_acceptance" not in command:
+                answers[label] = some
         result["machine"] = machine()  # This takes GPU memory, so it waits until the servers have ended.
         save()
         if not args.skip_logprobs:

@@ -51,6 +51,9 @@ WORKLOADS = {
     "math": Workload(4, 8, 200, 3500, 8192),
     "overflow": Workload(32, 8, 200, 2800, 4096),
     "medium": Workload(32, 8, 200, 800, 1536),
+    "gsm": Workload(64, 8, 120, 260, 1024),
+    "few": Workload(2, 8, 300, 1500, 3000),
+    "swe": Workload(4, 4, 9000, 180, 600, turns=8, tool_tokens=800),
 }
 #: Together these reach large and small batches, full prefill steps, prefix hits and mixed steps.
 WARMUPS = (Workload(32, 8, 128, 12, 48), Workload(3, 4, 4000, 8, 24, turns=3, tool_tokens=300))

@@ -21,13 +21,17 @@ VERDICTS = ROOT / "benchmarks/results/gpu-verdicts.json"
 _PASSES = ("passed", "partly skipped")
 COVERS = {
     "sglang-4b": "Qwen3-4B beside SGLang",
-    "sglang-4b-math": "Qwen3-4B beside SGLang, with long answers and long prompts",
+    "sglang-4b-agents": "Qwen3-4B beside SGLang, with long prompts and agents",
     "sglang-4b-others": "Qwen3-4B beside SGLang, with top-p, stop strings and a full cache",
+    "sglang-qwen3.5": "Qwen3.5-4B beside SGLang",
+    "sglang-fp8": "FP8 weights beside SGLang",
+    "sglang-4b-tp2": "The shapes of one rank of two beside SGLang",
+    "speculation": "The speed of MTP drafts",
     "engine": "Kernels, generation, CUDA graphs, sleep, FP8 weights, drafts, LoRA, images and structured output",
     "engine-alone": "The engine's tests that measure the whole device",
     "devices": "Each rank's use of its own GPU, and prompt logprobs",
     "doctor": "`doctor --gpu`",
-    "drafts": "The speed of n-gram drafts",
+    "draft-kernels": "The kernels of drafts, and a server's check of them at its start",
     "newest-torch": "The NCCL backend of torch 2.15 and later",
     "node": "Several servers and trainer cells on one node",
     "sparse-attention": "Sparse attention",
@@ -47,10 +51,11 @@ COVERS = {
 }
 #: What a verdict means for users, by its step and commit, so that a later verdict replaces it.
 LIMITS = {
+    ("sglang-4b", "1898d3d8"): "Our server ran without drafts.",
     (
-        "drafts",
-        "0ee96e4",
-    ): "Drafts missed their targets for speed, and the process did not exit. Today's kernels differ.",
+        "mamba-2",
+        "1898d3d8",
+    ): "One bfloat16 prefill was off by 1.6 %. Today's kernel corrects that on the simulated GPU.",
     ("engine", "0ee96e4"): "Today's kernel for Gated DeltaNet differs.",
     ("sparse-attention", "0ee96e4"): "FlashMLA is untested.",
     (

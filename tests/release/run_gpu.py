@@ -4,7 +4,8 @@
                                  [--slime-python COMMAND] [--miles-python COMMAND] [--output runs/gpu]
                                  [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
-STEPS is the list of everything that needs a GPU. It begins with Qwen3-4B beside SGLang, which gives the README's figures.
+STEPS is the list of everything that needs a GPU, in the order of what it decides: first whether the default drafts are
+right, then the README's figures, and then which other models may draft by default.
 The comparisons run only with --sglang-python. Each writes its own model's weights into the temporary directory when its turn
 comes, and prints and stores each ratio as soon as it has it. The tests of torch's new NCCL backend run only with
 --newest-python, and those in a framework with --slime-python or --miles-python.
@@ -58,12 +59,14 @@ class Step:
             folder, and {sglang} to --sglang-python, as do {newest}, {slime} and {miles} to theirs.
         limit_s: The time limit of this step.
         quick: The command to use with --quick, or "" to skip the step then.
+        beside: Arguments of `python` that run meanwhile if there is an SGLang, and whose outcome does not count.
     """
 
     name: str
     command: str
     limit_s: float
     quick: str | None = None
+    beside: str = ""
 
 
 def _tests(files: str, *options: str) -> str:
@@ -82,39 +85,34 @@ def _beside_sglang(model: str, *options: str, deep_gemm: bool = False) -> str:
 
 
 _ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs"
+_DRAFT_TESTS = "-k 'default_drafts or sampling_kernel or winner or suffix or turned_off or 0.5b or 6x12x2x10'"
+_SPEED = "-m benchmarks.drafts.bench_speculation speed --figures"
 # The comparisons need a GPU that nothing else uses. Their limits include writing the weights and compiling kernels.
 STEPS = (
-    # The target for the ratios of Qwen3-4B is 1.1.
+    # SGLang's first start compiles for over a minute, so it happens here, where nothing is timed.
+    Step(
+        "draft-kernels",
+        _tests("default_drafts kernels speculation_gpu mamba2", "-n 10", _DRAFT_TESTS),
+        300,
+        beside=_beside_sglang("qwen3-4b", "--ours '' --policies fcfs --workloads gsm --skip-logprobs"),
+    ),
+    # The targets are a `drafts_ratio` of 1.5 for `math`, and a `ratio` of 0.97 for every workload.
+    Step(
+        "sglang-4b",
+        _beside_sglang("qwen3-4b", "--workloads math medium short gsm few --also drafts --skip-logprobs"),
+        660,
+        _beside_sglang("tiny-cpu", "--quick --workloads short few --also drafts"),
+    ),
+    # With a `math` of 1.1 and a `worst` of 0.95, `drafts_by_default` may include experts, and recurrent layers.
     *(
-        Step(name, _beside_sglang("qwen3-4b", options), 600, _beside_sglang("tiny-cpu", "--quick", options))
-        for name, options in (
-            ("sglang-4b", "--workloads short agent"),
-            ("sglang-4b-math", "--workloads math document --skip-logprobs"),
-        )
+        Step(f"drafts-{shape}", f"{_SPEED} math worst --shape {shape} --output {{out}}/speculation.json", 480, quick)
+        for shape, quick in (("30b-a3b", f"{_SPEED} math worst --quick"), ("qwen3.5-4b", ""))
     ),
-    # The targets are a `math` of 1.3, and a `worst` of 0.98, with which servers may draft by default.
-    Step(
-        "drafts",
-        "-m benchmarks.drafts.bench_speculation speed --figures math worst --output {out}/speculation.json",
-        360,
-        "-m benchmarks.drafts.bench_speculation speed --figures math worst --quick",
+    # These say where the half of `short` goes that does not shrink with the model.
+    *(
+        Step(name, f"-m benchmarks.server.profile_timeline --model {model} --output {{out}}/timeline.json", 180, "")
+        for name, model in (("timeline", "qwen3-4b"), ("timeline-fp8", "qwen3-4b-fp8"))
     ),
-    # The target for the ratios is 1.05.
-    Step("sglang-qwen3.5", _beside_sglang("qwen3.5-4b", "--skip-logprobs"), 600, ""),
-    Step("deep-gemm", "env {sglang} -m benchmarks.tuning.compile_deep_gemm", 180, ""),
-    # The target for the ratio is 1.0.
-    Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", "--skip-logprobs", deep_gemm=True), 480, ""),
-    # These drafts come from an MTP head. The target is a `speedup` of 1.5.
-    Step(
-        "speculation",
-        "-m benchmarks.drafts.bench_speculation speed --figures speedup --output {out}/speculation.json",
-        240,
-        "-m benchmarks.drafts.bench_speculation speed --figures speedup --quick",
-    ),
-    # These are the shapes of one rank. The target for their ratios is 1.1.
-    Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 480, ""),
-    Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", "--skip-logprobs"), 600, ""),
-    Step("sglang-nemotron-super-tp8", _beside_sglang("nemotron-3-super-rank-of-8", "--skip-logprobs"), 600, ""),
     # This says where the time of steps with drafts goes. It is a step of its own, because a profiler stays in its process.
     Step(
         "drafts-profile",
@@ -122,6 +120,33 @@ STEPS = (
         150,
         "-m benchmarks.drafts.profile_drafts --quick",
     ),
+    # The target for the ratios is 1.0.
+    Step("sglang-mtp", _beside_sglang("qwen3.5-4b-mtp", "--policies fcfs --skip-logprobs"), 480, ""),
+    # The targets of `rollout_ratio` and `training_ratio`, also with 256 requests and 8k tokens, are 0.85.
+    Step(
+        "true-on-policy-speed",
+        "-m benchmarks.trainer.bench_true_on_policy --profile --output {out}/true-on-policy-h200.json",
+        600,
+        "-m benchmarks.trainer.bench_true_on_policy --quick",
+    ),
+    # The target for the ratios is 0.97.
+    Step(
+        "sglang-4b-agents",
+        _beside_sglang("qwen3-4b", "--workloads document agent swe"),
+        600,
+        _beside_sglang("tiny-cpu", "--quick --workloads document agent --policies lpm"),
+    ),
+    # The target for the ratios is 1.05.
+    Step("sglang-qwen3.5", _beside_sglang("qwen3.5-4b", "--skip-logprobs"), 600, ""),
+    Step("deep-gemm", "env {sglang} -m benchmarks.tuning.compile_deep_gemm", 180, ""),
+    # The target for the ratio is 1.0.
+    Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", "--skip-logprobs", deep_gemm=True), 480, ""),
+    # These drafts come from an MTP head. The target is a `speedup` of 1.5.
+    Step("speculation", f"{_SPEED} speedup --output {{out}}/speculation.json", 240, f"{_SPEED} speedup --quick"),
+    # These are the shapes of one rank. The target for their ratios is 1.1.
+    Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 480, ""),
+    Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", "--skip-logprobs"), 600, ""),
+    Step("sglang-nemotron-super-tp8", _beside_sglang("nemotron-3-super-rank-of-8", "--skip-logprobs"), 600, ""),
     # The targets are a verdict, no warning about logprobs, and a ratio like that of `agent` above.
     Step(
         "compare",
@@ -157,13 +182,6 @@ STEPS = (
     Step("node", _tests("node"), 420),
     Step("sparse-attention", _tests("sparse_attention_gpu", "-n 3"), 300),
     Step("true-on-policy", _tests("same_bits", "-n 5"), 600),
-    # The targets of `rollout_ratio` and `training_ratio`, also with 256 requests and 8k tokens, are 0.85.
-    Step(
-        "true-on-policy-speed",
-        "-m benchmarks.trainer.bench_true_on_policy --profile --output {out}/true-on-policy-h200.json",
-        600,
-        "-m benchmarks.trainer.bench_true_on_policy --quick",
-    ),
     Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
     Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
     Step("attention-variants", _tests("attention_variants", "-n 8"), 420),
@@ -178,9 +196,9 @@ STEPS = (
     # The target for `fp8_cache_ratio` is 1.3.
     Step(
         "fp8-cache",
-        "-m benchmarks.server.bench_rollouts --model qwen3-4b --workloads overflow --fp8-cache --output {out}/rollouts.json",
+        "-m benchmarks.server.bench_rollouts --workloads overflow --also fp8_cache --output {out}/rollouts.json",
         480,
-        "-m benchmarks.server.bench_rollouts --quick --workloads short --fp8-cache",
+        "-m benchmarks.server.bench_rollouts --quick --workloads short --also fp8_cache",
     ),
     # These agents exceed the cache. The target for the ratio is 2.
     Step("sglang-agents", _beside_sglang("qwen3-4b", "--workloads agent_overflow --skip-logprobs"), 600, ""),
@@ -238,11 +256,15 @@ STEPS = (
 )
 
 
-def run(command: str, limit_s: float, output: Path, log: Path) -> dict[str, Any]:
+def run(command: str, limit_s: float, output: Path, log: Path, beside: str = "") -> dict[str, Any]:
     """Run one step with this checkout first on the import path, and return as `run_step` does."""
     words = shlex.split(command.replace("{out}", str(output)))
     if words[0] != "env":
         words.insert(0, sys.executable)
+    if beside:
+        other = shlex.join([sys.executable, *shlex.split(beside.replace("{out}", str(output)))])
+        other += f" >{shlex.quote(str(output / 'beside.log'))} 2>&1"
+        words = ["sh", "-c", f'{other} & "$@"; status=$?; wait; exit $status', "sh", *words]
     return run_step(words, limit_s, log, {"PYTHONPATH": _import_path()}, stacks=output / "stacks.txt")
 
 
@@ -311,7 +333,8 @@ def _run_steps(args: argparse.Namespace) -> int:
             print(f"{step.name}: it needs --{missing[0]}-python", flush=True)
             asked[step.name] = {"status": "not run"}
             continue
-        needs_setup = args.sglang_setup and "{sglang}" in command
+        beside = step.beside.replace("{sglang}", args.sglang_python) if args.sglang_python and not args.quick else ""
+        needs_setup = args.sglang_setup and ("{sglang}" in command or beside)
         for name, python in pythons.items():
             command = command.replace(f"{{{name}}}", python or "")
         what = {"command": command, **here}
@@ -338,7 +361,7 @@ def _run_steps(args: argparse.Namespace) -> int:
         files.mkdir(exist_ok=True)
         kept[step.name] = what | {"status": "interrupted"}  # This status remains if we are killed.
         write_record(summary, kept)
-        found = run(command, limit, files, output / f"{step.name}.log")
+        found = run(command, limit, files, output / f"{step.name}.log", beside)
         asked[step.name] = kept[step.name] = what | found
         write_record(summary, kept)
         print(f"{step.name}: {found['status']} after {found['seconds']:g} s: {str(found['result'])[:300]}", flush=True)

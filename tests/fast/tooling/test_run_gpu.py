@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from benchmarks import ROOT, shapes
-from benchmarks.server import bench_rollouts
+from benchmarks.server import bench_rollouts, profile_timeline
 from megatron_rollout.model.hf_config import read_architecture
 
 sys.path.insert(0, str(ROOT / "tests/release"))
@@ -72,7 +72,7 @@ def test_the_command_works_without_an_installed_package(tmp_path):
     assert done.returncode == 0 and b"--sglang-python" in done.stdout, done.stderr
 
 
-def test_qwen3_4b_comes_first_and_a_step_that_runs_out_of_time_stops_no_other(tmp_path, monkeypatch):
+def test_the_drafts_kernels_come_first_and_a_step_that_runs_out_of_time_stops_no_other(tmp_path, monkeypatch):
     ran = []
 
     def run(command, *_):
@@ -84,13 +84,27 @@ def test_qwen3_4b_comes_first_and_a_step_that_runs_out_of_time_stops_no_other(tm
     options = ["--output", str(tmp_path), *(f"--{name}-python=P" for name in ("sglang", "newest", "slime", "miles"))]
     monkeypatch.setattr(sys, "argv", ["run_gpu.py", *options])
     assert run_gpu.main() == 1 and len(ran) == len(run_gpu.STEPS)
-    assert "--model qwen3-4b " in ran[0] and ran[0].endswith("--workloads short agent")
+    assert "tests/gpu/test_default_drafts.py" in ran[0] and "--model qwen3-4b " in ran[1] and "--also drafts" in ran[1]
+
+
+def test_what_runs_beside_a_step_is_awaited_and_does_not_count(tmp_path):
+    beside = "-c 'import time; time.sleep(0.3); print(1); exit(1)'"
+    found = run_gpu.run("-c 'print({})'", 60, tmp_path, tmp_path / "log", beside)
+    assert found["status"] == "passed" and (tmp_path / "beside.log").read_text() == "1\n"
+
+
+def test_a_timeline_counts_the_gpus_waits_once():
+    events = [dict(cat="kernel", name=name, ts=at, dur=2000) for name, at in (("a", 1000), ("b", 2000), ("a", 9000))]
+    found = profile_timeline.summary([*events, dict(cat="cuda_runtime", name="launch", ts=0, dur=50_000)])
+    assert (found["gpu_span_s"], found["gpu_busy_s"], found["long_gaps"][0]) == (0.01, 0.005, (3.0, 5.0))
+    assert found["kernels"] == {"a": (2, 4.0), "b": (1, 2.0)}
 
 
 def test_a_comparison_that_is_interrupted_keeps_its_ratios_so_far(tmp_path, monkeypatch):
     async def run_server(label, command, model, plan, scale, measured=None):
-        if label == "sglang":
-            return {"start_s": 1, "short": {"tokens_per_s": 100}, "agent": {"tokens_per_s": 50}}, []
+        if label.startswith("sglang"):  # The better policy counts.
+            speed = 100 if command.endswith("--schedule-policy fcfs") else 80
+            return {"start_s": 1, "short": {"tokens_per_s": speed}, "agent": {"tokens_per_s": 50}}, []
         measured({"start_s": 2, "short": {"tokens_per_s": 120}})
         raise TimeoutError
 
