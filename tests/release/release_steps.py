@@ -115,7 +115,7 @@ _BEFORE_A_TAG = (
 )
 _IN_ROTATION = (
     Step("slime-slow", 90, _hosts("slime", f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")),
-    Step("slime-0.20", 30, _hosts("slime-0.20", "tests/hosts/test_cells.py")),
+    Step("slime-0.20", 30, _hosts("slime-0.20", "tests/hosts/test_cells.py tests/hosts/test_newer_writer.py")),
     Step("slime-0.20-te", 20, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
     Step("miles-dev", 15, _hosts("miles-dev", _FROZEN_MILES)),
     *(Step(f"{name}-slow", 90, _hosts(name, f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")) for name in _MILES),
@@ -147,6 +147,7 @@ _SCRIPTS = (
             f"-m benchmarks.agents.bench_agents --parts drawn --workloads 2 --crowded 0 {_TO_FILE}",
             '-m benchmarks.compare.bench_compare_power --output "$OUT/power.json"',
             "-m benchmarks.server.bench_fp8_cache --tokens 4",
+            '-m benchmarks.server.bench_burst --rounds 1 --output "$OUT/burst.json"',
             "-m benchmarks.server.bench_host --quick",
             "-m benchmarks.server.bench_lora --batch 2 --prompt 8 --steps 4",
         ),
