@@ -31,7 +31,8 @@ def options(**changes):
         ({"colocate": True, "rollout_num_gpus": 48}, 40, (4, 40, 40)),
         ({"sglang_config": "engines.yaml"}, 56, (3, 32, 56)),
         ({"eval_num_gpus": 8}, 64, (3, 32, 64)),
-        ({"actor_num_nodes": 1, "rollout_num_gpus": 16}, 16, (2, 8, 12)),  # 3 cells would split an engine.
+        ({"actor_num_nodes": 1, "rollout_num_gpus": 16}, 16, (4, 8, 16)),
+        ({"actor_num_nodes": 1, "rollout_num_gpus": 16}, 15, (4, 4, 12)),  # (2, 8) would begin within a node.
         ({"rollout_external": True}, 24, (3, 32, 24)),
         ({"debug_train_only": True, "rollout_num_gpus": None}, 16, (2, 0, 16)),
     ],

@@ -11,6 +11,7 @@ import math
 import time
 from argparse import Namespace
 from dataclasses import dataclass
+from fractions import Fraction
 
 from megatron_rollout.placement import connected_ray
 from megatron_rollout.ray_utils import ray
@@ -34,9 +35,10 @@ class Size:
 
 
 def sizes(args: Namespace) -> list[Size]:
-    """List the sizes at which the run can work, from the full one down to one cell and one engine.
+    """List the sizes at which the framework can start the run, from the full one down.
 
-    Each step removes a cell or an engine from the side that then keeps the larger fraction of its GPUs.
+    A size is listed if it is faster than all smaller ones, given that training and generation take equally long at the
+    full size.
     """
     all_cells = args.num_trainer_cells
     all_rollout = args.rollout_num_gpus or 0
@@ -46,29 +48,46 @@ def sizes(args: Namespace) -> list[Size]:
     has_engines = not (args.debug_train_only or args.rollout_external)
     # These options give each group of engines a fixed number of GPUs.
     fixed = any(option(args, name) for name in ("sglang_config", "prefill_num_servers", "eval_num_gpus"))
-    engine_gpus = args.rollout_num_gpus_per_engine if has_engines and not fixed else all_rollout
-    on_one_node = min(args.rollout_num_gpus_per_engine, option(args, "num_gpus_per_node") or 8)
-    found: dict[int, Size] = {}
-    cells = all_cells
-    rollout = all_rollout
-    while cells:
-        generating = rollout + (option(args, "eval_num_gpus") or 0) if has_engines else 0
-        gpus = max(cells * cell_gpus, generating) if args.colocate else cells * cell_gpus + generating
-        if args.colocate:  # Engines leave together with the cell whose GPUs they share.
-            works = gpus == cells * cell_gpus or all_rollout > all_cells * cell_gpus
-        else:  # The engines' GPUs follow the trainer's, and must not straddle two nodes.
-            works = not has_engines or cells * cell_gpus % on_one_node == 0
-        if works or not found:
-            found.setdefault(gpus, Size(cells, rollout, gpus))
-        if args.colocate:
-            drops_engine = rollout > (cells - 1) * cell_gpus
-        else:
-            drops_engine = (rollout - engine_gpus) * all_cells >= (cells - 1) * all_rollout
-        if drops_engine and rollout > engine_gpus:
-            rollout -= engine_gpus
-        else:
-            cells -= 1
-    return list(found.values())
+    engine_gpus = args.rollout_num_gpus_per_engine
+    rollouts = range(all_rollout, 0, -engine_gpus) if has_engines and not fixed else [all_rollout]
+    node_gpus = option(args, "num_gpus_per_node") or 8
+
+    def generating(rollout: int) -> int:
+        return rollout + (option(args, "eval_num_gpus") or 0) if has_engines else 0
+
+    def size_of(cells: int, rollout: int) -> Size:
+        sides = cells * cell_gpus, generating(rollout)
+        return Size(cells, rollout, max(sides) if args.colocate else sum(sides))
+
+    def can_start(size: Size) -> bool:
+        # Colocated engines leave together with the cell whose GPUs they share.
+        if args.colocate and size.gpus > size.cells * cell_gpus and all_rollout <= all_cells * cell_gpus:
+            return False
+        first = 0 if args.colocate else size.cells * cell_gpus
+        return not has_engines or _have_own_addresses(first, size.gpus, node_gpus)
+
+    def seconds(size: Size) -> Fraction:
+        return Fraction(all_cells, size.cells) + Fraction(all_rollout or 1, size.rollout_gpus or 1)
+
+    full = size_of(all_cells, all_rollout)
+    every = (size_of(cells, rollout) for cells in range(all_cells, 0, -1) for rollout in rollouts)
+    smaller = [size for size in every if size.gpus < full.gpus and can_start(size)]
+    found: list[Size] = []
+    for size in sorted(smaller, key=lambda size: (size.gpus, seconds(size))):
+        if not found or seconds(size) < seconds(found[-1]):
+            found.append(size)
+    return [full, *reversed(found)]
+
+
+def _have_own_addresses(first: int, gpus: int, node_gpus: int) -> bool:
+    """Return whether engines on the last of a run's `gpus` GPUs, from `first` on, get the addresses of their own nodes.
+
+    The frameworks assume that the engines begin a node, and give each node's worth of them the address of the first. They
+    sort the nodes by address, so one that the run fills only in part can be anywhere in their order.
+    """
+    fill_nodes = first % node_gpus == 0 and gpus % node_gpus == 0
+    lie_on_the_last_node = gpus - first <= (gpus % node_gpus or node_gpus)
+    return fill_nodes or lie_on_the_last_node
 
 
 def fit_to_cluster(args: Namespace) -> None:
@@ -118,6 +137,7 @@ def _await_gpus(options: list[Size], patience_s: float, limit_s: float) -> Size:
     began = time.monotonic()
     logger.warning("Waiting up to %g s (--restart-gpu-wait) for the run's %d GPUs.", patience_s, full.gpus)
     request = GpuRequest(full.gpus)
+    has_warned = False
     try:
         while time.monotonic() - began < patience_s + limit_s:
             time.sleep(1.0)
@@ -125,8 +145,16 @@ def _await_gpus(options: list[Size], patience_s: float, limit_s: float) -> Size:
             free = ray.available_resources().get("GPU", 0)
             if request.granted():
                 break
-            if time.monotonic() - began >= patience_s and free >= options[-1].gpus:
+            if time.monotonic() - began < patience_s:
+                continue
+            if free >= options[-1].gpus:
                 return next(size for size in options if size.gpus <= free)
+            if not has_warned:
+                has_warned = True
+                logger.warning(
+                    "The framework cannot start the run on fewer than %d GPUs, and Ray has %d free. Waiting for a node.",
+                    options[-1].gpus, free,
+                )  # fmt: skip
         return full
     finally:
         ray.util.remove_placement_group(request.group)
