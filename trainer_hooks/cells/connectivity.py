@@ -81,3 +81,19 @@ def largest_connected[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]
                 parts[other] += parts.pop(one)
                 tried = {pair for pair in tried if other not in pair}  # Its own outage may have ended.
     return max(parts.values(), key=len)
+
+
+def without_cut_pairs[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]]], Sequence[bool]]) -> list[K]:
+    """Return `cells` without the later one of each pair that cannot connect, although both reach others.
+
+    This tries all pairs in the rounds of a tournament, until a round has a failure. `largest_connected` describes `connect`.
+    """
+    circle = list(range(len(cells) + len(cells) % 2))
+    for _ in circle[1:]:
+        numbers = [sorted((circle[i], circle[-1 - i])) for i in range(len(circle) // 2)]
+        pairs = [(cells[one], cells[other]) for one, other in numbers if other < len(cells)]
+        if cut := [later for (_, later), works in zip(pairs, connect(pairs), strict=True) if not works]:
+            is_outage = len(cut) == len(pairs) > 1
+            return [cell for cell in cells if is_outage or cell not in cut]
+        circle.insert(1, circle.pop())
+    return list(cells)

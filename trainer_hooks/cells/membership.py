@@ -13,7 +13,13 @@ from typing import Any
 from weakref import WeakSet
 
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells.connectivity import DeadlockWatch, StallWatch, largest_connected, probe_limit_s
+from trainer_hooks.cells.connectivity import (
+    DeadlockWatch,
+    StallWatch,
+    largest_connected,
+    probe_limit_s,
+    without_cut_pairs,
+)
 from trainer_hooks.cells.member_calls import MemberCalls
 from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.cells.supervision.calls import Call, Failed
@@ -355,7 +361,13 @@ class Membership(Fleet):
         if failures < _PROBE_AFTER or not all(cell.alive for cell in members):
             return failures
         with self._waiting_for(members), Threads(len(members)) as pool:
-            kept = largest_connected(members, lambda pairs: list(pool.map(self._connects, pairs)))
+
+            def connect(pairs: Sequence[Sequence[Cell]]) -> list[bool]:
+                return list(pool.map(self._connects, pairs))
+
+            kept = largest_connected(members, connect)
+            if len(kept) == len(members) > 2:
+                kept = without_cut_pairs(members, connect)
         # If all pairs work or none does, the cause may be an outage of the whole network.
         self._is_outage = len(kept) == 1 and len(members) > 2
         names_no_cell = len(kept) == len(members) or self._is_outage

@@ -1,5 +1,6 @@
 """The parts of the policy for faults that last: budgets, limits, and the search for a cut-off cell."""
 
+import itertools
 import os
 import pickle
 import random
@@ -11,7 +12,7 @@ from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
 from megatron_rollout.ray_utils import local_pids, own_host
-from trainer_hooks.cells.connectivity import largest_connected
+from trainer_hooks.cells.connectivity import largest_connected, without_cut_pairs
 from trainer_hooks.cells.quorum import Ballot, Vote
 from trainer_hooks.cells.supervision.health import DeathKind, death_of
 from trainer_hooks.cells.supervision.restarts import RestartBudget, StartLimit
@@ -36,6 +37,22 @@ def test_the_largest_connected_part_is_found_in_few_rounds(seed):
 
 def test_of_two_cells_that_cannot_connect_the_first_goes_on():
     assert largest_connected("ab", lambda pairs: [False] * len(pairs)) == ["a"]
+
+
+@pytest.mark.parametrize("count", [3, 4, 7])
+def test_a_cut_between_any_two_cells_costs_only_the_later_one(count):
+    for cut in itertools.combinations(range(count), 2):
+
+        def connect(pairs, cut=cut):
+            assert len({cell for pair in pairs for cell in pair}) == 2 * len(pairs)
+            return [pair != cut for pair in pairs]
+
+        assert without_cut_pairs(range(count), connect) == [cell for cell in range(count) if cell != cut[1]]
+
+
+@pytest.mark.parametrize("works", [True, False])
+def test_neither_a_sound_network_nor_an_outage_names_a_pair(works):
+    assert without_cut_pairs("abcd", lambda pairs: [works] * len(pairs)) == list("abcd")
 
 
 def test_two_stalls_give_a_cell_up_and_its_next_try_is_due_after_ten_times_the_cost():
