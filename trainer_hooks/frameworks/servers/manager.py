@@ -16,6 +16,7 @@ from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link
+from trainer_hooks.frameworks.servers.proxy import check_proxy
 from trainer_hooks.frameworks.servers.router import recording_routers
 from trainer_hooks.frameworks.servers.service import ServerService
 from trainer_hooks.frameworks.settings import option
@@ -48,6 +49,8 @@ class WatchingManager:
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
         CellProcess().begin_process()  # The router is a child process and must not outlive the manager.
+        if not option(args, "debug_train_only"):
+            check_proxy()
         began = time.monotonic()
         with recording_routers() as routers:
             super().__init__(args, *more, **named)  # type: ignore[call-arg]
