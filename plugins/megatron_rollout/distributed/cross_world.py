@@ -7,6 +7,7 @@ gloo does not, but a wait that times out closes all connections of its group, so
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
 import time
@@ -56,6 +57,7 @@ class CrossWorldGroup:
         timeout_s: The deadline for the rendezvous and for each later transfer, unless `within` overrides it.
         backend: "nccl", or "gloo", which moves GPU tensors through CPU memory. The default is NCCL on GPUs.
         address: The local address on which gloo listens. By default torch chooses it.
+        silence_s: A transfer fails once the store has not answered for this long. Set it if a peer serves the store.
 
     Raises:
         ValueError: The rank is out of range, or the backend is unavailable.
@@ -73,6 +75,7 @@ class CrossWorldGroup:
         timeout_s: float = 120.0,
         backend: str | None = None,
         address: str = "",
+        silence_s: float = math.inf,
     ) -> None:
         if not 0 <= rank < world_size:
             raise ValueError(f"group {name}: rank {rank} is outside of {world_size} ranks")
@@ -88,12 +91,14 @@ class CrossWorldGroup:
         self._store = store
         self._backend = backend or ("cpu:gloo,cuda:nccl" if on_gpu() else "gloo")
         self._address = address
+        self._silence_s = silence_s
         self._lock = threading.Lock()
         self._end: Future[str] = Future()  # Resolves with the reason why the group ended.
         self._abort: threading.Thread | None = None  # Runs NCCL's abort.
         self._group: Any = None
         self._is_connected = False
         self._probe: Future[Any] | None = None
+        self._probed_at = 0.0
         bind_groups_to_own_gpu()
         self.within()
 
@@ -253,9 +258,19 @@ class CrossWorldGroup:
 
     def wait(self, posted: Sequence[Posted], what: str = "moving weights") -> None:
         """Wait for posted operations. On CUDA this only makes the current stream wait, so call `settle` afterwards."""
-        with self._explained(what):
+
+        def finish() -> None:
             for done in posted:
                 done(timedelta(seconds=self._left_s()))
+
+        with self._explained(what):
+            if on_gpu() or self._silence_s == math.inf:
+                finish()
+                return
+            finished = in_daemon_thread(finish)
+            while wait([finished], _SUPERVISE_S).not_done:
+                self._supervise(what)
+            finished.result()
 
     def settle(self, what: str = "moving weights") -> None:
         """Block until the current CUDA stream has finished its transfers, or until the deadline."""
@@ -301,15 +316,18 @@ class CrossWorldGroup:
     def _supervise(self, what: str) -> None:
         """Raise if the deadline has passed, the group was aborted, or the process that serves the store has died.
 
-        NCCL does not notice a dead peer on the same node. A framework's trainer serves the store itself, so a closed
-        store connection reveals its death long before the deadline.
+        NCCL does not notice a dead peer on the same node, and no backend notices a silent node. A framework's trainer serves
+        the store itself, so a store that is closed or silent reveals its death long before the deadline.
         """
         self.check_time(what)
         if self._probe is not None and self._probe.done():
             probe, self._probe = self._probe, None
             probe.result()
+        if self._probe is not None and time.monotonic() > self._probed_at + self._silence_s:
+            raise TransferTimeout(f"{self}: {what}: its store has not answered for {self._silence_s:g} s")
         if self._probe is None and self._store is not None and time.monotonic() > self._next_probe:
-            self._next_probe = time.monotonic() + _PROBE_S
+            self._probed_at = time.monotonic()
+            self._next_probe = self._probed_at + _PROBE_S
             self._probe = in_daemon_thread(self._store.num_keys)
 
 

@@ -40,6 +40,8 @@ from megatron_rollout.refit.transports import VersionGone, open_version
 
 #: The timeout of a rendezvous and of one bucket. The API has no field for it.
 WIRE_TIMEOUT_S = 120.0
+#: A trainer that is silent for this long has lost its node. By default, its driver concludes the same after that time.
+SILENCE_S = 60.0
 #: The timeout for reading a payload, which refers to its sender's memory.
 PAYLOAD_TIMEOUT_S = 30.0
 
@@ -91,7 +93,7 @@ class SGLangUpdates:
             self.do_destroy_weights_update_group(group_name)
         if backend == "nccl" and not on_gpu():  # Trainers ask for NCCL even without GPUs.
             backend = "gloo"
-        place: dict[str, Any] = dict(rank=rank_offset + self.cell_rank, world_size=world_size)
+        place: dict[str, Any] = dict(rank=rank_offset + self.cell_rank, world_size=world_size, silence_s=SILENCE_S)
         link = CrossWorldGroup(
             host=master_address, port=master_port, name=group_name, backend=backend, timeout_s=timeout_s, **place
         )

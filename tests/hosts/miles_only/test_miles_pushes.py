@@ -14,14 +14,14 @@ from trainer_hooks.log import read_events
 
 @pytest.mark.only("miles-rl")
 @pytest.mark.parametrize(
-    ("fails", "death", "refits"),
+    ("fails", "deaths", "refits"),
     [
-        (lambda cell, engine: engine == 1, ("rollout", 1), [(0, 0)]),
-        (lambda cell, engine: cell == 0, ("trainer", 0), [(1, 0), (1, 1)]),
+        (lambda cell, engine: engine == 1, [("rollout", 1)], [(0, 0)]),
+        (lambda cell, engine: cell == 0, [], [(1, 0), (1, 1)]),
     ],
     ids=["server", "cell"],
 )
-def test_what_keeps_failing_is_replaced(fails, death, refits, dense, tmp_path, monkeypatch):
+def test_what_keeps_failing_is_left_out(fails, deaths, refits, dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import pool
     from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
     from trainer_hooks.frameworks.miles.rollout_manager import pypi
@@ -41,7 +41,7 @@ def test_what_keeps_failing_is_replaced(fails, death, refits, dense, tmp_path, m
     with cells.cells_of(dense, tmp_path, manager=manager) as (group,):
         group.update_weights()
     events = read_events(tmp_path / "events.jsonl")
-    assert [(event["side"], event["cell"]) for event in events if event.kind == "cell_dead"] == [death]
+    assert [(event["side"], event["cell"]) for event in events if event.kind == "cell_dead"] == deaths
     found = [(event["trainer_cell"], event["rollout_cell"]) for event in events if event.get("ok")]
     assert found[-len(refits) :] == refits
     assert {event["cause"] for event in events if event.get("ok") is False} == {"EngineLost: the network is down"}

@@ -38,7 +38,7 @@ def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, error=Non
 
 def test_only_the_failing_cell_pushes_again_and_is_then_replaced(dense, tmp_path, monkeypatch):
     pushes, deaths = update_with_a_fault(dense, tmp_path, monkeypatch, lambda cell, _: cell == 1, "--colocate")
-    assert pushes == [(0, 0, True), *[(1, 1, False)] * 3, (0, 1, True), (0, 0, True), (0, 1, True)]
+    assert pushes == [(0, 0, True), *[(1, 1, False)] * 2, (0, 1, True), (0, 0, True), (0, 1, True)]
     assert deaths == [("trainer", 1)]
 
 

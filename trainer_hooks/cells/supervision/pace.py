@@ -24,12 +24,14 @@ class _Stall:
     Attributes:
         alarms: The limits that had run out in this batch when it began.
         interrupted_at: Its length when the cell's weight update was aborted.
+        has_failed: Whether it has ended with the failure of that update.
     """
 
     phase: str
     alarms: int
     seconds: float = 0.0
     interrupted_at: float = math.inf
+    has_failed: bool = False
 
 
 class Pace:
@@ -50,6 +52,8 @@ class Pace:
         self._margin_s = timeouts.progress_margin_s
         self._lock = threading.Lock()
         self._stalls: dict[Cell, _Stall] = {}
+        #: Each cell's longest stall in the weight updates since the last batch, which counts unless one has failed.
+        self._update_stalls: dict[Cell, float] = {}
         self._has_trained: WeakSet[Cell] = WeakSet()
         self._longest_samples: deque[int] = deque(maxlen=MEMORY - 1)
         self._longest_sample = 0
@@ -71,8 +75,17 @@ class Pace:
             self._longest_samples.append(self._longest_sample)
             self._growth = 1.0
             self._alarms = 0
+            while self._update_stalls:
+                self._limits[Phase.REFIT].observe(self._update_stalls.popitem()[1])
             for phase in _IN_EVERY_ROLLOUT:
                 self._limits[phase].age()
+
+    def note_failed_update(self, cell: Cell) -> None:
+        """Learn nothing from the cell's weight update, which may have waited for a connection's timeout."""
+        with self._lock:
+            self._update_stalls.pop(cell, None)
+            if stall := self._stalls.get(cell):
+                stall.has_failed = stall.phase == Phase.REFIT
 
     def note_alarm(self, cell: Cell) -> None:
         """Double the limits for the rest of the batch, because the cell that has run into one may only have been slow."""
@@ -91,11 +104,17 @@ class Pace:
         """Return the cell's current stall. If the previous one has ended by itself, learn from it."""
         stall = self._stalls.get(cell)
         if stall is None or pulse.has_moved:
-            if stall is not None and stall.phase in _IN_EVERY_ROLLOUT and stall.interrupted_at == math.inf:
-                self._limits[stall.phase].observe(stall.seconds)
+            if stall is not None and stall.interrupted_at == math.inf and not stall.has_failed:
+                self._learn(cell, stall)
             stall = _Stall(pulse.phase, self._alarms)
         stall.seconds = pulse.still_s
         return stall
+
+    def _learn(self, cell: Cell, stall: _Stall) -> None:
+        if stall.phase == Phase.REFIT:
+            self._update_stalls[cell] = max(stall.seconds, self._update_stalls.get(cell, 0.0))
+        elif stall.phase in _IN_EVERY_ROLLOUT:
+            self._limits[stall.phase].observe(stall.seconds)
 
     def _patience_s(self, cell: Cell, round_s: float) -> float:
         """Return the learned limit for the cell's current stall, or infinity if it keeps the long one."""

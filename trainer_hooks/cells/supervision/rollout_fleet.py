@@ -96,12 +96,23 @@ class RolloutFleet(Fleet):
 
     def gone(self, index: int) -> None:
         """Reassign the requests that wait for this cell, or fail them if no cell is left."""
-        if self.those(State.STARTING, State.EMPTY, State.READY, State.DEAD):
+        coming = self.those(State.STARTING, State.EMPTY, State.READY, State.DEAD)
+        if any(map(self._has_hardware, coming)):
             self.generation.dispatcher.give_up(index)
-        else:
+        elif not coming:
             self.generation.dispatcher.fail_all(
                 f"no rollout cell is left and none will be replaced; the last was cell {index}"
             )
+
+    def inspect(self) -> None:
+        """With --deterministic, requests wait for their own cell. Let another take them while that one has no node."""
+        if self.those(State.READY):
+            for cell in self.those(State.DEAD, State.GIVEN_UP):
+                if cell.state is State.GIVEN_UP or not self._has_hardware(cell):
+                    self.generation.dispatcher.give_up(cell.index)
+
+    def _has_hardware(self, cell: Cell) -> bool:
+        return (self._trainers or self).hardware.available(cell.index)
 
     def write_off(self, index: int) -> None:
         """Give up a colocated cell together with its trainer cell."""

@@ -8,7 +8,7 @@ import threading
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import ray
 from ray.actor import ActorHandle
@@ -43,6 +43,7 @@ class ServerPool:
 
     Attributes:
         given_up: The numbers of the servers that have used up their restarts.
+        on_death: Called with the number of each server whose death is logged. It must not block.
         threads: Those of `watch`. They end after `close`, once a rescue has finished or its cells are gone.
     """
 
@@ -64,6 +65,7 @@ class ServerPool:
         self._fetching = threading.Lock()
         self._placing = threading.Lock()
         self.given_up: set[object] = set()
+        self.on_death: Callable[[int], None] = lambda number: None
         self._places: dict[int, list[Slot] | None] = {}
         #: The GPUs of each server's last start that is known, and the fields that name it in the log.
         self._last: dict[int, tuple[Sequence[Slot], dict[str, Any]]] = {}
@@ -130,6 +132,7 @@ class ServerPool:
                 self._received += 1
                 if kind == "cell_dead":
                     self._deaths += 1
+                    self.on_death(cast(int, fields["cell"]))
                 elif kind == "cell_given_up":
                     self.given_up.add(fields["cell"])
                 elif kind == "cell_restarted":

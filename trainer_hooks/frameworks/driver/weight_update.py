@@ -5,14 +5,17 @@ from __future__ import annotations
 import functools
 import logging
 from argparse import Namespace
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import ray
 
 from megatron_rollout.refit.checksums import combined
+from trainer_hooks.cells.connectivity import probe_limit_s
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.errors import rank_of
 from trainer_hooks.cells.supervision.fleet import Cell
@@ -21,14 +24,17 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.rank.engine_guard import EngineLost
 from trainer_hooks.frameworks.servers.control import RolloutServer
 from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
 
-#: Failed tries without any death, after which the faulty servers or cells are looked for.
-_UNEXPLAINED = 3
+#: Failed tries without any death, after which one of the parties is left out.
+_UNEXPLAINED = 2
+#: For this many updates after that, the other cells send in place of the one that has failed.
+_AVOIDED_UPDATES = 100
 #: Seconds within which a server gives up a broadcast whose sender has vanished.
 LEAVE_BROADCAST_S = 150.0
 
@@ -50,12 +56,18 @@ class Pairing(NamedTuple):
         inside = self.colocate and begin >= 0 and begin + count <= self.cell_size
         return begin if inside else self.cell_size
 
-    def pairs(self, live: Sequence[int], counts: Sequence[int], offsets: Sequence[int]) -> dict[int, list[int]]:
-        """Assign each server, given by its GPUs, to the live cell on those GPUs, and then the rest round-robin."""
+    def pairs(
+        self, live: Sequence[int], counts: Sequence[int], offsets: Sequence[int], *, adopters: Sequence[int] = ()
+    ) -> dict[int, list[int]]:
+        """Assign each server, given by its GPUs, to the live cell on those GPUs.
+
+        The other servers go to the `adopters` in turn, which by default are all live cells.
+        """
+        adopters = adopters or live
         places = dict(enumerate(zip(counts, offsets, strict=True)))
         own = {cell: [i for i, place in places.items() if self.offset(cell, *place) < self.cell_size] for cell in live}
         for turn, server in enumerate(sorted(set(places).difference(*own.values()))):
-            own[live[turn % len(live)]].append(server)
+            own[adopters[turn % len(adopters)]].append(server)
         return own
 
 
@@ -83,6 +95,8 @@ def repeat_update(
     has_died: Callable[[], bool],
     isolate: Callable[[Exception], bool] = lambda error: False,
     what: str = "the weights",
+    *,
+    tries: int = 3,
 ) -> None:
     """Try an update until it succeeds. Raise RuntimeError if it keeps failing and nothing can be taken out.
 
@@ -91,13 +105,14 @@ def repeat_update(
         has_died: Returns whether a death explains the last failure. A restart budget must bound how often one does.
         isolate: Takes out what keeps failing, and returns whether there was anything.
         what: Names the update in messages.
+        tries: The failures without a death after which `isolate` is called.
     """
     error = None
     unexplained = 0
     while (error := send(error is not None)) is not None:
         logger.warning("Sending %s failed: %s", what, first_line(error))
         unexplained += not has_died()
-        if unexplained == _UNEXPLAINED:
+        if unexplained == tries:
             unexplained = 0
             if not isolate(error):
                 raise RuntimeError(f"the servers did not accept {what}: {first_line(error)}") from error
@@ -107,6 +122,10 @@ def _is_the_trainers(error: Exception) -> bool:
     """Return whether a trainer rank has raised an error that is about neither a server nor the connection to one."""
     about_a_server = isinstance(error, EngineLost | ConnectionError | ray.exceptions.RayActorError)
     return rank_of(error) is not None and not about_a_server
+
+
+def _live_numbers(servers: Iterable[RolloutServer]) -> set[int]:
+    return {one.number for one in servers if one.handle is not None}
 
 
 class WeightUpdate:
@@ -133,9 +152,24 @@ class WeightUpdate:
         self._errors: dict[int, Exception] = {}
         #: Each cell's incarnation and servers in its last update, or None if that failed.
         self._connections: dict[int, list[tuple[int, str]] | None] = {}
+        #: The try that is under way, and by server the cell from which it has received the current update.
+        self._sending: Assignment = {}
+        self._updated: dict[int, Cell] = {}
+        #: The version until which each cell sends only if no other can.
+        self._avoided_until: WeakKeyDictionary[Cell, int] = WeakKeyDictionary()
+        #: Whether the current update was repeated because a failure seemed to have passed.
+        self._has_had_grace = False
+        self._has_lost_a_sender = False
         self._was_interrupted = False
+        pool.on_death = self._release_sender
         if sender.can_retry and not args.rollout_external:
             cells.pace.interrupt_update = self._interrupt
+
+    def _release_sender(self, dead: int) -> None:
+        """Interrupt the cell that sends to a dead server. If its node has gone silent, no connection tells the cell."""
+        for cell, own in self._sending.items():
+            if cell.alive and any(one.number == dead and one.handle is not None for one in own):
+                self._interrupt(cell, f"rollout server {dead} is dead")
 
     def _interrupt(self, cell: Cell, why: str) -> None:
         """Make a cell give up its try. The next one stops those of its servers that do not answer."""
@@ -149,15 +183,17 @@ class WeightUpdate:
 
         Raises:
             NoLiveCells: No trainer cell is left.
-            NoLiveEngines: No server is left.
-            RuntimeError: The update keeps failing although nothing dies.
+            NoLiveEngines: No server is left, or none can be updated any more.
+            RuntimeError: No server can be updated, and no earlier update has worked.
         """
         before = self.version
         self.version -= same_weights
         self._done.clear()
+        self._updated.clear()
+        self._has_had_grace = False
         try:
-            try_once = functools.partial(self._try, rollout_id)
-            repeat_update(try_once, self._has_died, self._isolate, f"weight version {self.version + 1}")
+            try_once, what = functools.partial(self._try, rollout_id), f"weight version {self.version + 1}"
+            repeat_update(try_once, self._has_died, self._isolate, what, tries=_UNEXPLAINED)
         except BaseException:
             self.version = before
             raise
@@ -181,7 +217,8 @@ class WeightUpdate:
 
     def _send_to(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
         """Try once, and return the first error. A retry involves only the cells that failed or have other servers."""
-        assigned = self._assign(cells if self._sender.is_independent or self._args.colocate else cells[:1], servers)
+        all_send = self._sender.is_independent or self._args.colocate
+        assigned = self._assign(cells if all_send else self._trusted(cells)[:1], servers)
         changed = self._note_connections({cell: assigned.get(cell, ()) for cell in cells})
         if changed and (error := self._disconnect(changed, [s for cell in changed for s in assigned.get(cell, ())])):
             self._connections.update(dict.fromkeys(cell.index for cell in changed))
@@ -189,7 +226,7 @@ class WeightUpdate:
         due = {cell: own for cell, own in assigned.items() if cell not in self._done}
         self._errors = failed = self._send(due, reconnect=changed is None or bool(changed))
         self._done.update(cell for cell in due if cell.index not in failed)
-        numbers = {cell: {one.number for one in own} for cell, own in due.items() if cell.index in failed}
+        numbers = {cell: _live_numbers(own) for cell, own in due.items() if cell.index in failed}
         self._failing = {cell: [one for one in servers if one.number in own] for cell, own in numbers.items()}
         if failed:
             return next(iter(failed.values()))
@@ -199,8 +236,18 @@ class WeightUpdate:
         """A dead colocated server keeps its place, because the groups that gather weights for it are fixed."""
         kept = [one for one in servers if one.handle is not None or any(self._is_on(cell, one) for cell in cells)]
         indices = [cell.index for cell in cells]
-        pairs = self._pairing.pairs(indices, [one.gpu_count for one in kept], [one.gpu_offset for one in kept])
+        gpus = [one.gpu_count for one in kept], [one.gpu_offset for one in kept]
+        pairs = self._pairing.pairs(indices, *gpus, adopters=[cell.index for cell in self._trusted(cells)])
         return {cell: [self._seen_from(cell, kept[i]) for i in pairs[cell.index]] for cell in cells}
+
+    def _avoid(self, cells: Iterable[Cell]) -> None:
+        self._avoided_until.update(dict.fromkeys(cells, self.version + _AVOIDED_UPDATES))
+
+    def _trusted(self, cells: Sequence[Cell]) -> Sequence[Cell]:
+        return [cell for cell in cells if not self._is_avoided(cell)] or cells
+
+    def _is_avoided(self, cell: Cell) -> bool:
+        return self.version < self._avoided_until.get(cell, 0)
 
     def _seen_from(self, cell: Cell, server: RolloutServer) -> RolloutServer:
         return replace(server, gpu_offset=self._pairing.offset(cell.index, server.gpu_count, server.gpu_offset))
@@ -228,6 +275,8 @@ class WeightUpdate:
         limit_s = self._args.cross_cell_timeout
         if not self._was_interrupted:  # Otherwise the servers have already waited that long.
             limit_s += LEAVE_BROADCAST_S
+        if self._has_lost_a_sender and not (wants_megatron(self._args) or self._args.rollout_external):
+            limit_s = probe_limit_s(self._args.cross_cell_timeout)  # SGLang never gives up a broadcast.
         ranks = [actor.leave_engines.remote() for cell in cells for actor in cell.actors]
         name = self._sender.group_name
         stages = range(self._args.pipeline_model_parallel_size)
@@ -238,9 +287,19 @@ class WeightUpdate:
 
     def _send(self, assigned: Assignment, reconnect: bool) -> dict[int, Exception]:
         self._was_interrupted = False
-        checksums, failed = self._sender.send(self.version, assigned, reconnect)
+        self._sending = assigned
+        try:
+            checksums, failed = self._sender.send(self.version, assigned, reconnect)
+        finally:
+            self._sending = {}
+        self._has_lost_a_sender = not all(cell.alive for cell in assigned)
         self._connections.update(dict.fromkeys(failed))
         for cell, own in assigned.items():
+            if cell.index in failed:
+                self._updated = {n: sender for n, sender in self._updated.items() if n not in _live_numbers(own)}
+                self._cells.pace.note_failed_update(cell)
+            else:
+                self._updated |= dict.fromkeys(_live_numbers(own), cell)
             self._log(cell.index, own, checksums.get(cell.index), failed.get(cell.index))
         if failed:
             self._sender.check_retry(assigned, next(iter(failed.values())))
@@ -268,43 +327,96 @@ class WeightUpdate:
         return not all(cell.alive for cell in self._senders) or self._pool.await_death()
 
     def _isolate(self, error: Exception) -> bool:
-        """Replace the servers that reject the weights, or else the failing cells. Return whether there were any."""
-        working = [cell for cell in self._senders if cell not in self._failing]
-        suspects = [(cell, one) for cell, own in self._failing.items() for one in own if one.handle is not None]
-        errors = {}
-        for cell, server in suspects:
-            # Cells on one node may fail alike, so the first and the last must both fail before the server is blamed.
-            for sender in dict.fromkeys(working[:1] + working[-1:] or [cell]):
-                failure = self._send_alone(sender, server)
-                if not all(one.alive for one in self._senders) or self._pool.has_lost_a_server():
-                    return True
-                if failure is None:
-                    break
-            if failure is not None:
-                errors[server.number] = failure
-        rejections = {number: failure for number, failure in errors.items() if not _is_the_trainers(failure)}
-        if len(errors) == len(self._pool.engines()) or (errors and not rejections and not working):
-            if self._cells.version:  # Updates have worked before, so they may do so again with new processes.
-                what = "no server accepts" if rejections else "the trainer cannot send"
-                raise NoLiveEngines(f"{what} the weights any more ({first_line(error)})") from error
-            return False
+        """Leave out one party of each failure, and return whether the next try may then succeed.
+
+        A cell is killed only for an error of its own. Otherwise the servers without the weights are stopped, and other cells
+        send from then on. Where a cell has several servers, each first gets a try alone, so that one does not cost the rest.
+        """
+        has_worked = self._a_server_is_updated()
+        trusted = self._trusted(self._senders)
+        working = [cell for cell in trusted if cell not in self._failing]
+        avoided = [cell for cell in self._senders if cell not in trusted and cell not in self._failing]
+        faulty = [cell for cell in self._failing if _is_the_trainers(self._errors[cell.index])]
+        lacking: dict[int, Exception] = {}
+        for cell, own in self._failing.items():
+            is_local = all(self._is_on(cell, one) for one in own)
+            # Cells on one node may fail alike, so two must fail before a server is blamed.
+            senders = [*working[-1:], *working[:1]] or [cell, *avoided[-1:]]
+            if has_worked and len(own) == 1 and not is_local:
+                lacking[own[0].number] = self._errors[cell.index]
+            elif refusals := self._try_alone(senders, own):
+                lacking |= refusals
+                continue
+            elif is_local and working and cell not in faulty:
+                faulty.append(cell)  # No network lies between them, and another cell has updated its servers.
+            self._avoid([cell])
+        if self._has_lost_a_party():
+            return True
+        if not self._a_server_is_updated() or len(faulty) == len(self._senders):
+            return self._give_up(error)
+        for cell in faulty:
+            detail = f"sending weights: {first_line(self._errors[cell.index])}"
+            self._cells.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, detail, diagnose(self._errors[cell.index])))
+        rejections = {number: failure for number, failure in lacking.items() if not _is_the_trainers(failure)}
         for number, failure in rejections.items():
             self._pool.drop(number, failure)
-        for cell in self._failing if working and not rejections else ():
-            own = self._errors[cell.index]
-            self._cells.mark_dead(
-                cell, DeathCause(DeathKind.EXCEPTION, f"sending weights: {first_line(own)}", diagnose(own))
-            )
-        return bool(rejections or (self._failing and working))
+        return bool(faulty or rejections) or self._regroup(error)
 
-    def _send_alone(self, sender: Cell, server: RolloutServer) -> Exception | None:
-        """Send the weights to one server, and return the error. The next try connects everything anew."""
-        servers = self._pool.engines()
+    def _regroup(self, error: Exception) -> bool:
+        """Each server works alone. Let the cells that have worked send, or else stop those that fail only in a group."""
+        proven = set(self._updated.values())
+        if not all(map(self._is_avoided, proven)):
+            self._avoid(cell for cell in self._senders if cell not in proven)
+            return True
+        if groups := {cell: own for cell, own in self._failing.items() if len(own) > 1}:
+            for cell, own in groups.items():
+                self._drop_first_misfit(cell, sorted(own, key=lambda one: one.has_failed), error)
+            return True
+        may_have_passed, self._has_had_grace = not self._has_had_grace, True
+        return may_have_passed or self._give_up(error)
+
+    def _drop_first_misfit(self, cell: Cell, group: Sequence[RolloutServer], error: Exception) -> None:
+        """Search by halves for the first server with which an update of those before it fails."""
+
+        def fails(last: int) -> bool:
+            return self._has_lost_a_party() or self._send_only(cell, group[: last + 1]) is not None
+
+        misfit = bisect_left(range(len(group) - 1), True, key=fails)
+        if not self._has_lost_a_party():
+            self._pool.drop(group[misfit].number, error)
+
+    def _give_up(self, error: Exception) -> bool:
+        """Raise NoLiveEngines if updates have worked before, as they may again with new processes. Else return False."""
+        if self._cells.version:
+            what = "the trainer cannot send" if _is_the_trainers(error) else "no server accepts"
+            raise NoLiveEngines(f"{what} the weights any more ({first_line(error)})") from error
+        return False
+
+    def _a_server_is_updated(self) -> bool:
+        return not _live_numbers(self._pool.engines()).isdisjoint(self._updated)
+
+    def _has_lost_a_party(self) -> bool:
+        return not all(cell.alive for cell in self._senders) or self._pool.has_lost_a_server()
+
+    def _try_alone(self, senders: Sequence[Cell], servers: Sequence[RolloutServer]) -> dict[int, Exception]:
+        """Send to one server at a time, and return the errors of those that no sender updates. A death ends this."""
+        refusals = {}
+        for server in servers:
+            for sender in dict.fromkeys(senders):
+                if self._has_lost_a_party() or (failure := self._send_only(sender, [server])) is None:
+                    break
+            else:
+                refusals[server.number] = failure
+        return refusals
+
+    def _send_only(self, sender: Cell, receivers: Sequence[RolloutServer]) -> Exception | None:
+        """Send the weights to these servers, and return the error. The next try connects everything anew."""
+        servers, numbers = self._pool.engines(), _live_numbers(receivers)
         self._done.clear()
         self._connections = dict.fromkeys(self._connections)
         if error := self._disconnect(self._cells.live, servers):
             return error
-        chosen = [one for one in servers if one.number == server.number or self._is_on(sender, one)]
+        chosen = [one for one in servers if one.number in numbers or self._is_on(sender, one)]
         if self._sender.is_independent:
-            chosen = [one if one.number == server.number else replace(one, handle=None) for one in chosen]
+            chosen = [one if one.number in numbers else replace(one, handle=None) for one in chosen]
         return self._send(self._assign([sender], chosen), reconnect=True).get(sender.index)

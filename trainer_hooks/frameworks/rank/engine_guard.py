@@ -6,6 +6,7 @@ Here that rank records the error, stops sending and completes the update with it
 
 from __future__ import annotations
 
+import threading
 import time
 from argparse import Namespace
 from collections.abc import Sequence
@@ -209,10 +210,17 @@ class EngineGuard:
     def broadcast(self, original: Original, *args: object, **kwargs: object) -> Any:
         """Stop the broadcasts when an engine has died."""
         if self.error is None:
+            # An engine that is cut off closes no connection.
+            late = TimeoutError(f"the engines did not take a broadcast within {self._timeout_s:g} s")
+            timer = threading.Timer(self._timeout_s, self.fail, [late])
+            timer.daemon = True
+            timer.start()
             try:
                 return original(*args, **kwargs)
             except RuntimeError as error:
                 self.fail(error)
+            finally:
+                timer.cancel()
         return []
 
     def _repack_all(self, original: Original, *, rollout_engines: Sequence[ActorHandle], **kwargs: object) -> None:

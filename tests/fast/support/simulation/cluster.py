@@ -10,6 +10,14 @@ from ray.exceptions import ActorDiedError, ActorUnavailableError, GetTimeoutErro
 from simulation import kernel
 from simulation.kernel import Future, Process
 
+#: The faults in which two nodes cannot reach each other, while both reach all others.
+CUTS = "cells_cut", "server_cut"
+
+
+def are_cut(nodes):
+    """Return whether two of these nodes cannot reach each other."""
+    return any(node.has(*CUTS) and not node.cut_from.isdisjoint(nodes) for node in nodes)
+
 
 class Node:
     def __init__(self, number, gpus):
@@ -24,6 +32,7 @@ class Node:
         self.faulty = {}
         #: Until when each fault of the whole node lasts, by kind.
         self.faults = {}
+        self.cut_from = set()
         #: The processes that have not exited, by pid.
         self.workers = {}
         self._repaired_gpus = set()
@@ -34,6 +43,7 @@ class Node:
         self._repaired_faults.update(self.faults)
         self.faulty.clear()
         self.faults.clear()
+        self.cut_from.clear()
 
     def was_faulty(self, gpu):
         return gpu in self.faulty or gpu in self._repaired_gpus

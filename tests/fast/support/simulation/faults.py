@@ -3,6 +3,7 @@
 from ray.exceptions import OutOfMemoryError
 
 from simulation import causes, kernel
+from simulation.cluster import CUTS
 from simulation.plan import LASTING
 
 
@@ -13,6 +14,8 @@ def inject(world, fault):
         world.kill_driver()
     elif fault.kind in causes.INJECT:
         causes.INJECT[fault.kind](world, fault)
+    elif fault.kind in CUTS:
+        _cut_two_nodes(world, fault)
     elif fault.kind in LASTING:
         _break_node(world, fault)
     elif fault.kind in _ON_SERVERS:
@@ -30,6 +33,21 @@ def _victim(world, fault):
 
 def _server(servers, fault):
     return servers.processes[int(fault.target * len(servers.processes))]
+
+
+def _cut_two_nodes(world, fault):
+    """Cut a cell's node from that of a server, or of another cell."""
+    if (state := _victim(world, fault)) is None:
+        return
+    if fault.kind == "server_cut":
+        others = [_server(world.servers, fault).node] if world.servers else []
+    else:
+        others = [other.workers[0].node for other in world.cell_states.values()]
+    own = state.workers[0].node
+    if others := [node for node in others if all(worker.node is not node for worker in state.workers)]:
+        for one, other in (own, others[0]), (others[0], own):
+            one.faults[fault.kind] = kernel.now() + fault.duration_s
+            one.cut_from.add(other)
 
 
 def _break_node(world, fault):
@@ -176,6 +194,10 @@ def _server_stopped(servers, fault):
     _server(servers, fault).freeze()
 
 
+def _server_goes_silent(servers, fault):
+    servers.goes_silent = True
+
+
 def _server_computes_nan(servers, fault):
     if not servers.had_nan:  # A second one could show that the trainer's own weights are broken.
         servers.had_nan = True
@@ -218,6 +240,7 @@ _ON_SERVERS = {
     "all_servers_killed": _all_servers_killed,
     "server_hangs": _server_hangs,
     "server_stopped": _server_stopped,
+    "server_goes_silent": _server_goes_silent,
     "server_computes_nan": _server_computes_nan,
     "server_hangs_in_a_command": _server_hangs_in_a_command,
     "replacement_server_hangs": _replacement_server_hangs,

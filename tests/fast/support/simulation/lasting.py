@@ -24,9 +24,10 @@ def _fault(kind, target=0.99, delay_s=0.0, duration_s=math.inf):
     return Fault(kind, "train", 3, delay_s, duration_s, target)
 
 
-def _plan(*faults, colocate=False, cells=2, spares=2):
+def _plan(*faults, colocate=False, cells=2, spares=2, cell_size=2):
     options = _OPTIONS | dict(colocate=colocate, offload_train=colocate, offload_rollout=colocate)
-    sizes = dict(cells=cells, dp=2, cell_size=2, servers=2, servers_copy=True, gpus_per_node=2, spare_nodes=spares)
+    sizes = dict(cells=cells, servers=2, servers_copy=True, spare_nodes=spares)
+    sizes |= dict(dp=cell_size, cell_size=cell_size, gpus_per_node=cell_size)
     times = dict(start_s=60.0, step_s=10.0, save_s=5.0, generate_s=300.0, watched_s=HOURS * 3600.0)
     return Plan(**sizes, **times, rollouts=1, steps=1, samples_per_step=8, options=options, faults=faults)
 
@@ -47,6 +48,11 @@ CASES = {
     "connections-reset": _plan(_fault("connections_reset", delay_s=2.0, duration_s=0.0)),
     "server-start-hangs-colocated": _plan(_fault("server_starts_hang"), colocate=True),
     "server-rejects-the-weights": _plan(_fault("server_rejects")),
+    "cell-reaches-no-server": _plan(_fault("server_pushes_fail", 0.0)),
+    "cell-cut-from-a-server": _plan(_fault("server_cut"), cell_size=1),
+    "cell-cut-from-a-server-without-spares": _plan(_fault("server_cut"), cell_size=1, spares=0),
+    "cells-cut": _plan(_fault("cells_cut")),
+    "two-of-4-cells-cut": _plan(_fault("cells_cut", 0.3), cells=4),
 }
 
 

@@ -6,6 +6,7 @@ import random
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 
+from simulation.cluster import CUTS
 from simulation.ranks import INITIAL_WEIGHTS, gradient_of, stepped
 
 #: With these short timeouts, a schedule takes less time, and more of its faults outlast a timeout.
@@ -31,11 +32,15 @@ _MISLEADING = 0.15
 #: The faults that break a GPU for good.
 BROKEN_GPU = "cuda_error", "nan", "ecc_abort"
 #: The faults of a node that last until an operator repairs it.
-LASTING = (
+_OF_ONE_NODE = (
     *("link_stalls", "link_fails", "rendezvous_stalls", "heals_stall", "starts_hang", "starts_fail"),
     *("steps_hang", "steps_crash", "steps_slow", "server_pushes_fail"),
     *("server_starts_hang", "server_starts_fail", "server_rejects", "server_copies_hang"),
 )
+LASTING = *_OF_ONE_NODE, *CUTS
+#: The shares of the schedules in which a server goes silent in a weight update, and in which two nodes are cut for good.
+_SILENT = 0.08
+_CUT = 0.03
 #: Faults that all nodes share for a while, and faults that follow a cell or a server to any node.
 SHARED = "fabric_stalls", "fabric_fails", "storage_down", "storage_hangs"
 FOLLOWING = "cell_crashes", "cell_hangs", "cell_cannot_start", "servers_crash", "nan_in_turn"
@@ -226,7 +231,7 @@ def _draw(seed):
             duration_s = rng.uniform(1, rng.choice((10, 40, 40, 200)))
             faults.append(Fault(kind, phase, occurrence, delay_s, duration_s, rng.random()))
     lasting = Fault(
-        rng.choice([kind for kind in LASTING if servers or "server" not in kind]),
+        rng.choice([kind for kind in _OF_ONE_NODE if servers or "server" not in kind]),
         "train",
         1,
         0.0,
@@ -265,6 +270,11 @@ def _draw(seed):
     if rng.random() < _MISLEADING:
         added = replace(faults[0], kind=rng.choice(MISLEADING), delay_s=rng.uniform(0, 8), target=rng.random())
         plan = replace(plan, faults=(*faults, added))
+    if servers and rng.random() < _SILENT:
+        plan = replace(plan, faults=(*plan.faults, replace(faults[0], kind="server_goes_silent")))
+    if mode >= _OVERLAPPING and rng.random() < _CUT:
+        cut = replace(faults[0], kind=rng.choice(CUTS), duration_s=math.inf, target=rng.random())
+        plan = replace(plan, faults=(*plan.faults, cut))
     return plan
 
 

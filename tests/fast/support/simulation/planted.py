@@ -111,6 +111,12 @@ BUGS = {
         "pass",
         "server_pushes_fail",
     ),
+    "a cell is not told that its server has died": (
+        "frameworks/driver/weight_update.py",
+        "pool.on_death = self._release_sender",
+        "pass",
+        "server_goes_silent",
+    ),
     "GPUs that a cell has left are never used again": (
         "cells/supervision/relocation.py",
         "table.release(old)",

@@ -21,7 +21,7 @@ from trainer_hooks.frameworks.driver.weight_update import Sender
 
 INITIAL_WEIGHTS = 1
 #: The faults of a node that cut it off from the others.
-LINK_FAULTS = "link_stalls", "link_fails", "rendezvous_stalls"
+LINK_FAULTS = "link_stalls", "link_fails", "rendezvous_stalls", *cluster.CUTS
 #: The longest micro-batch, in seconds.
 _MICRO_BATCH_S = 15.0
 _OCCUPIED = "CUDA out of memory. Tried to allocate 290.00 MiB. Process 4711 has 30.00 GiB memory in use."
@@ -95,7 +95,8 @@ class Link:
                 self._aborted = self._number
                 self.check()
             stalls = ("link_stalls", "heals_stall") if is_heal else ("link_stalls",)
-            if any(node.has("rendezvous_stalls", *(stalls if operation else ())) for node in meeting.nodes):
+            is_down = any(node.has("rendezvous_stalls", *(stalls if operation else ())) for node in meeting.nodes)
+            if is_down or cluster.are_cut(meeting.nodes):
                 self._wait(lambda: False, [], timeout_s if is_heal or not operation else self._timeouts.collective_s)
         return meeting.values
 
@@ -411,10 +412,16 @@ class Rank(CellRank):
         for server in servers:
             server.begin_command("update")
         deadline = kernel.now() + 0.8 * self.timeouts.last_cell_s
-        while any(server.hangs for server in servers) and all(server.alive for server in servers):
+        # Every member of a group connects to every other, and a broadcast does not notice that Ray has found one dead.
+        is_cut = cluster.are_cut({self.cell_state.workers[0].node, *(server.node for server in servers)})
+        silent = [server for server in servers if server.is_silent]
+        needless_s = 0.0
+        while silent or ((is_cut or any(one.hangs for one in servers)) and all(one.alive for one in servers)):
             if self._update_is_aborted or kernel.now() > deadline:
                 return False
             kernel.sleep(2.0)
+            needless_s += 2.0 * any(not server.joined for server in silent)
+            self.world.violate_if(needless_s > 10.0, "a cell goes on sending to a server that is known to be dead")
         return True
 
     @ray.method(concurrency_group="health")

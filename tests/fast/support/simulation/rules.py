@@ -1,6 +1,7 @@
 """What must hold in every schedule. The rules judge by what the faults have done, not by what the product concludes."""
 
 from simulation import kernel
+from simulation.cluster import CUTS, are_cut
 from simulation.ranks import LINK_FAULTS
 from trainer_hooks.cells.train_group import NoCellCanGoOn
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
@@ -124,8 +125,8 @@ class Rules:
         has_bad_sample = world.bad_row is not None or world.bad_input is not None
         if has_bad_sample and world.recovery.errors_in_batch[state.index] > 1:
             return not is_last  # A replacement that fails stays out of the batch, even if its share is to blame.
-        if "sending weights" in cause.detail:
-            return not is_last and state.lies_on("server_pushes_fail")
+        if "sending weights" in cause.detail:  # A failure between nodes is not the cell's own.
+            return not is_last and self.plan.options["colocate"] and state.lies_on("server_pushes_fail")
         return "InjectedError" in cause.detail
 
     def _is_cut_off(self, state):
@@ -149,7 +150,8 @@ class Rules:
         is_hindered = is_late or server.node.has("server_starts_fail") or world.storage.until["outage"]
         could_not_start = is_hindered and not server.joined
         senders = [state for state in world.cell_states.values() if state.holds_state]
-        had_no_sender = any(state.lies_on("server_pushes_fail") for state in senders) and world.phase == "update"
+        had_no_sender = any(state.lies_on("server_pushes_fail") for state in senders) and world.supervisor._updating
+        had_no_sender |= server.node.has(*CUTS)
         self._violate_if(
             not (has_fault or could_not_start or had_no_sender), f"the healthy server {server.number} is stopped"
         )
@@ -158,7 +160,9 @@ class Rules:
         world = self.world
         senders = [cell.actors[0].actor.cell_state for cell in world.group.cells.live]
         refuse = not any(server.accepts_weights for server in world.servers.processes)
-        return refuse or all(state.lies_on("server_pushes_fail") for state in senders)
+        nodes = {server.node for server in world.servers.processes if server.joined and server.accepts_weights}
+        cut_off = [state for state in senders if all(are_cut({state.workers[0].node, node}) for node in nodes)]
+        return refuse or all(state.lies_on("server_pushes_fail") or state in cut_off for state in senders)
 
     def check_loss(self, error):
         """Live cells cause a restart only if none can take the step, and lost servers only if none can be replaced."""

@@ -13,6 +13,7 @@ from ray.exceptions import ActorDiedError
 
 from megatron_rollout.serve.args import WATCHDOG_S
 from simulation import kernel
+from simulation.cluster import are_cut
 from simulation.defaults import launcher_defaults
 from simulation.kernel import Future
 from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe
@@ -22,6 +23,8 @@ ROUTER = "router", 1
 TRIES = 60
 #: Seconds that a server's watchdog takes for the stacks and the kill.
 _WATCHDOG_EXIT_S = 1.5
+#: Seconds after which Ray takes a silent node for dead.
+_NOTICE_S = 64.0
 #: Seconds from a server's first non-finite sample until it has tried its fixed prompts and exited.
 _NAN_EXIT_S = 5.0
 #: Seconds for which a server that has lost an update may still get requests.
@@ -44,6 +47,7 @@ class Server:
     Attributes:
         hangs: Whether it answers no call and no request, with its port open.
         is_frozen: Whether it does not even answer a ping, as after SIGSTOP.
+        is_silent: Whether it has died in a weight update without closing a connection.
         computes_nan: Whether it fails every request.
         is_stale: Whether it has lost an update without a word, or has copied from a server that did.
     """
@@ -59,6 +63,7 @@ class Server:
         self.killed = False
         self.hangs = False
         self.is_frozen = False
+        self.is_silent = False
         self.computes_nan = False
         self._exits_for_nan = False
         #: The calls that it will never answer, and the threads of its requests.
@@ -110,6 +115,11 @@ class Server:
             self._servers.hangs_in = ""
             self._servers.on_hang()
             self.hangs = True
+        if step == "update" and self._servers.goes_silent:
+            self._servers.goes_silent = False
+            self.is_silent = True
+            self.freeze()
+            kernel.current.later(self._servers.notice_s, self.exit)
 
     def answer(self, seconds=0.0, work=lambda: None, step=""):
         """Return the future of a call."""
@@ -155,7 +165,7 @@ class Server:
 
     def copy_from(self, source):
         def copy():
-            if not (self.alive and source.alive) or source.hangs:
+            if not (self.alive and source.alive) or source.hangs or are_cut({self.node, source.node}):
                 raise ConnectionError("a server failed in the copy")
             self.version = source.version
             self.weights = source.weights
@@ -241,9 +251,12 @@ class Servers:
         self.processes = [Server(self, number, *place, joined=True) for number, place in enumerate(places)]
         #: The start or the command in which the next server hangs.
         self.hangs_in = ""
+        #: Whether the next server that receives weights goes silent.
+        self.goes_silent = False
         self.had_nan = False
         shortening = launcher_defaults()["cross_cell_timeout"] / plan.args(world.storage).cross_cell_timeout
         self.watchdog_s = WATCHDOG_S / shortening + _WATCHDOG_EXIT_S
+        self.notice_s = _NOTICE_S / shortening
         self.positions = [(SimpleNamespace(needs_offload=colocate), None)] * plan.servers
         self.worker_types = {}
         self.router = Router()

@@ -1,0 +1,76 @@
+"""Nothing goes on waiting for a peer whose node has gone without a word, and no limit learns from such a wait."""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+from dist_utils import wait_for
+
+from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferTimeout
+from megatron_rollout.driver.routers import StaticRouter
+from megatron_rollout.types import GenerationRequest, SamplingParams
+from trainer_hooks.cells.supervision.cell import Cell, State
+from trainer_hooks.cells.supervision.fleet import RestartPolicy
+from trainer_hooks.cells.supervision.health import CellTimeouts, Phase
+from trainer_hooks.cells.supervision.pace import Pace
+from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
+from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
+
+
+def test_a_receiver_gives_up_when_its_senders_store_is_silent():
+    never = threading.Event()
+    store = SimpleNamespace(num_keys=lambda: never.wait(60))
+    group = CrossWorldGroup(name="test", store=store, timeout_s=60, backend="gloo", silence_s=0.1)
+    with pytest.raises(TransferTimeout, match="its store has not answered for 0.1 s"):
+        group.wait([lambda limit: never.wait(60)])
+    never.set()
+
+
+def test_a_sender_gives_up_a_broadcast_that_nobody_ends():
+    guard, aborted = EngineGuard(None, timeout_s=0.05), threading.Event()
+    guard.abort = aborted.set
+    guard.broadcast(lambda: aborted.wait(60))
+    assert aborted.is_set() and isinstance(guard.error, TimeoutError)
+
+
+@pytest.mark.parametrize(("fails", "limit_s"), [("", 3 * 100 + 120), ("early", 3 * 2 + 120), ("late", 3 * 2 + 120)])
+def test_the_limit_of_an_update_learns_nothing_from_one_that_fails(fails, limit_s):
+    """The driver may hear of the failure before or after the heartbeat that shows the end of the wait."""
+    pace, cell = Pace(CellTimeouts(progress_s=1200.0, progress_margin_s=120.0)), Cell(0, state=State.READY)
+
+    def beat(phase, still_s):
+        cell.heartbeat = SimpleNamespace(pulse=SimpleNamespace(phase=phase, still_s=still_s, has_moved=not still_s))
+        vars(cell.heartbeat).update(round_s=0.5, responsive=True)
+        pace.update([cell])
+
+    for seconds in (2.0, 100.0):
+        beat(Phase.REFIT, 0.0)
+        beat(Phase.REFIT, seconds)
+        for moment in ("early", "late"):
+            if seconds > 2.0 and fails == moment:
+                pace.note_failed_update(cell)
+            beat("", 0.0)
+        pace.end_batch([cell])
+    assert pace._limits[Phase.REFIT].seconds() == limit_s
+
+
+def test_deterministic_requests_do_not_wait_for_a_server_without_a_node():
+    router, has_node = StaticRouter(range(2)), [True, True]
+    dispatcher = SimpleNamespace(cell_died=lambda *_: router.cell_down(0), give_up=router.give_up)
+    cells = {index: SimpleNamespace(actors=[]) for index in range(2)}
+    generation = SimpleNamespace(cells=cells, dispatcher=dispatcher, remove=cells.pop)
+    trainers = SimpleNamespace(hardware=SimpleNamespace(available=has_node.__getitem__), cells=range(2))
+    trainers.mark_dead = lambda *_: None
+    options = dict(restarts=RestartPolicy(), timeouts=CellTimeouts(heartbeat_s=60.0), step=lambda: 0)
+    fleet = RolloutFleet(generation, list, trainers, log=SimpleNamespace(append=lambda *_, **__: None), **options)
+    try:
+        fleet.died(0, "it is silent")
+        wait_for(lambda: 0 not in router.up)
+        router.submit(GenerationRequest("one", (1,), SamplingParams()))
+        fleet.inspect()
+        assert router.take() == []
+        has_node[0] = False
+        fleet.inspect()
+        assert [cell for cell, _ in router.take()] == [1]
+    finally:
+        fleet.close()

@@ -1,0 +1,107 @@
+"""Whom a weight update leaves out if hosts cannot reach each other. Each letter is the host of a cell or a server."""
+
+import itertools
+from argparse import Namespace
+from unittest.mock import MagicMock
+
+import pytest
+import ray
+
+from trainer_hooks.cells.supervision.cell import Cell, State
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.driver.weight_update import Pairing, Sender, WeightUpdate
+from trainer_hooks.frameworks.rank.engine_guard import EngineLost
+from trainer_hooks.frameworks.servers.control import RolloutServer
+
+
+class Hosts(Sender):
+    """Every member of a broadcast must reach every other. A server that is dropped stays away until `restart`."""
+
+    group_name = "test"
+
+    def __init__(self, cells, servers, cuts, is_independent=True):
+        self.is_independent = is_independent
+        self.cell_hosts, self.server_hosts, self.cuts = cells, servers, cuts.split()
+        self.handles = [MagicMock() for _ in servers]
+        self.failed_tries = 0
+        self.dropped = []
+        self.cells = MagicMock(version=1, live=[Cell(index, state=State.READY) for index in range(len(cells))])
+        self.pool = MagicMock(engines=self.engines, drop=self.drop)
+        for name in ("call", "command", "await_death", "has_lost_a_server"):
+            getattr(self.pool, name).return_value = None
+        args = Namespace(colocate=False, rollout_external=False, cross_cell_timeout=120, check_weights=False)
+        args.pipeline_model_parallel_size = 1
+        run = MagicMock(**{"history.version": 1})
+        self.update = WeightUpdate(args, run, self.cells, self.pool, Pairing(1, False), self)
+
+    def engines(self):
+        return [RolloutServer(n, handle, 1, n, has_failed=n in self.dropped) for n, handle in enumerate(self.handles)]
+
+    def drop(self, number, error):
+        self.handles[number] = None
+        self.dropped.append(number)
+
+    def restart(self):
+        self.handles = [handle or MagicMock() for handle in self.handles]
+        self.failed_tries = 0
+
+    def send(self, version, assigned, reconnect):
+        failed = {}
+        for cell, own in assigned.items():
+            hosts = {self.cell_hosts[cell.index], *(self.server_hosts[one.number] for one in own if one.handle)}
+            if any(hosts.issuperset(cut) for cut in self.cuts):
+                failed[cell.index] = EngineLost("timed out")
+        self.failed_tries += bool(failed)
+        assert self.failed_tries < 30
+        return {}, failed
+
+
+@pytest.fixture(autouse=True)
+def no_ray(monkeypatch):
+    monkeypatch.setattr(ray, "wait", lambda *_, **__: None)
+
+
+def test_a_server_that_its_cell_cannot_reach_is_dropped_after_two_tries_each_time():
+    hosts = Hosts(cells="AB", servers="BC", cuts="BC")
+    for dropped in ([1], [1, 1]):
+        hosts.update.send(0)
+        assert (hosts.failed_tries, hosts.dropped) == (2, dropped)
+        hosts.restart()
+    hosts.cells.mark_dead.assert_not_called()
+
+
+@pytest.mark.parametrize(("servers", "dropped"), [("CD", [0]), ("CDCDCD", [])])
+def test_a_cell_that_reaches_no_server_stops_sending(servers, dropped):
+    hosts = Hosts(cells="AB", servers=servers, cuts="AC AD")
+    hosts.update.send(0)
+    hosts.restart()
+    hosts.update.send(1)
+    assert (hosts.failed_tries, hosts.dropped) == (0, dropped)
+    hosts.cells.mark_dead.assert_not_called()
+
+
+@pytest.mark.parametrize("is_independent", [True, False], ids=["slime", "miles"])
+@pytest.mark.parametrize("cells", ["A", "AB", "AAB"])
+def test_any_single_cut_costs_no_cell_and_at_most_one_server(cells, is_independent):
+    for cut in map("".join, itertools.combinations("ABCDEF", 2)):
+        hosts = Hosts(cells, "CDEF", cut, is_independent)
+        hosts.update.send(0)
+        assert len(hosts.dropped) <= 1 and hosts.failed_tries <= 6, cut
+        hosts.cells.mark_dead.assert_not_called()
+
+
+def test_the_run_restarts_if_no_live_server_can_be_updated():
+    hosts = Hosts(cells="AB", servers="CD", cuts="AC BC")
+    hosts.drop(1, None)
+    with pytest.raises(NoLiveEngines, match="no server accepts the weights"):
+        hosts.update.send(0)
+
+
+def test_only_the_cell_that_sends_to_a_dead_server_is_interrupted():
+    hosts = Hosts(cells="AB", servers="CD", cuts="")
+    for cell in hosts.cells.live:
+        cell.actors = [MagicMock()]
+    hosts.send = lambda *_: hosts.pool.on_death(1) or ({}, {})
+    hosts.update.send(0)
+    hosts.pool.on_death(0)
+    assert [cell.actors[0].abort_update.remote.call_count for cell in hosts.cells.live] == [0, 1]
