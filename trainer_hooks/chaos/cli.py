@@ -2,6 +2,7 @@
 
 By default, this runs at most 40 trials that cover all pairs of injection point, fault type, cell, cell count and
 policy. With --host slime, it also runs the cluster failures, or with --random draws layouts and pairs of faults.
+With --network, the run is on hosts with their own addresses, which go silent or are cut from each other.
 
 A trial passes if its faults were detected, its steps were committed, the audit is clean, and the result matches a
 fault-free baseline: bitwise weights with the policy `wait`, the first gradient within 1e-5 with `continue`, and
@@ -27,8 +28,17 @@ from rich.table import Table
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.cluster import ClusterChaos, cluster_sessions, cluster_trials
+from trainer_hooks.chaos.network import (
+    LAST_ROLLOUT,
+    NetworkTrial,
+    network_session,
+    network_sessions,
+    network_trials,
+    stack_of,
+)
 from trainer_hooks.chaos.random_trials import RandomChaos, forking, random_trials
 from trainer_hooks.chaos.slime import SERVER_TRIALS, Slime, SlimeChaos, framework_trials
+from trainer_hooks.chaos.testbed.hosts import NoTestNetwork, check_machine
 from trainer_hooks.chaos.trials import (
     Chaos,
     SessionFailed,
@@ -142,7 +152,8 @@ def chosen(options: argparse.Namespace) -> list[Trial]:
     quick, everything = quick_trials(), all_trials()
     if options.host:
         quick, everything = framework_trials(quick, policy="continue"), [*framework_trials(everything), *SERVER_TRIALS]
-    cluster = cluster_trials() if options.host else []
+    cluster = cluster_trials(lost_nodes=bool(options.only)) if options.host else []
+    network = network_trials(in_slime=bool(options.host))
     if count is not None:
         if not options.host or count < 1:
             raise SystemExit(f"error: --random {count} needs --host slime and at least one trial")
@@ -151,8 +162,10 @@ def chosen(options: argparse.Namespace) -> list[Trial]:
         if not cluster:
             raise SystemExit("error: --cluster needs --host slime")
         trials = cluster
+    elif getattr(options, "network", False):
+        trials = network
     elif options.only:
-        trials = [t for t in dict.fromkeys(everything + quick + cluster) if t.name in options.only]
+        trials = [t for t in dict.fromkeys(everything + quick + cluster + network) if t.name in options.only]
         if missing := sorted(set(options.only) - {t.name for t in trials}):
             raise SystemExit(f"error: no trial is named {', '.join(missing)}")
     elif options.quick:
@@ -168,7 +181,7 @@ def chosen(options: argparse.Namespace) -> list[Trial]:
 
 def show(verdicts: Sequence[Verdict], seed: int, console: Console) -> None:
     """Print the results of the trials."""
-    table = Table("trial", "held", "noticed after", "why not", title=f"chaos, seed {seed}")
+    table = Table("trial", "held", "seconds", "why not", title=f"chaos, seed {seed}")
     for v in verdicts:
         noticed = f"{v.seconds:.2f} s" if v.seconds is not None else "–"
         table.add_row(v.trial.name, "yes" if v.held else "NO", noticed, v.why)
@@ -196,6 +209,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--quick", action="store_true", help="Run eight trials on two cells")
     which.add_argument("--cluster", action="store_true", help="Run only the cluster failures (needs --host slime)")
+    which.add_argument("--network", action="store_true", help="Run only the network failures (needs root and nftables)")
     which.add_argument("--full", action="store_true", help="Run every trial")
     which.add_argument("--soak", type=int, metavar="ROLLOUTS", help="Kill cells repeatedly during one long run")
     which.add_argument(
@@ -219,6 +233,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.list:
         print("\n".join(t.name for t in trials))
         return 0
+    if network_sessions(trials):
+        try:
+            check_machine()
+        except NoTestNetwork as error:
+            raise SystemExit(f"error: {error}") from None
     verdicts: list[Verdict] = []
     began = time.monotonic()
     output: Any = nullcontext(options.keep) if options.keep else tempfile.TemporaryDirectory(prefix="chaos-")
@@ -228,6 +247,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         slime = Slime.find(options.host_root, options.host_python) if options.host else None
         chaos: BuiltIn | SlimeChaos = BuiltIn(*runs) if slime is None else ClusterChaos(slime, *runs)
         groups = sessions(trial for trial in trials if trial.breaks) + cluster_sessions(trials)
+        if on_hosts := network_sessions(trials):
+            groups += on_hosts
+            chaos.longest = LAST_ROLLOUT
+            forked = stack.enter_context(stack_of(chaos))
         if slime is not None and options.random and trials:
             chaos = RandomChaos(stack.enter_context(forking(slime)), *runs)
             groups = [(trial.setup, [trial]) for trial in trials]
@@ -239,7 +262,10 @@ def main(argv: Sequence[str] | None = None) -> int:
                 break
             print(group[0].name if options.random else f"{setup}: {len(group)} trials", flush=True)
             started = time.monotonic()
-            found = chaos.session(setup, group)
+            if isinstance(group[0], NetworkTrial):
+                found = network_session(chaos, forked, group, Path(tempfile.mkdtemp(prefix="hosts-", dir=runs[0])))
+            else:
+                found = chaos.session(setup, group)
             verdicts += found
             if options.resume:
                 with open(options.resume, "a") as file:

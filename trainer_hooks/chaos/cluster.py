@@ -1,4 +1,4 @@
-"""Chaos trials of whole-cluster failures in slime: slow and lost nodes, hangs, and the loss of all cells or the driver."""
+"""Chaos trials of whole-cluster failures in slime: slow nodes, hangs, and the loss of all cells or the driver."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ _RUNS = (
 )
 #: The scenarios that continue from another one.
 _FOLLOWS = {"node-joins": "node-lost", "restart-grows": "restart-shrinks"}
+#: `network.py` has these on hosts with their own addresses. On loopback, they run only if they are named.
+_ON_HOSTS = {*_FOLLOWS, *_FOLLOWS.values()}
 #: After these scenarios, the run also trains the rollout that they have interrupted.
 _INTERRUPT = {*_RUNS[2], *_RUNS[3], "restart-shrinks", "manager-stopped"}
 _ROLLOUTS = {name: rollouts for run in _RUNS for name, rollouts in run.items()}
@@ -39,11 +41,10 @@ class ClusterTrial(Trial):
         return f"{self.scenario}/{self.setup.kind}"
 
 
-def cluster_trials() -> list[Trial]:
-    """Return every scenario, with colocated engines and with engines on separate GPUs."""
-    return [
-        ClusterTrial(Setup(2, "continue", kind), (), name) for kind in ("colocated", "separate") for name in _ROLLOUTS
-    ]
+def cluster_trials(*, lost_nodes: bool = True) -> list[Trial]:
+    """Return the scenarios, with colocated engines and with engines on separate GPUs."""
+    names = [name for name in _ROLLOUTS if lost_nodes or name not in _ON_HOSTS]
+    return [ClusterTrial(Setup(2, "continue", kind), (), name) for kind in ("colocated", "separate") for name in names]
 
 
 def cluster_sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:

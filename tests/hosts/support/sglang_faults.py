@@ -12,6 +12,8 @@ from pathlib import Path
 
 import wrapt
 
+from megatron_rollout import fault_injection
+
 VARIABLE = "SGLANG_FAULTS"
 #: The processes of a server, in the order of their starts. The first is the parent of the others.
 PARTS = ("http", "scheduler", "detokenizer")
@@ -45,8 +47,10 @@ def _take_a_fault(moment, version):
 def obey_the_plan(module):
     def failing_at(moment):
         def call(original, manager, given, named):
-            if VARIABLE in os.environ and not str(given[0].rid).startswith("HEALTH_CHECK"):
-                _take_a_fault(moment, manager.server_args.weight_version)
+            if not str(given[0].rid).startswith("HEALTH_CHECK"):
+                fault_injection.fault_point({"generate": "generate", "update": "refit"}[moment])  # As in our servers.
+                if VARIABLE in os.environ:
+                    _take_a_fault(moment, manager.server_args.weight_version)
             return original(*given, **named)
 
         return call

@@ -27,7 +27,7 @@ def variables():
     unused = {path.stem for path in models.iterdir()} - {"llama", "qwen2", "qwen3"}
     return {
         "SGLANG_USE_CPU_ENGINE": "1",
-        "SGLANG_HOST_IP": "127.0.0.1",
+        "SGLANG_HOST_IP": os.environ.get("TESTBED_HOST", "127.0.0.1"),
         "SGLANG_DISABLED_MODEL_ARCHS": ",".join(sorted(unused)),
         "TORCHDYNAMO_DISABLE": "1",
     }

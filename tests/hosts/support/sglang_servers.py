@@ -21,6 +21,8 @@ START_S = 300.0
 _FLAGS = """--device cpu --attention-backend torch_native --disable-overlap-schedule --dtype float32
     --max-total-tokens 4096 --mem-fraction-static 0.5 --sleep-on-idle"""
 OPTIONS = _FLAGS.replace("--", "--sglang-").split()
+#: What its fork server imports.
+MODULES = ["sglang.srt.entrypoints.http_server", "sglang.srt.managers.tp_worker", "sglang.srt.models.registry"]
 #: SGLang 0.5.15.post1 rejects the kernel's higher ports.
 _PORTS = itertools.count(20000 + os.getpid() % 100 * 100)
 _AT_EXIT = contextlib.ExitStack()
@@ -30,9 +32,8 @@ atexit.register(_AT_EXIT.close)
 @functools.cache
 def forks() -> ForkServers:
     """Return the fork server with SGLang's modules, which starts on first use."""
-    modules = ["sglang.srt.entrypoints.http_server", "sglang.srt.managers.tp_worker", "sglang.srt.models.registry"]
     variables = sglang_on_cpu.variables() | {"TESTBED_GC_THRESHOLD": "100000"}
-    return _AT_EXIT.enter_context(fork_servers({sys.executable: modules}, variables))
+    return _AT_EXIT.enter_context(fork_servers({sys.executable: MODULES}, variables))
 
 
 def job_variables() -> dict[str, str]:

@@ -37,6 +37,8 @@ DIFFERENCES = (
     Difference("--restart-gpu-wait", ("testbed/scenarios.py",), "The lost node is known not to come back."),
     Difference("--on-cell-failure", ("trials.py",), "The trials cover both policies."),
     Difference("--max-cell-restarts", ("slime.py", *_BUILT_IN), "Soak tests kill one cell over five times."),
-    Difference("--use-fault-tolerance", _BUILT_IN, "Without it, the built-in trainer replaces nothing."),
+    Difference(
+        "--use-fault-tolerance", ("network.py", *_BUILT_IN), "Without it, the built-in trainer replaces nothing."
+    ),
     Difference("--heartbeat-misses", _BUILT_IN, "The built-in trainer's trials stop many cells in a row."),
 )

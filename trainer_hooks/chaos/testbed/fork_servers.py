@@ -49,9 +49,9 @@ def fork_servers(
     # The path must be short, because it holds Unix sockets.
     with tempfile.TemporaryDirectory(prefix="forks", dir="/tmp") as directory, contextlib.ExitStack() as stack:
         log = stack.enter_context(open(Path(directory, "log"), "w+"))
-        environment = {**os.environ, **variables, fork_client.VARIABLE: directory, "RAY_ENABLE_AUTO_CONNECT": "0"}
         # Ray reads these only once. A worker without a job takes that of its first task, and it ends with its proxy.
-        environment |= {"RAY_JOB_ID": "ffffffff", "RAY_RAYLET_PID": str(os.getpid())}
+        environment = {**os.environ, "RAY_JOB_ID": "ffffffff", "RAY_RAYLET_PID": str(os.getpid()), **variables}
+        environment |= {fork_client.VARIABLE: directory, "RAY_ENABLE_AUTO_CONNECT": "0"}
         servers = []
         for python, modules in imports.items():
             server = subprocess.Popen(

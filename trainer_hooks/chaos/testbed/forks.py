@@ -18,6 +18,7 @@ import os
 import runpy
 import signal
 import socket
+import struct
 import sys
 import threading
 import zlib
@@ -103,7 +104,8 @@ def _serve(modules: list[str]) -> _Request:
 def _fork_for(link: socket.socket) -> _Request:
     """Fork once more. This process stays as the parent, under the name of the proxy's, which cells check."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    os.setpgid(0, 0)
+    if not _move_to_host_of(link):
+        os.setpgid(0, 0)
     text, files, _, _ = socket.recv_fds(link, _MOST_BYTES, _MOST_FILES)
     request: _Request = json.loads(text)
     ctypes.CDLL(None).prctl(_PR_SET_NAME, request["parent"].encode())
@@ -117,6 +119,22 @@ def _fork_for(link: socket.socket) -> _Request:
         os.setpgid(0, 0)
     _renumber(files, request["descriptors"])
     return request
+
+
+def _move_to_host_of(link: socket.socket) -> bool:
+    """If the proxy is on a host of `hosts.py`, go on in a new session there. Return whether it is."""
+    proxy, _, _ = struct.unpack("3i", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
+    if os.path.samefile(f"/proc/{proxy}/ns/pid", "/proc/self/ns/pid"):
+        return False
+    for kind in ("net", "uts", "ipc", "pid", "mnt"):  # The last one replaces /proc.
+        with open(f"/proc/{proxy}/ns/{kind}") as namespace:
+            os.setns(namespace)
+    if os.fork():  # Only children get the host's process IDs.
+        link.close()
+        os.wait()
+        os._exit(0)
+    os.setsid()
+    return True
 
 
 def _watch(child: int, link: socket.socket) -> NoReturn:

@@ -19,7 +19,9 @@ from typing import Any
 import wrapt
 
 from megatron_rollout.patches import patch, patched
+from megatron_rollout.placement import start_ray
 from trainer_hooks.chaos.testbed import timing  # noqa: F401  The import installs its hooks.
+from trainer_hooks.chaos.testbed.hosts import ADDRESS_VARIABLE
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
 
 _slime = importlib.util.find_spec("slime")
@@ -57,8 +59,16 @@ def stand_in_for_cuda(_: Any) -> None:
 
 @wrapt.when_imported(f"{FRAMEWORK}.utils.misc")
 def stay_on_this_machine(misc: Any) -> None:
-    """Make the framework advertise the loopback address."""
-    _stand_in(misc, "get_current_node_ip", lambda: "127.0.0.1")
+    """Make the framework advertise the loopback address, except on a host that has its own."""
+    if ADDRESS_VARIABLE not in os.environ:
+        _stand_in(misc, "get_current_node_ip", lambda: "127.0.0.1")
+
+
+@wrapt.when_imported("trainer_hooks.frameworks.launcher.launch")
+def _connect_from_this_host(_: Any) -> None:
+    """Connect the launcher to Ray, also after a restart. Ray would look for its address through a public one."""
+    if ADDRESS_VARIABLE in os.environ and sys.orig_argv[1:3] == ["-m", f"trainer_hooks.{FRAMEWORK}"]:
+        start_ray(address=os.environ["RAY_ADDRESS"], _node_ip_address=os.environ[ADDRESS_VARIABLE])
 
 
 @wrapt.when_imported(f"{FRAMEWORK}.utils.arguments")

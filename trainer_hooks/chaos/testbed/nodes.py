@@ -13,9 +13,8 @@ from typing import Any
 import psutil
 from ray.cluster_utils import Cluster
 
-from megatron_rollout.patches import patched
-from megatron_rollout.placement import without_api_server
 from megatron_rollout.ray_utils import process_stat, send_signal
+from trainer_hooks.chaos.testbed.ray_node import add_node
 
 
 class Nodes:
@@ -32,21 +31,9 @@ class Nodes:
         return os.environ | {"RAY_ADDRESS": self.cluster.address, "RAY_ENABLE_AUTO_CONNECT": "1"}
 
     def add(self) -> Any:
-        options = {"include_dashboard": False, "no_monitor": True, "node_ip_address": "127.0.0.1"}
-        on_sigterm = signal.getsignal(signal.SIGTERM)
-        reason = "The chaos testbed starts faster without Ray's dashboard."
-        no_dashboard = patched("ray._private.utils", "get_dashboard_dependency_error", ImportError, reason=reason)
-        with no_dashboard, without_api_server():
-            node = self.cluster.add_node(
-                num_cpus=self._gpus + 5,
-                num_gpus=self._gpus,
-                object_store_memory=100 << 20,
-                temp_dir=self._directory,
-                labels={"testbed-order": str(next(self._order))},
-                **options,
-            )
-        signal.signal(signal.SIGTERM, on_sigterm)  # Ray's handler drains the node for 30 s before anything ends.
-        return node
+        resources = {"num_cpus": self._gpus + 5, "num_gpus": self._gpus}
+        labels = {"testbed-order": str(next(self._order))}
+        return add_node(self.cluster, "127.0.0.1", temp_dir=self._directory, labels=labels, **resources)
 
     def kill(self, node: Any) -> None:
         """Kill a node and every process on it without notice."""

@@ -13,6 +13,11 @@ if "TESTBED_FORKS" in os.environ:
 
     hand_over()
 
+if "TESTBED_HOLDS" in os.environ:
+    from trainer_hooks.chaos.testbed.holds import obey_holds
+
+    obey_holds()
+
 if threshold := os.environ.get("TESTBED_GC_THRESHOLD"):  # Fewer collections shorten the frameworks' imports.
     gc.set_threshold(int(threshold))
 

@@ -1,0 +1,204 @@
+"""Break the network under slime, Miles with the real SGLang, and the built-in trainer, and time each recovery.
+
+    python tests/release/bench_network.py --only 'silent-in-update/*' 'proxy/*'
+
+The runs are on hosts with their own addresses, which need root and nftables. They have the default limits, and mostly wait
+for them, so several go on at once. A trial passes as in `python -m trainer_hooks.chaos --network`. Miles trains on its
+own samples, so its servers' logprobs are compared with the trainer's, and not its weights with a baseline.
+
+Only the trials that pass are added to --output, whose other trials stay. The exit status is 0 if all of this call pass
+and the file's figures are within their bounds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from fnmatch import fnmatch
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+from benchmarks.result_file import commit, machine, update_json
+from trainer_hooks.chaos import network
+from trainer_hooks.chaos.network_faults import Stack, network_run, with_forks
+from trainer_hooks.chaos.slime import Slime, SlimeChaos
+from trainer_hooks.chaos.testbed.hosts import NoTestNetwork, check_machine
+from trainer_hooks.chaos.trials import Chaos, SessionFailed, Trial
+
+BOUNDS = {"silent_host_s": 120.0, "cut_pair_s": 600.0}
+_SUPPORT = network.ROOT / "tests/hosts/support"
+_IN_MILES = "silent-in-generation/miles-sglang/network", "silent-in-update/miles-sglang/network"
+_PROXY = "proxy/colocated/network"
+#: Miles' SGLang cannot begin an update twice, so this run restarts from a checkpoint.
+_RESTARTS = _IN_MILES[1]
+#: A port of the second host on which nothing listens.
+_CLOSED_PORT = "http://10.209.0.2:9"
+_DEADLINE_S = 1200.0
+#: A start takes most of the processor time of a run, so the next one follows after this long.
+_STAGGER_S = 30.0
+
+#: By trial, why it has failed or "", and its seconds.
+type Outcomes = Mapping[str, tuple[str, float | None]]
+#: Takes its output directory.
+type Run = Callable[[Path], Outcomes]
+
+
+def chaos_run(chaos: Chaos, stack: Stack, trials: Sequence[Trial], output: Path) -> Outcomes:
+    return {one.trial.name: (one.why, one.seconds) for one in network.network_session(chaos, stack, trials, output)}
+
+
+def proxy_run(chaos: SlimeChaos, stack: Stack, output: Path) -> Outcomes:
+    """The run must work, or end with a message that names the variable."""
+    program = [*network.slime_program(chaos, network.COLOCATED, output), "--num-rollout", "2"]
+    stack = replace(stack, variables={**stack.variables, "http_proxy": _CLOSED_PORT})
+    try:
+        with network_run(stack, network.COLOCATED, program, output) as run:
+            run.finish()
+    except SessionFailed as error:
+        print(f"{output.name}: {error}", flush=True)
+        return {_PROXY: ("" if "$http_proxy" in str(error) else str(error), None)}
+    return {_PROXY: ("", None)}
+
+
+@contextmanager
+def miles_stack(python: str, root: Path) -> Iterator[tuple[Stack, list[str]]]:
+    """Yield Miles with the stand-ins of `tests/hosts`, and its options for SGLang on a CPU."""
+    paths = os.pathsep.join(map(str, (_SUPPORT, _SUPPORT / "site", network.ROOT / "plugins", network.ROOT)))
+    ask = "import json, sglang_on_cpu as c, sglang_servers as s\n"
+    ask += "print(json.dumps([c.FORKS, c.variables(), s.MODULES, s.OPTIONS]))"
+    answer = subprocess.check_output([python, "-c", ask], env=os.environ | {"PYTHONPATH": paths}, text=True)
+    name, variables, modules, options = json.loads(answer.splitlines()[-1])
+    libraries = ["trainer_hooks.chaos.testbed.job", "ray", "wandb", "megatron.core", "megatron.training"]
+    stack = Stack(python, {"PYTHONPATH": paths}, [network.ROOT, root], restarts_in_update=True)
+    with (
+        with_forks(stack, {python: modules}, variables, name) as stack,
+        with_forks(stack, {python: [*libraries, "sglang.srt.layers.quantization.fp8_utils"]}) as stack,
+    ):
+        yield stack, options
+
+
+def miles_run(python: str, root: Path, names: Sequence[str], output: Path) -> Outcomes:
+    import torch
+
+    seconds: dict[str, float | None] = {name.partition("/")[0]: None for name in names}
+    program = ["framework", str(output / "job"), str(root / "train.py"), "sglang"]
+    program += [*network.framework_options(network.MIXED, output), "--micro-batch-size", "4"]
+    program += ["--save-debug-train-data", str(output / "trained/{rollout_id}.pt")]
+    problem = ""
+    try:
+        with miles_stack(python, root) as (stack, options):
+            network.run_scenarios(stack, network.MIXED, [*program, *options], output, seconds)
+    except SessionFailed as error:
+        problem = str(error)
+    for path in () if problem else (output / "trained").iterdir():
+        data = torch.load(path, weights_only=False)["rollout_data"]
+        if (gap := (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().max()) > 1e-5:
+            problem = f"in {path.name}, a server's logprob differs from the trainer's by {gap:.1e}"
+    return {name: (problem, seconds[name.partition("/")[0]]) for name in names}
+
+
+def planned(options: argparse.Namespace, directory: Path, held: ExitStack) -> list[Callable[[], Run]]:
+    """Return the requested runs in the order of --only. Calling one starts what it shares with others."""
+
+    def is_wanted(name: str) -> bool:
+        return any(fnmatch(name, pattern) for pattern in options.only)
+
+    @cache
+    def prepared(in_slime: bool) -> tuple[Any, Stack]:
+        chaos = Chaos(directory, 1, [], _DEADLINE_S)
+        if in_slime:
+            slime = Slime.find(options.host_root, options.host_python)
+            chaos = SlimeChaos(slime, directory, 1, [], _DEADLINE_S, longest=network.LAST_ROLLOUT)
+            chaos.baseline()
+        return chaos, held.enter_context(network.stack_of(chaos))
+
+    def prepare(in_slime: bool, work: Callable[..., Outcomes], *more: Any) -> Run:
+        return partial(work, *prepared(in_slime), *more)
+
+    runs: dict[str, Callable[[], Run]] = {_PROXY: partial(prepare, True, proxy_run)} if is_wanted(_PROXY) else {}
+    if names := list(filter(is_wanted, _IN_MILES)):
+        if not (options.miles_root and options.miles_python):
+            raise SystemExit("error: the trials of Miles need --miles-root and --miles-python")
+        python, root = os.path.abspath(options.miles_python), Path(options.miles_root).resolve()
+        runs[names[0]] = lambda: partial(miles_run, python, root, names)
+    for in_slime in (True, False):
+        wanted = [trial for trial in network.network_trials(in_slime) if is_wanted(trial.name)]
+        for _, trials in network.network_sessions(wanted):
+            runs[trials[0].name] = partial(prepare, in_slime, chaos_run, trials)
+    if not runs:
+        raise SystemExit(f"error: no trial is named {' or '.join(options.only)}")
+    return [runs[name] for name in dict.fromkeys(name for one in options.only for name in runs if fnmatch(name, one))]
+
+
+def figures(trials: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the worst cases. A run that restarts from a checkpoint has its own."""
+    seconds = {name: trial["seconds"] for name, trial in trials.items()}
+    found = {
+        "silent_host_s": [s for name, s in seconds.items() if name.startswith("silent") and name != _RESTARTS],
+        "silent_host_with_restart_s": [s for name, s in seconds.items() if name == _RESTARTS],
+        "cut_pair_s": [s for name, s in seconds.items() if name.startswith("cell")],
+        "deaths_in_a_cut_of_20_s": [0 for name in seconds if name.startswith("short-cut")],  # Otherwise it fails.
+    }
+    return {key: max(values) for key, values in found.items() if values}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", default=["*"], metavar="PATTERN", help="Run the trials with such names")
+    parser.add_argument("--at-once", type=int, default=3, metavar="RUNS")
+    parser.add_argument("--host-root", help="slime's checkout (default: $SLIME_ROOT)")
+    parser.add_argument("--host-python", help="slime's interpreter (default: $SLIME_PYTHON)")
+    parser.add_argument("--miles-root", default=os.environ.get("MILES_ROOT"), help="A checkout of Miles v0.1.0")
+    parser.add_argument("--miles-python", default=os.environ.get("MILES_PYTHON"))
+    parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="Keep the runs' output here")
+    parser.add_argument("--output", type=Path, default=network.ROOT / "benchmarks/results/network-cpu.json")
+    options = parser.parse_args()
+    try:
+        check_machine()
+    except NoTestNetwork as error:
+        raise SystemExit(f"error: {error}") from None
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(1))  # The kernel ends the hosts and the fork servers.
+    failures: list[str] = []
+    writing = threading.Lock()
+
+    def stored() -> dict[str, Any]:
+        return json.loads(options.output.read_text())["trials"] if options.output.exists() else {}
+
+    def run(work: Run, output: Path) -> None:
+        for name, (why, seconds) in work(output).items():
+            print(f"{name}: {f'FAILED, see {output}: {why}' if why else 'passed'}", flush=True)
+            with writing:
+                if why:
+                    failures.append(name)
+                    continue
+                trials = stored() | {name: {"seconds": seconds and round(seconds), "commit": commit()}}
+                update_json(options.output, {"machine": machine(), **figures(trials), "trials": trials})
+
+    with ExitStack() as held:
+        directory = (options.keep or Path(held.enter_context(tempfile.TemporaryDirectory(prefix="network")))).resolve()
+        runs = []
+        with ThreadPoolExecutor(options.at_once) as pool:
+            for number, prepare in enumerate(planned(options, directory, held)):
+                time.sleep(_STAGGER_S if number else 0)
+                runs.append(pool.submit(run, prepare(), directory / f"{time.strftime('%H%M%S')}-{number}"))
+        for one in runs:
+            one.result()
+    failures += [f"{key} is {s:g}" for key, s in figures(stored()).items() if s > BOUNDS.get(key, float("inf"))]
+    print(f"failed: {', '.join(failures)}" if failures else json.dumps(figures(stored())))
+    return int(bool(failures))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,174 @@
+"""Chaos trials on hosts with their own addresses: silent hosts, cuts between two hosts, and restarts on fewer hosts.
+
+`network_faults.py` has the scenarios. A trial's seconds are those until the next rollout begins.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from itertools import takewhile
+from pathlib import Path
+
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.network_faults import Layout, Stack, network_run, rollouts_of, with_forks
+from trainer_hooks.chaos.random_trials import _SERVER_MODULES, _SLIME_MODULES
+from trainer_hooks.chaos.slime import DISTANCE, SlimeChaos, distance, weights
+from trainer_hooks.chaos.trials import Chaos, SessionFailed, Setup, TrainerRun, Trial, Verdict, weights_by_version
+from trainer_hooks.log import Event, read_events
+
+#: The second worker has a cell and a server.
+MIXED = Layout((0, 1, 2, 1))
+APART = Layout((0, 1, 1, 1, 1))
+COLOCATED = Layout((0, 1, 1), colocated=True, options=["--colocate"])
+#: With three of the four cells, the servers would begin in the middle of a host.
+TWO_GPUS = Layout((0, 2, 2, 2, 2), cells=4, servers=4)
+#: By kind of run, the layout and the scenarios of each run.
+_RUNS = {
+    "separate": (
+        (MIXED, ("silent-in-update", "silent-in-generation")),
+        (MIXED, ("silent-in-reduce", "silent-in-heal")),
+        (MIXED, ("short-cut", "silent-in-save")),
+        (MIXED, ("cell-cut-from-server",)),
+        (APART, ("cells-cut",)),
+        (TWO_GPUS, ("restart-shrinks", "restart-grows")),
+    ),
+    "colocated": (
+        (COLOCATED, ("silent-in-generation", "silent-in-update")),
+        (COLOCATED, ("restart-shrinks", "restart-grows")),
+    ),
+    "plain": ((APART, ("silent-in-generation", "silent-in-update", "silent-sender")),),
+}
+#: The last rollout of the longest run.
+LAST_ROLLOUT = rollouts_of(max(len(scenarios) for runs in _RUNS.values() for _, scenarios in runs)) - 1
+#: A small run of the built-in task, whose every step changes the weights.
+_BUILT_IN = """--rollout-backend megatron --num-trainer-cells 2 --num-rollout-cells 2 --rollout-batch-size 8
+    --n-samples-per-prompt 4 --global-batch-size 16 --entropy-coef 0.05 --lr-warmup-iters 0 --warmup-steps 0
+    --lr-decay-style constant --rollout-max-requests 32 --deterministic --check-weights --use-fault-tolerance"""
+ROOT = Path(__file__).parents[2]
+
+
+@dataclass(frozen=True)
+class NetworkTrial(Trial):
+    """A scenario in the run with the number `run` among those of its kind."""
+
+    scenario: str
+    run: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.scenario}/{self.setup.kind}/network"
+
+
+def network_trials(in_slime: bool) -> list[Trial]:
+    """Return the trials of slime, with separate and with colocated servers, or those of the built-in trainer."""
+    return [
+        NetworkTrial(Setup(layout.cells, "continue", kind), (), scenario, number)
+        for kind in (("separate", "colocated") if in_slime else ("plain",))
+        for number, (layout, scenarios) in enumerate(_RUNS[kind])
+        for scenario in scenarios
+    ]
+
+
+def network_sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
+    """Group the network trials among `trials` into runs."""
+    runs: dict[tuple[Setup, int], list[Trial]] = {}
+    for trial in trials:
+        if isinstance(trial, NetworkTrial):
+            runs.setdefault((trial.setup, trial.run), []).append(trial)
+    return [(setup, group) for (setup, _), group in runs.items()]
+
+
+def framework_options(layout: Layout, output: Path) -> list[str]:
+    """Return the options of slime or Miles for a run in this layout that saves after every rollout."""
+    per_node = min(filter(None, layout.ranks))
+    sizes = f"""--num-trainer-cells {layout.cells} --rollout-num-gpus {layout.servers} --num-gpus-per-node {per_node}
+        --actor-num-nodes {layout.cells // per_node} --actor-num-gpus-per-node {per_node} --save-interval 1"""
+    return [*sizes.split(), "--save", str(output / "checkpoints"), *layout.options]
+
+
+def run_scenarios(
+    stack: Stack, layout: Layout, program: Sequence[str], output: Path, seconds: dict[str, float | None]
+) -> list[Event]:
+    """Run the scenarios that are the keys of `seconds`, and set their values. Return the events of the finished run.
+
+    Raises:
+        SessionFailed: A scenario, the end of the run or its audit has failed.
+    """
+    where = "at its start"
+    try:
+        with network_run(stack, layout, [*program, "--num-rollout", str(rollouts_of(len(seconds)))], output) as run:
+            for scenario in seconds:
+                where = f"in {scenario}"
+                seconds[scenario] = run.run(scenario)
+                print(f"{output.name}, {scenario}: the next rollout began after {seconds[scenario]:.0f} s", flush=True)
+            where = "at its end"
+            run.finish()
+    except SessionFailed as error:
+        raise SessionFailed(f"the run failed {where}: {error}") from error
+    events = read_events(output / "events.jsonl")
+    if problems := audit(events).problems:
+        raise SessionFailed(f"audit: {problems[0]} ({len(problems)} in all)")
+    return events
+
+
+def network_session(chaos: Chaos, stack: Stack, trials: Sequence[Trial], output: Path) -> list[Verdict]:
+    """Run and judge the trials of one run, in slime if `chaos` is for it. Raises NoTestNetwork."""
+    ours = [trial for trial in trials if isinstance(trial, NetworkTrial)]
+    layout, scenarios = _RUNS[ours[0].setup.kind][ours[0].run]
+    needed = {trial.scenario for trial in ours}
+    needed |= {"restart-shrinks"} if "restart-grows" in needed else set()
+    seconds: dict[str, float | None] = {scenario: None for scenario in scenarios if scenario in needed}
+    problem = ""
+    try:
+        if isinstance(chaos, SlimeChaos):
+            _in_slime(chaos, stack, layout, seconds, output)
+        else:
+            _in_built_in(chaos, stack, layout, seconds, output)
+    except (SessionFailed, ValueError) as error:
+        problem = str(error)
+    return [Verdict(trial, problem, seconds[trial.scenario]) for trial in ours]
+
+
+def stack_of(chaos: Chaos) -> AbstractContextManager[Stack]:
+    """Return the context with slime and our servers if `chaos` is for slime, and otherwise with the built-in trainer."""
+    if isinstance(chaos, SlimeChaos):
+        slime = chaos.slime
+        stack = Stack(slime.python, {"PYTHONPATH": slime._variables()["PYTHONPATH"]}, [ROOT, slime.root])
+        return with_forks(stack, {slime.python: _SLIME_MODULES, sys.executable: _SERVER_MODULES})
+    paths = Path(__file__).with_name("testbed") / "site", ROOT / "plugins", ROOT
+    stack = Stack(sys.executable, {"PYTHONPATH": os.pathsep.join(map(str, paths))}, [ROOT], has_gpus=False)
+    return with_forks(stack, {sys.executable: [*_SERVER_MODULES, "trainer_hooks.trainer.step.worker", "ray"]})
+
+
+def slime_program(chaos: SlimeChaos, layout: Layout, output: Path) -> list[str]:
+    """Return the arguments of `testbed/on_host.py` for a run of slime with our servers."""
+    output.mkdir(parents=True, exist_ok=True)
+    program = ["framework", str(chaos.directory / "job"), str(chaos.slime.root / "train.py"), "ours"]
+    program += [*framework_options(layout, output), "--save-hf", str(output / "weights-{rollout_id}")]
+    program += [] if layout.colocated else ["--check-weights"]
+    return [*program, "--rollout-python", str(chaos.slime.write_rollout_python(output)), *chaos.extra]
+
+
+def _in_slime(chaos: SlimeChaos, stack: Stack, layout: Layout, seconds: dict[str, float | None], output: Path) -> None:
+    baseline = chaos.baseline()
+    run_scenarios(stack, layout, slime_program(chaos, layout, output), output, seconds)
+    last = f"weights-{rollouts_of(len(seconds)) - 1}"
+    if (gap := distance(weights(output / last), weights(baseline / last))) > DISTANCE:
+        raise SessionFailed(f"a weight differs from the baseline by {gap:.1e}")
+
+
+def _in_built_in(chaos: Chaos, stack: Stack, layout: Layout, seconds: dict[str, float | None], output: Path) -> None:
+    """The weights must have the bits of a fault-free run for as long as no trainer cell has died."""
+    options = [*_BUILT_IN.split(), "--seed", str(chaos.seed), *chaos.extra]
+    events = run_scenarios(stack, layout, ["built-in", *options], output, seconds)
+    found = weights_by_version(takewhile(lambda one: (one.kind, one.get("side")) != ("cell_dead", "trainer"), events))
+    options += ["--num-rollout", str(max(found) - 1)]
+    with TrainerRun(output / "baseline", options, environment=stack.variables) as run:
+        run.finish(chaos.deadline_s)
+    expected = weights_by_version(read_events(output / "baseline/events.jsonl"))
+    if differing := [version for version in found if found[version] != expected[version]]:
+        raise SessionFailed(f"the weights of version {differing[0]} are not those of the baseline")
