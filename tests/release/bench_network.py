@@ -94,7 +94,7 @@ def miles_run(python: str, root: Path, names: Sequence[str], output: Path) -> Ou
 
     seconds: dict[str, float | None] = {name.partition("/")[0]: None for name in names}
     program = ["framework", str(output / "job"), str(root / "train.py"), "sglang"]
-    program += [*network.framework_options(network.MIXED, output), "--micro-batch-size", "4"]
+    program += network.framework_options(network.MIXED, output, always_saves=True)
     program += ["--save-debug-train-data", str(output / "trained/{rollout_id}.pt")]
     problem = ""
     try:

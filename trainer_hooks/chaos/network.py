@@ -82,11 +82,12 @@ def network_sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Tria
     return [(setup, group) for (setup, _), group in runs.items()]
 
 
-def framework_options(layout: Layout, output: Path) -> list[str]:
-    """Return the options of slime or Miles for a run in this layout that saves after every rollout."""
+def framework_options(layout: Layout, output: Path, *, always_saves: bool) -> list[str]:
+    """Return the options of slime or Miles for a run in this layout, which saves after its last rollout or after each."""
     per_node = min(filter(None, layout.ranks))
     sizes = f"""--num-trainer-cells {layout.cells} --rollout-num-gpus {layout.servers} --num-gpus-per-node {per_node}
-        --actor-num-nodes {layout.cells // per_node} --actor-num-gpus-per-node {per_node} --save-interval 1"""
+        --actor-num-nodes {layout.cells // per_node} --actor-num-gpus-per-node {per_node}
+        --micro-batch-size 4 --save-interval {1 if always_saves else 1000}"""
     return [*sizes.split(), "--save", str(output / "checkpoints"), *layout.options]
 
 
@@ -144,18 +145,20 @@ def stack_of(chaos: Chaos) -> AbstractContextManager[Stack]:
     return with_forks(stack, {sys.executable: [*_SERVER_MODULES, "trainer_hooks.trainer.step.worker", "ray"]})
 
 
-def slime_program(chaos: SlimeChaos, layout: Layout, output: Path) -> list[str]:
+def slime_program(chaos: SlimeChaos, layout: Layout, output: Path, *, always_saves: bool = False) -> list[str]:
     """Return the arguments of `testbed/on_host.py` for a run of slime with our servers."""
     output.mkdir(parents=True, exist_ok=True)
     program = ["framework", str(chaos.directory / "job"), str(chaos.slime.root / "train.py"), "ours"]
-    program += [*framework_options(layout, output), "--save-hf", str(output / "weights-{rollout_id}")]
+    program += framework_options(layout, output, always_saves=always_saves)
+    program += ["--save-hf", str(output / "weights-{rollout_id}")]
     program += [] if layout.colocated else ["--check-weights"]
     return [*program, "--rollout-python", str(chaos.slime.write_rollout_python(output)), *chaos.extra]
 
 
 def _in_slime(chaos: SlimeChaos, stack: Stack, layout: Layout, seconds: dict[str, float | None], output: Path) -> None:
     baseline = chaos.baseline()
-    run_scenarios(stack, layout, slime_program(chaos, layout, output), output, seconds)
+    always_saves = not seconds.keys().isdisjoint({"silent-in-save", "restart-shrinks"})
+    run_scenarios(stack, layout, slime_program(chaos, layout, output, always_saves=always_saves), output, seconds)
     last = f"weights-{rollouts_of(len(seconds)) - 1}"
     if (gap := distance(weights(output / last), weights(baseline / last))) > DISTANCE:
         raise SessionFailed(f"a weight differs from the baseline by {gap:.1e}")

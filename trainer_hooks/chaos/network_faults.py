@@ -23,6 +23,7 @@ _RETURN_S = (20.0, 20.0, 40.0, 80.0)
 _SHORT_CUT_S = 20.0
 _WAIT_S = 660.0
 _GONE_S = 60.0
+_RAY_ATTEMPTS = 3
 _VARIABLES = {
     "HF_HUB_OFFLINE": "1",
     "OMP_NUM_THREADS": "1",
@@ -297,7 +298,8 @@ class NetworkRun:
                 self._network.cut(host)
         self._start_ray(hosts)
 
-    def _start_ray(self, hosts: Sequence[Host]) -> None:
+    def _start_ray(self, hosts: Sequence[Host], attempts: int = _RAY_ATTEMPTS) -> None:
+        """Start a node on each host. On a busy machine, a raylet may give up on its agents before it has joined."""
         ready = [self._output / f"{host.name}.ready" for host in hosts]
         nodes = []
         for host, file in zip(hosts, ready, strict=True):
@@ -307,8 +309,15 @@ class NetworkRun:
             # -B keeps it from being forked, which would also change the environment of Ray's own processes.
             command = [self._stack.python, "-B", "-m", ON_HOST, "node", str(cpus), str(gpus), str(file)]
             nodes.append(host.start(command, self._variables, file.with_suffix(".txt")))
-        self._until(lambda: all(map(Path.exists, ready)) or any(node.poll() for node in nodes), f"Ray on {hosts}")
-        self._expect("the hosts on which Ray has not started", [file.stem for file in ready if not file.exists()], [])
+        starts = list(zip(hosts, ready, nodes, strict=True))
+        self._until(lambda: all(file.exists() or node.poll() for _, file, node in starts), f"Ray on {hosts}")
+        if failed := [host for host, file, _ in starts if not file.exists()]:
+            if attempts == 1:
+                raise SessionFailed(f"Ray has not started on {failed}")
+            for host in failed:
+                host.power_off()
+                host.boot()
+            self._start_ray(failed, attempts - 1)
 
     def _restore(self) -> None:
         """Bring back the lost hosts, and train until all cells and servers are in service."""
