@@ -2,8 +2,8 @@
 
     python tests/release/bench_network.py --only 'silent-in-update/*' 'proxy/*'
 
-The runs are on hosts with their own addresses, which need root and nftables. They have the default limits, and mostly wait
-for them, so several go on at once. A trial passes as in `python -m trainer_hooks.chaos --network`. Miles trains on its
+The runs are on hosts with their own addresses, which need root and nftables. They have the default limits, and take
+about six minutes each. A trial passes as in `python -m trainer_hooks.chaos --network`. Miles trains on its
 own samples, so its servers' logprobs are compared with the trainer's, and not its weights with a baseline.
 
 Only the trials that pass are added to --output, whose other trials stay. The exit status is 0 if all of this call pass
@@ -19,10 +19,8 @@ import signal
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from fnmatch import fnmatch
@@ -46,8 +44,6 @@ _RESTARTS = _IN_MILES[1]
 #: A port of the second host on which nothing listens.
 _CLOSED_PORT = "http://10.209.0.2:9"
 _DEADLINE_S = 1200.0
-#: A start takes most of the processor time of a run, so the next one follows after this long.
-_STAGGER_S = 30.0
 
 #: By trial, why it has failed or "", and its seconds.
 type Outcomes = Mapping[str, tuple[str, float | None]]
@@ -109,8 +105,8 @@ def miles_run(python: str, root: Path, names: Sequence[str], output: Path) -> Ou
     return {name: (problem, seconds[name.partition("/")[0]]) for name in names}
 
 
-def planned(options: argparse.Namespace, directory: Path, held: ExitStack) -> list[Callable[[], Run]]:
-    """Return the requested runs in the order of --only. Calling one starts what it shares with others."""
+def planned(options: argparse.Namespace, directory: Path, held: ExitStack) -> list[Run]:
+    """Return the requested runs in the order of --only."""
 
     def is_wanted(name: str) -> bool:
         return any(fnmatch(name, pattern) for pattern in options.only)
@@ -124,19 +120,19 @@ def planned(options: argparse.Namespace, directory: Path, held: ExitStack) -> li
             chaos.baseline()
         return chaos, held.enter_context(network.stack_of(chaos))
 
-    def prepare(in_slime: bool, work: Callable[..., Outcomes], *more: Any) -> Run:
-        return partial(work, *prepared(in_slime), *more)
+    def run_in(in_slime: bool, work: Callable[..., Outcomes], *more: Any) -> Run:
+        return lambda output: work(*prepared(in_slime), *more, output)
 
-    runs: dict[str, Callable[[], Run]] = {_PROXY: partial(prepare, True, proxy_run)} if is_wanted(_PROXY) else {}
+    runs = {_PROXY: run_in(True, proxy_run)} if is_wanted(_PROXY) else {}
     if names := list(filter(is_wanted, _IN_MILES)):
         if not (options.miles_root and options.miles_python):
             raise SystemExit("error: the trials of Miles need --miles-root and --miles-python")
         python, root = os.path.abspath(options.miles_python), Path(options.miles_root).resolve()
-        runs[names[0]] = lambda: partial(miles_run, python, root, names)
+        runs[names[0]] = partial(miles_run, python, root, names)
     for in_slime in (True, False):
         wanted = [trial for trial in network.network_trials(in_slime) if is_wanted(trial.name)]
         for _, trials in network.network_sessions(wanted):
-            runs[trials[0].name] = partial(prepare, in_slime, chaos_run, trials)
+            runs[trials[0].name] = run_in(in_slime, chaos_run, trials)
     if not runs:
         raise SystemExit(f"error: no trial is named {' or '.join(options.only)}")
     return [runs[name] for name in dict.fromkeys(name for one in options.only for name in runs if fnmatch(name, one))]
@@ -157,7 +153,6 @@ def figures(trials: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", default=["*"], metavar="PATTERN", help="Run the trials with such names")
-    parser.add_argument("--at-once", type=int, default=3, metavar="RUNS")
     parser.add_argument("--host-root", help="slime's checkout (default: $SLIME_ROOT)")
     parser.add_argument("--host-python", help="slime's interpreter (default: $SLIME_PYTHON)")
     parser.add_argument("--miles-root", default=os.environ.get("MILES_ROOT"), help="A checkout of Miles v0.1.0")
@@ -169,32 +164,23 @@ def main() -> int:
         check_machine()
     except NoTestNetwork as error:
         raise SystemExit(f"error: {error}") from None
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(1))  # The kernel ends the hosts and the fork servers.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     failures: list[str] = []
-    writing = threading.Lock()
 
     def stored() -> dict[str, Any]:
         return json.loads(options.output.read_text())["trials"] if options.output.exists() else {}
 
-    def run(work: Run, output: Path) -> None:
-        for name, (why, seconds) in work(output).items():
-            print(f"{name}: {f'FAILED, see {output}: {why}' if why else 'passed'}", flush=True)
-            with writing:
+    with ExitStack() as held:
+        directory = (options.keep or Path(held.enter_context(tempfile.TemporaryDirectory(prefix="network")))).resolve()
+        for run in planned(options, directory, held):
+            output = directory / time.strftime("%H%M%S")
+            for name, (why, seconds) in run(output).items():
+                print(f"{name}: {f'FAILED, see {output}: {why}' if why else 'passed'}", flush=True)
                 if why:
                     failures.append(name)
                     continue
                 trials = stored() | {name: {"seconds": seconds and round(seconds), "commit": commit()}}
                 update_json(options.output, {"machine": machine(), **figures(trials), "trials": trials})
-
-    with ExitStack() as held:
-        directory = (options.keep or Path(held.enter_context(tempfile.TemporaryDirectory(prefix="network")))).resolve()
-        runs = []
-        with ThreadPoolExecutor(options.at_once) as pool:
-            for number, prepare in enumerate(planned(options, directory, held)):
-                time.sleep(_STAGGER_S if number else 0)
-                runs.append(pool.submit(run, prepare(), directory / f"{time.strftime('%H%M%S')}-{number}"))
-        for one in runs:
-            one.result()
     failures += [f"{key} is {s:g}" for key, s in figures(stored()).items() if s > BOUNDS.get(key, float("inf"))]
     print(f"failed: {', '.join(failures)}" if failures else json.dumps(figures(stored())))
     return int(bool(failures))
