@@ -19,6 +19,8 @@ from step_runner import ROOT, write_record
 
 VERDICTS = ROOT / "benchmarks/results/gpu-verdicts.json"
 _PASSES = ("passed", "partly skipped")
+#: The manual names this once, above its table.
+_USUAL_DEVICE = "1 x NVIDIA H200"
 COVERS = {
     "sglang-4b": "Qwen3-4B beside SGLang",
     "sglang-4b-agents": "Qwen3-4B beside SGLang, with long prompts and agents",
@@ -51,6 +53,10 @@ COVERS = {
 }
 #: What a verdict means for users, by its step and commit, so that a later verdict replaces it.
 LIMITS = {
+    (
+        "draft-kernels",
+        "388a4280",
+    ): "The kernels passed. The check missed one of seven planted faults, and is stronger now.",
     ("sglang-4b", "1898d3d8"): "Our server ran without drafts.",
     (
         "mamba-2",
@@ -64,10 +70,6 @@ LIMITS = {
     ): "Logprobs are equal to the bit with servers of one rank. TP 2 timed out, and may hang.",
     ("runs", "0ee96e4"): "Only the check of free memory failed, on a GPU that other processes also used.",
     ("training", "0ee96e4"): "The bfloat16 critic with TP 2 differs from one rank by 1.06e-3, against a limit of 1e-3.",
-    ("prepare", "badfe60a"): (
-        "The kernels of drafts and Gated DeltaNet passed their tests, and our server answered with Qwen3-4B in bfloat16 "
-        "and FP8. This run has no logs."
-    ),
 }
 
 
@@ -94,14 +96,15 @@ def add(summary: Mapping[str, Mapping[str, Any]]) -> None:
 def section() -> Iterator[str]:
     """Yield the lines of the manual's table, and those of the list of what has never run."""
     verdicts = read()
-    yield "\n| What ran | Verdict | Commit | GPUs | Note |\n| --- | --- | --- | --- | --- |"
+    yield "\n| What ran | Verdict | Commit | Note |\n| --- | --- | --- | --- |"
     for name, found in verdicts.items():
         verdict = found["status"].capitalize()
         if found["status"] not in _PASSES:
             verdict = f"**{verdict}**"
         covers = COVERS.get(name) or found.get("covers") or f"The benchmark `{name}`"
         limit = LIMITS.get((name, found["commit"]), "")
-        yield f"| {covers} | {verdict} | `{found['commit']}` | {found['device']} | {limit} |"
+        device = "" if found["device"] == _USUAL_DEVICE else f" on {found['device']}"
+        yield f"| {covers} | {verdict}{device} | `{found['commit']}` | {limit} |"
     if never_run := [step.name for step in STEPS if step.name not in verdicts]:
         yield "\nThese have no verdict:\n"
         yield from (f"- {COVERS[name]}" for name in never_run if name in COVERS)

@@ -185,20 +185,22 @@ def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
 def test_the_manual_shows_failures_commits_and_steps_that_never_ran(tmp_path, monkeypatch):
     monkeypatch.setattr(gpu_verdicts, "VERDICTS", tmp_path / "verdicts.json")
 
-    def ran(status, commit="today", device="1 x H200"):
+    def ran(status, commit="today", device="1 x NVIDIA H200"):
         return dict(status=status, commit=commit, machine={"device": device}, result="/some/path")
 
     gpu_verdicts.add({"engine": ran("failed", "earlier"), "node": ran("failed"), "runs": ran("passed")})
-    gpu_verdicts.add({"node": ran("passed"), "runs": ran("out of time"), "doctor": {"status": "not run"}})
+    gpu_verdicts.add(
+        {"node": ran("passed"), "runs": ran("out of time", device="2 x B200"), "doctor": {"status": "not run"}}
+    )
     gpu_verdicts.add({"engine": ran("passed")})
     with pytest.raises(ValueError, match="ran on CPU"):
         gpu_verdicts.add({"runs": ran("passed", device="CPU, 2 cores")})
     monkeypatch.setattr(gpu_verdicts, "LIMITS", {("engine", "earlier"): "Outdated.", ("runs", "today"): "It hangs."})
     lines, covers = list(gpu_verdicts.section()), gpu_verdicts.COVERS
     assert [line for line in lines if line.startswith("| ")] == [
-        f"| {covers['engine']} | Passed | `today` | 1 x H200 |  |",
-        f"| {covers['node']} | **Passed on retry** | `today` | 1 x H200 |  |",
-        f"| {covers['runs']} | **Out of time** | `today` | 1 x H200 | It hangs. |",
+        f"| {covers['engine']} | Passed | `today` |  |",
+        f"| {covers['node']} | **Passed on retry** | `today` |  |",
+        f"| {covers['runs']} | **Out of time** on 2 x B200 | `today` | It hangs. |",
     ]
     assert f"- {covers['doctor']}" in lines and f"- {covers['node']}" not in lines
     assert "/some/path" not in gpu_verdicts.VERDICTS.read_text()
