@@ -16,6 +16,8 @@ Every schedule then goes on for a calm day, in which the clock skips the time be
 its full size, unless a GPU is broken and has no spare. Training may have ended only for bad samples, with its restarts used
 up, or without a checkpoint. A start, a first weight update or a write that fails may end the run, as it does without cells.
 
+A lost node closes no connection. A server may also go silent in a weight update, and two nodes may be cut from each other.
+
 The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s. Nine
 schedules in ten skip the polls of the servers while all of those are well. A hung copy of a server's weights is given up
 after 100 s.

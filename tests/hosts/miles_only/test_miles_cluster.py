@@ -43,7 +43,7 @@ def test_a_colocated_run_continues_without_a_node_and_takes_a_new_one(tmp_path):
 
 
 @pytest.mark.only("miles", "miles-0.1")
-@pytest.mark.parametrize("scenario", ["manager-killed", "restart-shrinks"])
+@pytest.mark.parametrize("scenario", ["manager-killed", pytest.param("restart-shrinks", marks=pytest.mark.slow)])
 def test_a_restart_keeps_the_dataset_position_and_leaves_no_process(scenario, tmp_path):
     survive(tmp_path, scenario, f"--save {tmp_path}/saved --save-interval 2")
 
