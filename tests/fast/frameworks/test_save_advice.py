@@ -51,7 +51,7 @@ def test_the_advice_comes_once_from_steps_without_their_saves(monkeypatch, caplo
         ({"save_interval": 5, "recovery_save_interval": 3}, ["would pay", "without --recovery-save"], " --save-"),
         ({"custom_megatron_post_save_hook_path": "own.hook"}, [], "--async-save"),
         ({"async_ckpt_use_cpu_shm": False, "offload_train": True}, [], "--async-save"),
-        ({"async_ckpt_use_cpu_shm": True, "offload_train": True}, ["--async-save"], "untested"),
+        ({"async_ckpt_use_cpu_shm": False}, ["--async-save"], "untested"),
         ({"async_save": True}, ["in the background"], "With --async-save"),
         ({"lora_rank": 8}, [], "--async-save"),
         ({"optimizer_cpu_offload": True}, ["with --optimizer-cpu-offload are untested on a GPU"], "background"),

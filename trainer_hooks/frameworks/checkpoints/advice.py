@@ -122,6 +122,6 @@ def _can_save_in_background(args: Namespace) -> bool:
     has_format = not option(args, "lora_rank") and option(args, "ckpt_format") in (None, "torch_dist")
     # Miles would finalize the save on one rank alone, and the others would wait for it forever.
     has_hook = option(args, "custom_megatron_post_save_hook_path")
-    # A Megatron with this option sends its writer GPU memory by CUDA IPC, which fails for memory that can be offloaded.
-    shares_gpu_memory = vars(args).get("async_ckpt_use_cpu_shm") is False
+    # Such a Megatron sends its writer GPU memory by CUDA IPC, which fails for memory that can be offloaded.
+    shares_gpu_memory = hasattr(args, "async_ckpt_use_cpu_shm")
     return has_format and not has_hook and not (shares_gpu_memory and option(args, "offload_train"))

@@ -263,7 +263,7 @@ class StatefulRank(CellRank):
 @contextlib.contextmanager
 def _without(args: Namespace, names: Sequence[str]) -> Iterator[None]:
     """Turn these options off within the block."""
-    given = {name: value for name in names if (value := getattr(args, name, None))}
+    given = {name: value for name in names if (value := option(args, name))}
     vars(args).update({name: False if value is True else None for name, value in given.items()})
     try:
         yield
