@@ -54,9 +54,9 @@ ENVIRONMENTS = {
 
 #: The folders of tests/fast whose slow tests are a step of their own, so that an interruption or a fix repeats less.
 _SLOW = ("cells", "engine", "simulated_gpu", "trainer")
-#: CI skips these tests on a machine without Chromium, namespaces or IPv6.
+#: CI skips these tests on a machine without Chromium, namespaces, nftables or IPv6.
 _NEED_THE_MACHINE = """tests/fast/observability/test_dashboard.py tests/fast/distributed/test_addresses.py \
-    tests/fast/distributed/test_ports.py tests/fast/trainer/test_full_disk.py \
+    tests/fast/distributed/test_ports.py tests/fast/trainer/test_full_disk.py tests/fast/chaos/test_hosts.py \
     tests/fast/http_api/test_http_server.py::test_the_server_listens_on_ipv6_too"""
 _BESIDE_SGLANG = "tests/hosts/test_sglang_runs.py"
 #: Miles' development commit is frozen. These check its names, options and controller, and one run with both features.
@@ -97,6 +97,7 @@ _SLIME = '--host-root "$SLIME_ROOT" --host-python "$ENVS/slime/bin/python"'
 _SGLANG = '--sglang-python "env SGLANG_USE_CPU_ENGINE=1 TORCHDYNAMO_DISABLE=1 $ENVS/slime/bin/python"'
 _CHAOS = f'{_RUN} python -m trainer_hooks.chaos --seed "$SEED" --keep "$OUT"'
 _TO_FILE = '--output "$OUT/result.json"'
+_NETWORK_TRIALS = "'silent-in-update/separate/*' 'restart-*/separate/*'"
 _SMALL_LOG = "--rollouts 20 --samples 256 --cells 4"
 _SHORT_RECIPE = '--num-rollout 1 --output-dir "$OUT/run"'
 #: The quickest signals come first.
@@ -108,6 +109,7 @@ _BEFORE_A_TAG = (
     Step("slime-te", 30, _hosts("slime", "tests/hosts --transformer-engine")),
     Step("miles-lora", 40, _hosts("miles-lora", "tests/hosts/lora --transformer-engine -m slow")),
     Step("chaos-slime", 30, f"{_CHAOS} --host slime {_SLIME} --random 4"),
+    Step("network", 30, _python(f"tests/release/bench_network.py {_SLIME} {_TO_FILE} --only {_NETWORK_TRIALS}")),
     Step("miles", 60, _hosts("miles", "tests/hosts")),
     *(Step(f"{name}-sglang", 40, _hosts(name, f"{_BESIDE_SGLANG} -m slow")) for name in ("slime", "miles")),
     Step("slime-only", 90, _hosts("slime", "tests/hosts/slime_only")),

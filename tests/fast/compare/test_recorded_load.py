@@ -156,7 +156,7 @@ def test_a_recording_needs_no_options():
     expected = {"--dp-size": ["2"], "--enable-dp-attention": [], "--cuda-graph-bs": ["1", "2"], "--tp-size": ["1"]}
     expected |= {"--cuda-graph-backend-prefill": ["disabled"], "--model-override": ['{"a": 1}']}
     assert {name: flags.get(name) for name in expected} == expected and "--page-size" not in flags
-    assert megatron.flags == sglang.flags
+    assert by_name(megatron.flags) == flags | {"--speculative-by-default": []}
     assert " ".join(megatron.script_options) == "--rollout-backend megatron --rollout-num-gpus-per-engine 1"
 
 
