@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from chat_model import VOCAB, chat_tokenizer
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running
 from test_sglang_runs import largest_logprob_difference
@@ -56,6 +55,8 @@ def train(directory, more):
 
 
 def test_colocated_with_tp_2_top_p_and_a_grammar(tmp_path):
+    from chat_model import VOCAB, chat_tokenizer  # Ray's workers, which import this module, would not find it.
+
     # A grammar needs a tokenizer of bytes. With its three special tokens, the job's own has as many.
     job = make_job(tmp_path / "job", rollouts=0, characters="".join(map(chr, range(32, 32 + VOCAB - 3))))
     (job / "hf/special_tokens_map.json").unlink()
