@@ -1,7 +1,6 @@
 """Servers of slime and Miles draft unasked where that pays, and their samples have the same distribution."""
 
 import argparse
-import random
 from collections import Counter
 from dataclasses import replace
 
@@ -97,22 +96,22 @@ PARTS = slice(0, 1), slice(1, 2), slice(LENGTH - 1, LENGTH), slice(0, LENGTH)
 
 
 def _answers(rank, world, spec, count, bias=0.0):
-    """Return `count` answers and the tokens per step. With the chance `bias`, a draft is sampled whatever its logit."""
+    """Return `count` answers and the tokens per step. `bias` favors the likeliest token, but only after a draft."""
     use_layout()
     from megatron_rollout.rank.rollout_rank import RolloutRank
 
     engine = RolloutRank(replace(spec, engine=replace(spec.engine, speculative_adaptive=False))).engine
-    sample, rng = engine.sampler.sample, random.Random(0)
+    sample = engine.sampler.sample
 
-    def favoring_drafts(logits, slots, chains=None, masks=None):
-        for row in range(len(slots) - 1) if chains is not None else ():
-            draft = chains.inputs[row + 1]
-            if chains.ahead[row + 1] and rng.random() < bias and draft in logits[row].topk(TOP_K).indices:
-                logits[row, draft] = 1e3
+    def sample_with_bias(logits, slots, chains=None, masks=None):
+        if chains is not None:
+            logits = logits.scatter_add(
+                1, logits.argmax(1, keepdim=True), bias * TEMPERATURE * chains.ahead[:, None].sign()
+            )
         return sample(logits, slots, chains, masks)
 
     if bias:
-        engine.sampler.sample = favoring_drafts
+        engine.sampler.sample = sample_with_bias
     for seed in range(count):
         sampling = SamplingParams(
             max_new_tokens=LENGTH, top_k=TOP_K, temperature=TEMPERATURE, ignore_eos=True, seed=seed
@@ -157,5 +156,5 @@ def test_first_and_later_tokens_have_the_distribution_of_a_server_without_drafts
     assert tokens_per_step > 1.3 and min(p_values(answers, chances)) > least
     ((answers, _),) = one_rank.run(_answers, plain, count)
     assert min(p_values(answers, chances)) > least
-    ((answers, _),) = one_rank.run(_answers, default, 2000, 0.15)
+    ((answers, _),) = one_rank.run(_answers, default, 2000, 0.7)
     assert min(p_values(answers, chances)) < least
