@@ -94,6 +94,7 @@ def split_train_data_by_dp(
     dp_size: int,
     weights: Sequence[float] | None = None,
     skip: Set[int] = frozenset(),
+    steps: Sequence[Sequence[int]] | None = None,
 ) -> list[Shard]:
     """Split a batch into `dp_size` shards, one per cell.
 
@@ -106,6 +107,7 @@ def split_train_data_by_dp(
         data: The batch. It is not modified.
         weights: Relative token count of each shard, for cells of unequal speed. It overrides the balance options.
         skip: Samples that are in no shard. They still count in the plan of the steps and in `global_batch_sizes`.
+        steps: The samples of each optimizer step, in place of those from `plan_steps`.
 
     Returns:
         The shards. Each has every input column, even if it has no rows, and also:
@@ -127,7 +129,8 @@ def split_train_data_by_dp(
     num_samples = check_batch(data)
     lengths = _as_list(data.get("total_lengths")) or _row_lengths(data.get("tokens"))
     rollouts = _rollout_ids(data, num_samples)
-    steps = plan_steps(args, data) if num_samples else []
+    if steps is None:
+        steps = plan_steps(args, data) if num_samples else []
 
     columns: dict[str, Any] = {"global_batch_sizes": [len({rollouts[i] for i in step}) for step in steps]}
     if data.get("tokens") is not None:

@@ -1,16 +1,22 @@
-"""Whatever the lengths, the live cells and their speeds, the framework's own scheduler can schedule every share."""
+"""Cells take the steps of the framework alone, and its own scheduler can schedule every share of them."""
 
 import importlib
 import importlib.util
 import random
 from collections import Counter
+from itertools import chain, islice
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
+import ray
+from framework_modules import framework_module
+from worlds import IS_MILES_RELEASE, bare_manager, manager_class
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
+from trainer_hooks.frameworks.step_plan import ONE_RANK, whole_trainer
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
 
 HAS_SCHEDULER = importlib.util.find_spec(f"{FRAMEWORK}.utils.dp_schedule") is not None
@@ -20,6 +26,8 @@ MODEL = dict(
     ffn_hidden_size=128, num_experts=None, q_lora_rank=None, kv_lora_rank=None, qk_head_dim=16, qk_pos_emb_head_dim=0,
     v_head_dim=16, multi_latent_attention=False,
 )  # fmt: skip
+#: The other options that the frameworks read on the way from samples to steps. Cells reject their other values.
+NOT_DRAWN = {"multi_lora", "rollout_data_transport"}
 
 
 def cells_without_actors(args, config):
@@ -59,7 +67,6 @@ def test_every_sample_is_scheduled_once_and_all_ranks_run_equally_many_micro_bat
             context_parallel_size=config["cp_size"],
             balance_data=rng.random() < 0.5,
             balance_by_flops=rng.random() < 0.2,
-            allow_partial_train_step=False,
         )
         samples = args.global_batch_size * rng.randint(1, 2)
         median = rng.choice((100, 500, 6000, 9000))
@@ -84,3 +91,140 @@ def test_every_sample_is_scheduled_once_and_all_ranks_run_equally_many_micro_bat
                 assert kinds == [{at >= count - padded} for count, padded in steps for at in range(count)], seed
                 scheduled.update(row for row in own if row != samples)
         assert scheduled == Counter(range(samples)), seed
+
+
+class Options(SimpleNamespace):
+    """Options that remember the names which someone has looked for in vain."""
+
+    missed = set()
+
+    def __getattr__(self, name):
+        self.missed.add(name)
+        raise AttributeError(name)
+
+
+def draw_options(rng, ranks):
+    """Draw every option that the frameworks read while they plan."""
+    switches = "use_dynamic_batch_size balance_data allow_partial_train_step disable_rollout_trim_samples"
+    args = Options(**MODEL, **{name: rng.random() < 0.5 for name in switches.split()}, data_parallel_size=ranks)
+    args.global_batch_size = rng.choice((ranks * rng.randint(1, 6), rng.randint(1, 12)))
+    args.num_steps_per_rollout = rng.choice((None, 2, 3))
+    args.max_tokens_per_gpu, args.micro_batch_size, args.context_parallel_size = (
+        rng.choice((16, 64)),
+        rng.choice((1, 2)),
+        1,
+    )
+    args.balance_by_flops = args.use_dynamic_batch_size and rng.random() < 0.3
+    args.use_dynamic_global_batch_size = FRAMEWORK == "miles" and args.use_dynamic_batch_size and rng.random() < 0.4
+    vars(args).update(advantage_estimator="grpo", rewards_normalization=False, reward_key=None, qkv_format="thd")
+    return args
+
+
+def draw_samples(rng, count):
+    """Draw `count` samples, or as many episodes of one to three, which may be interleaved or have images."""
+    has_episodes, has_images = HAS_SCHEDULER and rng.random() < 0.5, rng.random() < 0.2
+    episodes = [one for one in range(count) for _ in range(rng.randint(1, 3) if has_episodes else 1)]
+    if rng.random() < 0.3:
+        rng.shuffle(episodes)
+    samples = []
+    for row, episode in enumerate(episodes):
+        sample = framework_module("utils.types").Sample(index=row, tokens=[1] * rng.randint(2, 30), response_length=1)
+        sample.reward, sample.multimodal_train_inputs = 0.0, {} if has_images else None
+        if has_episodes:
+            sample.rollout_id = episode
+        samples.append(sample)
+    return samples
+
+
+def convert(args, samples, config):
+    """Return the batch that the rollout manager makes of generated samples. Miles trims them first."""
+    if IS_MILES_RELEASE:
+        kept = framework_module("ray.rollout.rollout_data_conversion").postprocess_rollout_data(args, samples, config)
+        return framework_module("ray.rollout.train_data_conversion").convert_samples_to_train_data(
+            args, *kept, None, None
+        )
+    manager = bare_manager(manager_class(), args)
+    if FRAMEWORK == "miles":
+        vars(manager).update(train_parallel_config=config, use_experimental_refactor=True, generate_rollout=None)
+        args.load_debug_rollout_data, output = None, SimpleNamespace(samples=samples, metrics=None)
+        with mock.patch.object(framework_module("ray.rollout"), "call_rollout_function", lambda *_: output):
+            samples, _ = manager._get_rollout_data(0)
+    args.rollout_top_p = 1.0
+    return manager._convert_samples_to_train_data(samples)
+
+
+def steps_alone(args, batch, config):
+    """Return the rows and the size of each step, from the micro-batches that the framework's own ranks would run."""
+    if IS_MILES_RELEASE:
+        conversion = framework_module("ray.rollout.train_data_conversion")
+        store = SimpleNamespace(put=lambda value, value_spec: value)
+        with mock.patch.object(conversion.object_store, "get_instance", lambda: store):
+            shards = conversion.split_train_data_by_dp(args, batch, config)
+    else:
+        manager = bare_manager(manager_class(), args)
+        manager.train_parallel_config = config
+        boxes = manager._split_train_data_by_dp(batch, *[config["dp_size"]] * (FRAMEWORK == "miles"))
+        shards = [box.inner for box in boxes]
+    by_rank = [list(_steps_of_rank(args, shard, config["dp_size"])) for shard in shards]
+    assert by_rank[0] and len(set(map(len, by_rank))) == 1, "the ranks would hang or crash"
+    steps = [sorted(chain(*of_ranks)) for of_ranks in zip(*by_rank, strict=True)]
+    usual = [batch.get("dynamic_global_batch_size", args.global_batch_size)] * len(steps)
+    return steps, shards[0].get("global_batch_sizes") or shards[0].get("num_rollouts") or usual
+
+
+def _steps_of_rank(args, shard, ranks):
+    rows = shard["partition"]
+    if "micro_batch_indices" in shard:
+        micro_batches = iter(shard["micro_batch_indices"])
+        yield from ([rows[at] for at in chain(*islice(micro_batches, count))] for count in shard["num_microbatches"])
+        return
+    data = framework_module("backends.training_utils.data")
+    assert shard.get("dynamic_global_batch_size", args.global_batch_size) % ranks == 0, "Megatron rejects this"
+    dp, one = SimpleNamespace(size=ranks, group=None), SimpleNamespace(size=1)
+    state = SimpleNamespace(intra_dp=dp, effective_dp=dp, cp=one, vpp_size=1, microbatch_group_size_per_vp_stage=None)
+    singly = Options(
+        **vars(args) | {"use_dynamic_batch_size": False, "micro_batch_size": 1}
+    )  # This needs no collective.
+    own = {"partition": rows, "total_lengths": rows} | {name: shard[name] for name in shard if "dynamic" in name}
+    with mock.patch.object(data, "get_parallel_state", lambda: state):
+        (iterator,), counts = data.get_data_iterator(singly, None, own)
+    for count in counts:
+        yield [row for _ in range(count) for row in iterator.get_next(["partition"])["partition"]]
+
+
+def steps_in_cells(args, batch, config, live):
+    module, name = (
+        ("slime.cells", "SlimeCells") if FRAMEWORK == "slime" else ("miles.rollout_manager.pypi", "PypiCells")
+    )
+    module, name = ("miles.batches", "ObjectStoreCells") if IS_MILES_RELEASE else (module, name)
+    kind = getattr(importlib.import_module(f"trainer_hooks.frameworks.{module}"), name)
+    cells = kind.__new__(kind)
+    cells.args, cells._config = args, config
+    with mock.patch.object(cells, "build_micro_batches", wraps=cells.build_micro_batches) as build:
+        shares = cells.split((0, {"rollout_ids": list(range(len(batch["tokens"]))), **batch}), live)
+    steps = zip(*(share.samples for share in shares), strict=True)
+    return [sorted(int(one.removeprefix("0.")) for one in chain(*step)) for step in steps], build.call_args.args[2]
+
+
+@pytest.mark.only("slime", "miles-0.1", "miles-rl")
+def test_cells_take_the_steps_of_the_framework_alone(monkeypatch):
+    monkeypatch.setattr(ray, "put", lambda value, **options: value)
+    compared = Counter()
+    for seed in range(600):
+        rng = random.Random(seed)
+        cells, size = rng.randint(1, 3), rng.randint(1, 2)
+        args, config = draw_options(rng, cells * size), ONE_RANK | {"dp_size": size}
+        samples = draw_samples(rng, rng.randint(max(1, args.global_batch_size - 2), 3 * args.global_batch_size))
+        whole = ONE_RANK | {"dp_size": cells * size}
+        Options.missed.clear()
+        try:
+            expected = steps_alone(args, convert(args, samples, whole), whole)
+        except (AssertionError, ValueError):  # The framework alone cannot train on these samples.
+            continue
+        assert {name for name in Options.missed if not name.startswith("__")} <= NOT_DRAWN
+        batch = convert(args, samples, whole_trainer(args, config))
+        assert steps_in_cells(args, batch, config, rng.randint(1, cells)) == expected, seed
+        steps, sizes = expected
+        compared.update(all=1, dropping=sum(map(len, steps)) < len(samples), partial=len(set(sizes)) > 1)
+    print(compared)
+    assert compared["all"] > 200 and compared["dropping"] > 50 and (compared["partial"] > 5 or not IS_MILES_RELEASE)

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import chain
 from types import ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 import ray
@@ -23,11 +23,10 @@ from ray import ObjectRef
 from megatron_rollout.patches import Original, patched, wrapper_of
 from megatron_rollout.patches.checked import Overlay
 from megatron_rollout.sharding import BATCH_WIDE
+from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.step_plan import PLAN, StepPlan
 from trainer_hooks.frameworks.trainer_protocols import Batch
-
-if TYPE_CHECKING:
-    from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
 #: The entry of a stored batch that holds its `StoredSamples`.
 STORED = "stored_samples"
@@ -41,6 +40,13 @@ _NUMPY_DTYPES = (torch.int64, torch.int32, torch.int16, torch.uint8, torch.float
 
 #: Receives a shard of one sample in the framework's format.
 Put = Callable[[Batch], None]
+
+
+class ShardReader(Protocol):
+    """The part of a trainer rank that `read_shards` uses."""
+
+    rows: Sequence[int]
+    timeouts: CellTimeouts
 
 
 @dataclass(frozen=True)
@@ -75,7 +81,13 @@ class StoredSamples:
         return Shard([self.samples[row] for row in rows], self.batch_wide, {"partition": list(rows), **schedule})
 
 
-def store_batch(batch: Batch, package: Callable[[Batch, Put], None], args: object = None) -> Batch:
+def store_batch(
+    batch: Batch,
+    package: Callable[[Batch, Put], None],
+    args: object = None,
+    *,
+    plan: Callable[[], StepPlan | None] = lambda: None,
+) -> Batch:
     """Put each sample into the object store. The samples live as long as this process and any reference to them.
 
     Args:
@@ -83,6 +95,7 @@ def store_batch(batch: Batch, package: Callable[[Batch, Put], None], args: objec
         package: `package(batch, put)` splits a batch with the framework's own code into one shard per sample, and calls
             `put` on each in order.
         args: The run's options. With --skip-zero-advantages, the result has `MASK_SUMS`.
+        plan: Returns the framework's optimizer steps on `batch`.
 
     Returns:
         A small batch for the driver, in which each row of "tokens" is a range of the same length.
@@ -111,7 +124,7 @@ def store_batch(batch: Batch, package: Callable[[Batch, Put], None], args: objec
     columns = {name: batch[name] for name in _DRIVER_COLUMNS if name in batch}
     if option(args, "skip_zero_advantages"):
         columns[MASK_SUMS] = [int(mask.sum() if hasattr(mask, "sum") else sum(mask)) for mask in batch["loss_masks"]]
-    return columns | {"tokens": [range(length) for length in lengths[:filler]], STORED: stored}
+    return columns | {"tokens": [range(length) for length in lengths[:filler]], STORED: stored, PLAN: plan()}
 
 
 def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[object]:
@@ -120,7 +133,7 @@ def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[obje
     return patched(module, "ray", others, reason="Store each sample as a separate object.")
 
 
-def read_shards(rank: FrameworkRank, module: ModuleType | str) -> None:
+def read_shards(rank: ShardReader, module: ModuleType | str) -> None:
     """Let `module.process_rollout_data` of slime or miles-rl accept one `Shard` per data-parallel rank."""
 
     @wrapper_of(module, "process_rollout_data", params=("rollout_data_ref", "dp_rank"))

@@ -12,7 +12,7 @@ from framework_runs import LIMIT_S, break_in_update, breakable, running, wait_un
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.slime import DISTANCE, MOVED, distance, weights
-from trainer_hooks.chaos.testbed.job import ROLLOUTS
+from trainer_hooks.chaos.testbed.job import ROLLOUTS, make_job
 from trainer_hooks.log import read_events
 
 
@@ -51,6 +51,29 @@ def test_cells_match_a_single_rank_despite_a_death(
     assert report.problems == []
     assert report.counts["cell_dead"] == 1
     one = train(directory, tmp_path / "one", *more)
+    assert distance(one[0], one[-1]) > MOVED, "the run trains"
+    assert max(map(distance, one, cells)) < DISTANCE
+
+
+@pytest.mark.only("miles", "miles-0.1")
+@pytest.mark.timeout(2 * LIMIT_S)
+def test_cells_take_the_partial_step_that_miles_takes(tmp_path: Path) -> None:
+    """Each rollout has 14 episodes, of which two have two samples. Miles trains them in steps of 6, 6 and 2."""
+    job = make_job(tmp_path / "job")
+    for path in job.glob("*.pt"):
+        saved = torch.load(path)
+        for row, sample in enumerate(saved["samples"]):
+            first = saved["samples"][row - 1] if row in (1, 9) else sample
+            sample |= {"rollout_id": first["index"], "reward": first["reward"]}
+        torch.save(saved, path)
+    more = ["--global-batch-size", "6", "--allow-partial-train-step"]
+    more += ["--use-dynamic-batch-size", "--max-tokens-per-gpu", "80"]
+    cells = train(job, tmp_path / "cells", *more, "--num-trainer-cells", "2", "--output-dir", f"{tmp_path}/events")
+    events = read_events(tmp_path / "events" / "events.jsonl")
+    assert audit(events).problems == []
+    assert [len(event["samples"]) for event in events if event.kind == "committed"] == [7, 7, 2] * ROLLOUTS
+    one = train(job, tmp_path / "one", *more)
+    print(f"the weights differ by {max(map(distance, one, cells)):.1e}")
     assert distance(one[0], one[-1]) > MOVED, "the run trains"
     assert max(map(distance, one, cells)) < DISTANCE
 

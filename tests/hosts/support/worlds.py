@@ -31,8 +31,10 @@ from framework_modules import framework_module
 
 from trainer_hooks.chaos.slime import distance as distance
 from trainer_hooks.chaos.testbed.job import ROLLOUTS, options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 
+#: Miles v0.1.0 has other signatures than miles-rl, and builds its batches in functions instead of its manager.
+IS_MILES_RELEASE = FRAMEWORK == "miles" and not PACKAGED
 TIMEOUT_S = 120.0
 Weights = dict[str, torch.Tensor]
 # Computes one answer for all ranks from their questions, by (world, rank), and the ranks that died since the last
@@ -50,15 +52,23 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.logged: list[dict[str, Any]] = []
-        trackers = framework_module(
-            {"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK]
-        )
+        name = {"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK]
+        trackers = framework_module(f"{name}.tracking" if IS_MILES_RELEASE else name)
         trackers.log = lambda args, metrics, step_key: self.logged.append(metrics)
 
     def init(self, args: Any, role: str, *arguments: Any, **options: Any) -> Any:
         if role == "actor" and args.use_routing_replay:
             os.environ["ENABLE_ROUTING_REPLAY"] = "1"  # slime's own train group sets this too.
         return super().init(args, role, *arguments, **options)
+
+    def init_alone(self, args: Any, role: str) -> Any:
+        """Call `init` as the framework's own train group does."""
+        options = {"with_ref": args.use_kl_loss and role == "actor"}
+        if getattr(args, "opd_teacher_load", None):
+            options["with_opd_teacher"] = True
+        if IS_MILES_RELEASE:
+            options["indep_dp_info"] = framework_module("utils.ft_utils.indep_dp").IndepDPInfo.create_trivial()
+        return self.init(args, role, **options)
 
     def ask_driver(self, question: Any) -> Any:
         """Return the driver's answer once every busy rank has asked or died. See `answers`."""
@@ -112,12 +122,14 @@ class World:
         port = free_port()
         for rank in range(size):
             ours, theirs = _fork.Pipe()
-            process = _fork.Process(target=_serve, args=(actor, size, rank, port, theirs, log), daemon=True)
+            given = size, rank, "127.0.0.1", port
+            given = (args, *given, None, role, 0) if IS_MILES_RELEASE else given
+            process = _fork.Process(target=_serve, args=(actor, given, theirs, log), daemon=True)
             process.start()
             theirs.close()
             self.pipes.append(ours)
             self.processes.append(process)
-        self.post("init", args, role, args.use_kl_loss and role == "actor")
+        self.post("init_alone", args, role)
 
     def post(self, name: str, *arguments: Any) -> None:
         """Start a call on every rank. `answers` waits for it."""
@@ -131,7 +143,7 @@ class World:
             process.join()
 
 
-def _serve(actor: type[TrainActor], size: int, rank: int, port: int, pipe: Connection, log: Path) -> None:
+def _serve(actor: type[TrainActor], given: tuple[object, ...], pipe: Connection, log: Path) -> None:
     gc.freeze()  # Destructors of the test process's garbage may wait for threads that a fork lacks.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # Ranks die with the test process.
     with log.open("a", buffering=1) as output:
@@ -139,7 +151,7 @@ def _serve(actor: type[TrainActor], size: int, rank: int, port: int, pipe: Conne
         os.dup2(output.fileno(), 2)
     ray.get = lambda refs, **options: refs  # Without Ray, a reference is the object itself.
     framework_module("ray.train_actor").get_local_gpu_id = lambda: 0
-    served = actor(size, rank, "127.0.0.1", port)
+    served = actor(*given)
     served.pipe = pipe
     while True:
         name, arguments = pipe.recv()
@@ -237,7 +249,8 @@ class Harness:
         self, directory: Path, *more: str, options: Callable[..., list[str]] = options, add: Any = None
     ) -> None:
         """`options` builds the command line, and `add` extends the framework's parser."""
-        self.log, self.worlds, self.manager = directory / "ranks.log", [], manager_class()
+        self.log, self.worlds = directory / "ranks.log", []
+        self.manager = None if IS_MILES_RELEASE else manager_class()
         with mock.patch.object(sys, "argv", ["train.py", *options(directory, *more)]):
             self.args = framework_module("utils.arguments").parse_args(add)
         self.args.start_rollout_id = 0
@@ -268,16 +281,25 @@ class Harness:
         without_failures(answers(started))
         return started
 
-    def batch(self, rollout: int, dp_size: int) -> Any:
+    def batch(self, rollout: int, dp_size: int, cp_size: int = 1) -> Any:
         """Return the batch that the framework's rollout manager builds for `dp_size` data-parallel ranks."""
-        manager = bare_manager(self.manager, self.args)
-        manager.set_train_parallel_config(
-            {"dp_size": dp_size, "cp_size": 1, "vpp_size": 1, "microbatch_group_size_per_vp_stage": 1}
-        )
+        config = {"dp_size": dp_size, "cp_size": cp_size, "vpp_size": 1, "microbatch_group_size_per_vp_stage": 1}
         with mock.patch.object(ray, "put", lambda value, **options: value):
+            if IS_MILES_RELEASE:
+                return _batch_of_miles_release(self.args, rollout, config)
+            manager = bare_manager(self.manager, self.args)
+            manager.set_train_parallel_config(config)
             samples, _ = manager._get_rollout_data(rollout)
             data = manager._convert_samples_to_train_data(samples)
             return manager._split_train_data_by_dp(data, *([dp_size] if FRAMEWORK == "miles" else []))
+
+
+def _batch_of_miles_release(args: Any, rollout: int, config: dict[str, int]) -> Any:
+    conversion, store = framework_module("ray.rollout.train_data_conversion"), framework_module("utils.object_store")
+    samples = framework_module("ray.rollout.debug_data").load_debug_rollout_data(args, rollout)
+    data = conversion.convert_samples_to_train_data(args, *samples, None, None)
+    with mock.patch.object(store, "_INSTANCE", store.RayObjectStore()):
+        return conversion.split_train_data_by_dp(args, data, config)
 
 
 def train(host: Harness, size: int, rollouts: int = ROLLOUTS) -> list[dict]:

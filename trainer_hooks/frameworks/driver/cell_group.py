@@ -25,7 +25,7 @@ from ray import ObjectRef
 from ray.actor import ActorHandle
 
 from megatron_rollout.compat._adapters import renamed_method
-from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
+from megatron_rollout.sharding import PARTITION, STEP_ROWS, split_train_data_by_dp
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Position, Step
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
@@ -48,6 +48,7 @@ from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.launcher.args import raise_if
 from trainer_hooks.frameworks.launcher.zero_advantages import has_idle_reference
 from trainer_hooks.frameworks.settings import option, roles_in
+from trainer_hooks.frameworks.step_plan import plan_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
@@ -251,7 +252,7 @@ class FrameworkCells:
         self._finalize_save(rollout_id)
         batch = self.store(self.fetch(rollout_data_ref))
         self.run.faults.point("convert")
-        steps = plan_steps(self.args, _counted(batch))
+        steps = plan_of(self.args, batch).rows
         zeros = zero_advantage_rows(self.args, batch)
         zero_share = token_share(batch, zeros)
         if (rollout_id, self.role) not in self.run.accepted:
@@ -323,7 +324,9 @@ class FrameworkCells:
         skipped = batch.get(SKIPPED)
         skipped_rows = skipped.rows if skipped else ()
         skip = frozenset(chain(*skipped_rows))
-        shards = split_train_data_by_dp(options, _counted(batch), dp_size=cells, weights=weights, skip=skip)
+        planned, sizes = plan_of(self.args, batch)
+        counted = _counted(batch)
+        shards = split_train_data_by_dp(options, counted, dp_size=cells, weights=weights, skip=skip, steps=planned)
         filler = len(batch["tokens"])
         if STORED not in batch:
             batch, filler = with_filler(batch)
@@ -332,7 +335,7 @@ class FrameworkCells:
         for shard in shards:
             steps = [[shard[PARTITION][row] for row in rows] for rows in shard[STEP_ROWS]]
             padded_steps = [rows + [filler] * (min_rows - len(rows)) for rows in steps]
-            cell_data = self.build_micro_batches(batch, padded_steps, shard["global_batch_sizes"], filler)
+            cell_data = self.build_micro_batches(batch, padded_steps, sizes, filler)
             samples = [_ids(rollout_id, rows) for rows in steps]
             tokens = sum(len(batch["tokens"][row]) for row in shard[PARTITION])
             stop_points = count_stop_points(self.args, cell_data.counts)

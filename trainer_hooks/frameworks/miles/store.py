@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +11,7 @@ from miles.ray.rollout import train_data_conversion
 from miles.utils import object_store
 
 from megatron_rollout.patches import Original, require, wrapper_of
+from trainer_hooks.frameworks.step_plan import ONE_RANK, StepPlan, dealt_steps, scheduled_steps
 from trainer_hooks.frameworks.stored_batch import Put, Shard, store_batch
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
@@ -30,7 +32,19 @@ def store(args: Namespace, batch: Batch) -> Batch:
         for shard in package_shards(args, padded, [[row] for row in range(len(padded["tokens"]))]):
             put(shard)
 
-    return store_batch(batch, package, args)
+    return store_batch(batch, package, args, plan=lambda: _plan(args, batch))
+
+
+def _plan(args: Namespace, batch: Batch) -> StepPlan | None:
+    """Return Miles' steps. It has no schedule for images, or for fewer episodes than --global-batch-size."""
+    if train_data_conversion.can_schedule_on_rollout_side(args, batch, ONE_RANK):
+        return scheduled_steps(train_data_conversion.build_dp_schedule, args, batch)
+
+    def deal(ranks: int) -> list[Sequence[int]]:
+        shards = train_data_conversion.split_train_data_by_dp_raw(args, {"tokens": batch["tokens"]}, dp_size=ranks)
+        return [shard["partition"] for shard in shards]
+
+    return dealt_steps(deal, args, batch)
 
 
 def store_samples_separately(args: Namespace) -> None:

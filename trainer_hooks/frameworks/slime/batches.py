@@ -14,6 +14,7 @@ import ray
 from slime.utils.misc import Box
 
 from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.step_plan import scheduled_steps
 from trainer_hooks.frameworks.stored_batch import Put, redirected_puts, store_batch
 from trainer_hooks.frameworks.trainer_protocols import Batch
 
@@ -50,7 +51,7 @@ class Splitter:
                     wrapper_of(splitting, "tensorize_rollout_data_for_training", until=patches)(_tensorize_arrays)
                 self.split(args, {"dp_size": len(rows)}, padded)
 
-        return store_batch(batch, package, args)
+        return store_batch(batch, package, args, plan=lambda: scheduled_steps(splitting.build_dp_schedule, args, batch))
 
     def unsplit(self, args: Namespace, batch: Batch) -> list[Box]:
         """Return what the rollout manager hands to the driver in place of one shard per rank."""

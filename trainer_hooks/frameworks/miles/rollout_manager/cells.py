@@ -22,6 +22,7 @@ from trainer_hooks.frameworks.driver.weight_update import Assignment, Sender, Se
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.launcher.launch import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.miles.rollout_manager.manager import with_replaceable_engines
+from trainer_hooks.frameworks.step_plan import whole_trainer
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
@@ -52,7 +53,8 @@ class ManagedCells(UpdatingCells):
     def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
         """Keep the manager in the driver. Ranks receive it with each update, so that replacements need no setup."""
         self._manager = rollout_manager
-        ray.get(rollout_manager.set_train_parallel_config.remote(self._config), timeout=self.timeouts.start_s)
+        config = whole_trainer(self.args, self._config)
+        ray.get(rollout_manager.set_train_parallel_config.remote(config), timeout=self.timeouts.start_s)
 
     def _sender(self) -> Sender:
         return _MilesSender(self)

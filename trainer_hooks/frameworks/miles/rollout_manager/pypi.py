@@ -30,6 +30,7 @@ from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.engine_guard import EngineHandles
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
+from trainer_hooks.frameworks.step_plan import dealt_steps
 from trainer_hooks.frameworks.stored_batch import (
     STORED,
     Put,
@@ -139,7 +140,7 @@ class PypiCells(ManagedCells):
         return starts if self.role == "actor" else [self.next_rollout]  # A critic returns nothing.
 
     def store(self, batch: Batch) -> Batch:
-        return store_batch(batch, _package, self.args)
+        return _store(self.args, batch)
 
     def build_micro_batches(
         self, batch: Batch, steps: Sequence[Sequence[int]], global_batch_sizes: Sequence[int], filler: int
@@ -182,11 +183,24 @@ class _PypiGroup(AsyncGroup):
         return self._values
 
 
-def _package(batch: Batch, put: Put) -> None:
-    """Split `batch` into one shard per sample with Miles' own function."""
+def _store(args: Namespace, batch: Batch) -> Batch:
+    """Store the samples of `batch` and plan its steps, both with Miles' own split."""
+
+    def package(padded: Batch, put: Put) -> None:
+        _split(padded, len(padded["tokens"]), put, balances=False)
+
+    def deal(ranks: int) -> list[Sequence[int]]:
+        shards: list[Batch] = []
+        _split({"tokens": batch["tokens"]}, ranks, shards.append, balances=args.balance_data)
+        return [shard["partition"] for shard in shards]
+
+    return store_batch(batch, package, args, plan=lambda: dealt_steps(deal, args, batch))
+
+
+def _split(batch: Batch, ranks: int, put: Put, *, balances: bool) -> None:
     split = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
     with redirected_puts(rollout, put):
-        split(SimpleNamespace(args=SimpleNamespace(balance_data=False)), batch, len(batch["tokens"]))
+        split(SimpleNamespace(args=SimpleNamespace(balance_data=balances)), batch, ranks)
 
 
 def _with_whole_batches(manager: type) -> type:
@@ -195,7 +209,7 @@ def _with_whole_batches(manager: type) -> type:
     class Manager(manager):
         def _split_train_data_by_dp(self, data: Batch, dp_size: int) -> list[Any]:
             batch = {"rollout_ids": list(range(len(data["tokens"]))), **data}
-            return [rollout.Box(ray.put(store_batch(batch, _package, self.args)))]
+            return [rollout.Box(ray.put(_store(self.args, batch)))]
 
     return Manager
 

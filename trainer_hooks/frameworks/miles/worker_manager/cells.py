@@ -33,6 +33,7 @@ from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
 from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.step_plan import whole_trainer
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
@@ -167,7 +168,7 @@ class WorkerCells(ObjectStoreCells):
             raise NoLiveCells("no trainer cell holds the run's weights any more")
 
     def get_train_parallel_config(self) -> dict[str, Any]:
-        return self._config
+        return whole_trainer(self.args, self._config)
 
     def dispose(self) -> None:
         self._end()

@@ -1,0 +1,101 @@
+"""Ask slime or Miles which optimizer steps it would take on a batch. The cells only divide each step among themselves.
+
+The framework plans for the data-parallel ranks of all cells together, as it would without cells. If it could not fill that
+many ranks, it plans for one, because the cells add padding where they need it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from argparse import Namespace
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from megatron_rollout.sharding import plan_steps
+from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule
+
+#: The entry of a stored batch that holds its `StepPlan`, or None if the framework would take no step.
+PLAN = "step_plan"
+ONE_RANK = {"dp_size": 1, "cp_size": 1, "vpp_size": 1, "microbatch_group_size_per_vp_stage": 1}
+
+
+class StepPlan(NamedTuple):
+    """The sorted rows of each step, and the global batch size by which its loss is divided."""
+
+    rows: list[list[int]]
+    sizes: list[int]
+
+
+def plan_of(args: Namespace, stored: Batch) -> StepPlan:
+    """Return the plan of a stored batch.
+
+    Raises:
+        ValueError: The batch fills no step, and no option asks for a smaller one.
+    """
+    if plan := stored.get(PLAN):
+        return StepPlan(*plan)
+    episodes = stored["rollout_ids"]
+    steps = plan_steps(args, {"rollout_ids": episodes})
+    return StepPlan(steps, [len({episodes[row] for row in rows}) for rows in steps])
+
+
+def whole_trainer(args: Namespace, config: dict[str, int]) -> dict[str, int]:
+    """Return the parallel sizes of all cells together, given one cell's. Miles rounds a dynamic step size to them."""
+    return config | {"dp_size": args.data_parallel_size}
+
+
+def scheduled_steps(build: BuildDpSchedule, args: Namespace, batch: Batch) -> StepPlan | None:
+    """Return the steps of the framework's `build_dp_schedule`, or None if it has none."""
+    lengths = [len(tokens) for tokens in batch["tokens"]]
+    options = copy.copy(args)  # Each cell packs its own micro-batches, so this call packs in the quickest way.
+    vars(options).update(
+        max_tokens_per_gpu=sum(lengths), micro_batch_size=1, balance_data=False, balance_by_flops=False
+    )
+    options.use_dynamic_batch_size = option(args, "use_dynamic_batch_size")
+
+    def plan(ranks: int) -> StepPlan:
+        config = ONE_RANK | {"dp_size": ranks}
+        partitions, micro_batches, counts, sizes = build(
+            options, config, lengths, global_batch_size=_step_size(args, batch), rollout_indices=batch["rollout_ids"]
+        )
+        step_of = [step for step, count in enumerate(counts) for _ in range(count)]
+        steps: list[list[int]] = [[] for _ in counts]
+        for rows, own in zip(partitions, micro_batches, strict=True):
+            for step, positions in zip(step_of, own, strict=True):
+                steps[step] += (rows[position] for position in positions)
+        return StepPlan(list(map(sorted, steps)), list(sizes))
+
+    return _for_all_ranks(plan, args)
+
+
+def dealt_steps(deal: Callable[[int], Sequence[Sequence[int]]], args: Namespace, batch: Batch) -> StepPlan | None:
+    """Return the steps that Miles takes without a schedule, or None if it takes none.
+
+    `deal(ranks)` returns the rows that Miles gives each rank. In each step, a rank trains its share of the next ones.
+    """
+    size = _step_size(args, batch)
+
+    def plan(ranks: int) -> StepPlan | None:
+        share, rest = divmod(size, ranks)
+        if rest:
+            return None
+        partitions = deal(ranks)
+        starts = range(0, min(map(len, partitions)) - share + 1, share)
+        steps = [sorted(row for rows in partitions for row in rows[at : at + share]) for at in starts]
+        return StepPlan(steps, [size] * len(steps)) if steps else None
+
+    return _for_all_ranks(plan, args)
+
+
+def _step_size(args: Namespace, batch: Batch) -> int:
+    return int(batch.get("dynamic_global_batch_size", args.global_batch_size))
+
+
+def _for_all_ranks(plan: Callable[[int], StepPlan | None], args: Namespace) -> StepPlan | None:
+    for ranks in dict.fromkeys((option(args, "data_parallel_size") or 1, 1)):
+        with contextlib.suppress(AssertionError):  # This is how the frameworks say that the samples do not suffice.
+            if found := plan(ranks):
+                return found
+    return None
