@@ -130,6 +130,15 @@ def test_training_logprobs_entropy_and_gradient_match_the_cpu(dtype: torch.dtype
         torch.testing.assert_close(gpu, cpu, rtol=1e-2 if dtype == torch.bfloat16 else 1e-4, atol=1e-4)
 
 
+def test_autograd_notices_that_the_kernel_has_overwritten_logits_which_it_still_needs() -> None:
+    from trainer_hooks.trainer.step.logprobs import token_logprobs_and_entropy
+
+    logits = torch.randn(4, 64, device="cuda", requires_grad=True).tanh()  # Its backward pass reads its result.
+    logprobs, _ = token_logprobs_and_entropy(logits, torch.zeros(4, dtype=torch.long, device="cuda"))
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        logprobs.sum().backward()
+
+
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_packed_rope_is_bitwise_equal_to_the_unfused_path(dtype: torch.dtype) -> None:
     from types import SimpleNamespace

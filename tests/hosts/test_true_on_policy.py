@@ -181,6 +181,7 @@ GLM4_MOE = """--rotary-percent 0.5 --num-experts 8 --moe-router-topk 2 --moe-ffn
     --moe-router-bias-update-rate 0.001 --moe-router-load-balancing-type seq_aux_loss --moe-aux-loss-coeff 0"""
 IN_BFLOAT16 = {
     "cp2-tp2": (lambda job: None, f"{gpus(4, 1)} {TP2} {CP2} --rollout-top-p 0.9"),
+    "low-memory": (lambda job: None, f"{gpus(2, 1)} {TP2} --low-memory-logprobs"),
     "router-bias": (replace_by_glm4_moe, f"{gpus(1, 1)} {GLM4_MOE}"),
 }
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
 import pkgutil
+import sys
 from typing import Any
 
 from trainer_hooks.compat._adapters import plain_settings
@@ -12,6 +12,8 @@ from trainer_hooks.compat._adapters import plain_settings
 #: The attribute of `args` that holds `Settings`.
 SETTINGS = "megatron_rollout_settings"
 _NOT_FOUND = (ImportError, AttributeError, ValueError)
+#: Where the frameworks have their `load_function`. Ours is called from code that they have loaded with it.
+_LOADERS = ("slime.utils.misc", "miles.utils.function_registry", "miles.utils.misc")
 
 
 def option(args: object, name: str) -> Any:
@@ -20,13 +22,13 @@ def option(args: object, name: str) -> Any:
 
 
 def load_function(path: str) -> Any:
-    """Import the function or class that an option names. As in the frameworks, its folders may have hyphens.
+    """Import the function or class that an option names, as the framework in this process does.
 
     `module:name` and `module.Class.method` also work.
     """
-    module, _, name = path.rpartition(".")
+    loaders = (getattr(sys.modules.get(name), "load_function", None) for name in _LOADERS)
     try:
-        return getattr(importlib.import_module(module), name)
+        return next(filter(None, loaders), pkgutil.resolve_name)(path)
     except _NOT_FOUND:
         with contextlib.suppress(*_NOT_FOUND):
             return pkgutil.resolve_name(path)
@@ -66,6 +68,8 @@ class Settings:
     checkpoint_identity = ""
     dashboard_samples_dir = ""
     gpus_to_grow = 0
+    #: Our functions that each train actor calls, as in `init_hooks.py`.
+    init_hooks: tuple[str, ...] = ()
     #: What the user has given for each role, as in `checkpoints/load_options.py`.
     load_options: dict[str, Any] | None = None
     #: The command line's --save, where the dataset position goes even if the roles have their own.

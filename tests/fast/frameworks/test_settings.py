@@ -1,10 +1,18 @@
 """The paths by which an option may name a function or a class."""
 
+import importlib
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from trainer_hooks.frameworks.settings import load_function
+
+
+def frameworks_loader(path):
+    """Miles also finds functions that have been registered under any name."""
+    module, _, name = path.rpartition(".")
+    return (lambda: 7) if path == "registered" else getattr(importlib.import_module(module), name)
 
 
 @pytest.fixture(autouse=True)
@@ -14,6 +22,7 @@ def modules(tmp_path, monkeypatch):
         (tmp_path / name).write_text("def found(): return 7\nclass Holder: method = staticmethod(found)\n")
     (tmp_path / "own_package/broken.py").write_text("import an_absent_dependency\n")
     monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "miles.utils.misc", SimpleNamespace(load_function=frameworks_loader))
     yield
     for name in [name for name in sys.modules if name.startswith(("own_hooks", "own_package", "own-examples"))]:
         del sys.modules[name]
@@ -24,6 +33,7 @@ def modules(tmp_path, monkeypatch):
     [
         "own_package.hooks.found",
         "own-examples.hooks.found",
+        "registered",
         "own_hooks:found",
         "own_package.hooks:found",
         "own_package.hooks:Holder.method",

@@ -8,7 +8,7 @@ import pytest
 
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
 from trainer_hooks.frameworks.driver.tracking import RunTracker
-from trainer_hooks.frameworks.launcher.zero_advantages import has_idle_reference, skip_problems
+from trainer_hooks.frameworks.launcher.zero_advantages import has_idle_reference, model_skip_problems, skip_problems
 from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import EventLog
@@ -62,6 +62,20 @@ def test_the_scripts_own_hook_is_judged_where_the_launcher_has_replaced_it():
     assert skip_problems(args) == []
     Settings(args).given_megatron_init_path = "mine.init"
     assert [problem.partition(":")[0] for problem in skip_problems(args)] == ["--custom-megatron-init-path mine.init"]
+
+
+def test_a_value_that_the_bridge_has_set_is_not_blamed_on_its_option():
+    args = options(moe_router_enable_expert_bias=True, moe_router_bias_update_rate=0.0, entropy_coef=0.1)
+    of_option, *of_bridge = model_skip_problems(args, Namespace(moe_router_bias_update_rate=1e-3, dsa_loss_coeff=0.1))
+    assert [of_option] == skip_problems(args) and len(of_bridge) == 2
+    assert all(one.endswith(f"leave out {SKIP}") and "bridge" in one and "; set " not in one for one in of_bridge)
+
+
+def test_mtp_layers_are_rejected_wherever_they_have_a_loss(monkeypatch):
+    assert [problem.partition(":")[0] for problem in skip_problems(options(mtp_num_layers=1))] == ["--mtp-num-layers"]
+    monkeypatch.setattr("megatron.core.models.gpt.GPTModel._postprocess", lambda self, mtp_kwargs: None)
+    assert skip_problems(options(mtp_num_layers=1)) == [], "the frameworks' Megatron needs labels for that loss"
+    assert len(skip_problems(options(mtp_num_layers=1, enable_mtp_training=True))) == 1
 
 
 def test_a_reference_is_idle_only_if_nothing_can_read_it():

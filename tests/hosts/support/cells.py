@@ -23,6 +23,8 @@ from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import ROLLOUTS
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
+from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport
 from trainer_hooks.log import read_events
 from trainer_hooks.zero_advantages import SKIP
@@ -148,13 +150,14 @@ def cells_of(
     injected = [word for fault in faults for word in ("--inject-fault", fault)]
     given = ["--num-trainer-cells", str(cells), "--output-dir", str(output), *injected]
     given += ["--on-cell-failure", "wait"] if wait else []
-    given += [SKIP] if SKIP in more else []
+    given += [switch for switch in (SKIP, LOW_MEMORY) if switch in more]
     for name, value in vars(parser.parse_args(given)).items():
         setattr(args, name, value)
     args.data_parallel_size = args.world_size = cells * size
     args.num_rollout = rollouts
     args.debug_train_only = manager is None
     module: Any = importlib.import_module(forked.CELLS_MODULE)
+    use_memory_hooks(FRAMEWORK, args, is_tested=True)
     module.use_trainer_cells(args)
     kind = {"slime": "SlimeCells", "miles": "PypiCells"}[FRAMEWORK]
     places = (None, list(range(cells * size)), list(range(cells * size)))

@@ -55,6 +55,7 @@ from trainer_hooks.frameworks.launcher.args import (
 from trainer_hooks.frameworks.launcher.nccl import check_nccl
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
+from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.launcher.versions import check_version
 from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
@@ -205,6 +206,7 @@ def install(framework: Framework) -> None:
                 check_version(args)
                 check_nccl(args)
                 framework.use_servers(args)
+        use_memory_hooks(framework.name, args, is_tested)
         if args.true_on_policy:
             use_exact_training(framework.name, args)
         elif wants_megatron(args) and has_engines:

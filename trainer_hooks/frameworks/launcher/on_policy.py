@@ -12,6 +12,7 @@ from megatron_rollout.config import raise_if
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import layout
+from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.launcher.args import script_is_asynchronous
 from trainer_hooks.frameworks.launcher.rules import ON_POLICY, rule_problems
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
@@ -45,14 +46,11 @@ def _problems(args: Namespace) -> Iterator[str]:
 
 
 def use_exact_training(framework: str, args: Namespace) -> None:
-    """Make each train actor call `on_policy_rank.install`. Raise ConfigError for what the option does not cover."""
+    """Make each train actor call `rank.on_policy.patch_actor`. Raise ConfigError for what the option does not cover."""
     raise_if(dict.fromkeys(_problems(args)))
-    settings = Settings(args)
-    settings.given_megatron_init_path = args.custom_megatron_init_path
-    args.custom_megatron_init_path = "trainer_hooks.frameworks.rank.on_policy.install"
-    settings.framework = framework
+    add_init_hook(framework, args, "trainer_hooks.frameworks.rank.on_policy.patch_actor")
     lags = args.max_rollouts_ahead or option(args, "keep_old_actor") or script_is_asynchronous()
-    settings.samples_are_current = not lags and VersionCheck(args, serves_frozen_models=False).within_rollout
+    Settings(args).samples_are_current = not lags and VersionCheck(args, serves_frozen_models=False).within_rollout
 
 
 def warn_about_rope(args: Namespace) -> None:

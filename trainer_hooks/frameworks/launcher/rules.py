@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from argparse import Namespace
 from collections.abc import Callable
 from typing import NamedTuple
@@ -14,6 +15,7 @@ CELLS = "--num-trainer-cells"
 ON_POLICY = "--true-on-policy"
 AHEAD = "--max-rollouts-ahead"
 TOKEN = "--rollout-http-token"
+LOW_MEMORY = "--low-memory-logprobs"
 #: The framework of the rules that hold in both.
 BOTH = ""
 #: The estimators that give every token its sample's reward, relative to its group, as the advantage.
@@ -59,6 +61,14 @@ def _writes_weights(args: Namespace) -> bool:
 
 def _sends_adapter(args: Namespace) -> bool:
     return not option(args, "lora_train_only")
+
+
+def _trains_mtp_layers(args: Namespace) -> bool:
+    """Return whether MTP layers have a loss. Only the frameworks' patch of Megatron makes that depend on an option."""
+    from megatron.core.models.gpt import GPTModel
+
+    is_patched = "mtp_kwargs" in inspect.signature(GPTModel._postprocess).parameters
+    return bool(option(args, "enable_mtp_training")) or not is_patched
 
 
 def _all(flags: str, remedy: str) -> list[Rule]:
@@ -174,7 +184,12 @@ RULES: dict[tuple[str, str], list[Rule]] = {
         Rule("--advantage-estimator", "equal rewards have an advantage there; use grpo", GROUP_ESTIMATORS),
         Rule("--loss-type", "only the policy loss is known to be 0 without an advantage", ("policy_loss",)),
         *_all("--kl-coef --entropy-coef", f"{_HAS_GRADIENT}; set it to 0"),
-        *_all("--normalize-advantages --use-opd --enable-mtp-training", f"{_HAS_GRADIENT}; leave it out"),
+        *_all("--normalize-advantages --use-opd", f"{_HAS_GRADIENT}; leave it out"),
+        Rule(
+            "--mtp-num-layers",
+            f"with --enable-mtp-training or an unpatched Megatron, {_HAS_GRADIENT}; leave it out",
+            when=_trains_mtp_layers,
+        ),
         Rule(
             "--moe-router-enable-expert-bias",
             "their tokens move the routers' biases; set --moe-router-bias-update-rate 0",
@@ -196,6 +211,18 @@ RULES: dict[tuple[str, str], list[Rule]] = {
     ],
     (SKIP, "slime"): [
         Rule("--use-score-centering", "it is not known to be 0 without an advantage; leave it out"),
+    ],
+    (LOW_MEMORY, BOTH): [
+        Rule("--loss-type", "it may read the logits; leave out one of the two options", ("policy_loss", "sft_loss")),
+        Rule("--fp16", "only bfloat16 and float32 are covered; use --bf16"),
+        Rule("--overlap-moe-expert-parallel-comm", "its schedule copies the logits; leave out one of the two options"),
+    ],
+    (LOW_MEMORY, "slime"): [
+        Rule("--rollout-top-p", "the replay of top-p masks the logits; use 1", (1,)),
+    ],
+    (LOW_MEMORY, "miles"): [
+        Rule("--train-backend", "only Megatron's trainer is covered; use megatron", ("megatron",)),
+        Rule("--true-on-policy-mode", f"it needs SGLang's softmax; use {ON_POLICY} with {ROLLOUTS}"),
     ],
     (TOKEN, BOTH): [
         *_all("--use-distributed-post --sglang-api-key --sglang-admin-api-key --use-miles-router", _NO_TOKEN),

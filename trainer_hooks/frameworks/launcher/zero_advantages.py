@@ -35,6 +35,14 @@ def skip_problems(args: Namespace) -> list[str]:
     return [*named, *_hook_problems(args), *_coefficient_problems(args)]
 
 
+def model_skip_problems(args: Namespace, config: object) -> list[str]:
+    """Return the `skip_problems` of a model with Megatron's `config`, which need not follow the options."""
+    of_options = skip_problems(args)
+    remedy = f"the model's bridge or provider sets this, whatever the options say, so leave out {SKIP}"
+    found = skip_problems(Namespace(**vars(args) | vars(config)))
+    return [one if one in of_options else f"{one.rpartition('; ')[0]}; {remedy}" for one in found]
+
+
 def has_idle_reference(args: Namespace) -> bool:
     """Return whether the run computes the reference model's logprobs only for a metric."""
     is_plain = option(args, "loss_type") == "policy_loss" and not any(_hook_problems(args))

@@ -11,27 +11,19 @@ from collections.abc import Sequence
 from typing import Any
 
 from megatron_rollout.patches import Original, wrapper_of
-from trainer_hooks.frameworks.settings import Settings, load_function, option
+from trainer_hooks.frameworks.init_hooks import add_init_hook
+from trainer_hooks.frameworks.settings import option
 
 
 def use_loaded_adapter(args: Namespace) -> None:
     """Make each train actor call `install`, if the run starts from an adapter. Call this in the driver, once or more."""
-    own = f"{__name__}.install"
-    if (
-        option(args, "lora_adapter_path")
-        and args.megatron_to_hf_mode == "bridge"
-        and args.custom_megatron_init_path != own
-    ):
-        Settings(args).given_megatron_init_path = args.custom_megatron_init_path
-        args.custom_megatron_init_path = own
+    if option(args, "lora_adapter_path") and args.megatron_to_hf_mode == "bridge":
+        add_init_hook("miles", args, f"{__name__}.install")
 
 
 def install(args: Namespace) -> None:
-    """Patch Miles in this process, after running the script's own `--custom-megatron-init-path`."""
+    """Patch Miles in this process."""
     from miles.backends.megatron_utils import checkpoint
-
-    if path := Settings(args).given_megatron_init_path:
-        load_function(path)(args)
 
     @wrapper_of(checkpoint, "load_lora_adapter", params=("model", "adapter_path", "optimizer"))
     def load_weights_only(

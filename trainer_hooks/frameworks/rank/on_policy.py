@@ -1,15 +1,14 @@
 """`--true-on-policy` in a train actor of slime or Miles: exact layers, exact logprobs, and their largest difference.
 
-Both frameworks call `install` through `--custom-megatron-init-path`, before they build the model.
+Both frameworks call `patch_actor` through `--custom-megatron-init-path`, before they build the model.
 """
 
 from __future__ import annotations
 
 import importlib
 import logging
-import sys
 from argparse import Namespace
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from types import ModuleType
 from typing import Any
 
@@ -19,14 +18,14 @@ from megatron.core import parallel_state as mpu
 from megatron.core.utils import unwrap_model
 from torch import Tensor
 
-from megatron_rollout.device import device, to_device
+from megatron_rollout.device import device
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.rope_tables import use_checkpoint_rope
-from megatron_rollout.packing import pad_length, zigzag_indices
-from megatron_rollout.patches import Original, require, wrapper_of
+from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.types import GREEDY_BELOW
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
+from trainer_hooks.frameworks.rank.responses import Responses
 from trainer_hooks.frameworks.settings import Settings, load_function
 
 logger = logging.getLogger(__name__)
@@ -36,17 +35,21 @@ _DIFFERENCE = "--true-on-policy: logprobs differ from the rollout's by at most %
 _UNEXPECTED = ", although the samples come from the current weights; check the weight updates and your hooks"
 
 
+def patch_actor(args: Namespace) -> None:
+    """Patch the framework in this process."""
+    _patch_setup(Settings(args).framework)
+
+
 def install(args: Namespace) -> None:
-    """Patch the framework in this process, after running the script's own `--custom-megatron-init-path`."""
-    settings = Settings(args)
-    if path := settings.given_megatron_init_path:
+    """Call `patch_actor`, after running the script's own `--custom-megatron-init-path`."""
+    if path := Settings(args).given_megatron_init_path:
         load_function(path)(args)
-    _patch_setup(settings.framework)
+    patch_actor(args)
 
 
 def try_patches(framework: str) -> None:
     """Apply the patches without a model, for `doctor`. Raises if one does not fit the framework."""
-    _Logprobs(vocab_size=0).install(framework, _patch_setup(framework))
+    _Logprobs(framework, vocab_size=0).install(_patch_setup(framework))
 
 
 def _patch_setup(framework: str) -> ModuleType:
@@ -64,12 +67,12 @@ def _patch_setup(framework: str) -> ModuleType:
             architecture = read_architecture(args.hf_checkpoint)
             # Only a KL term and the frameworks' own checks compare the reference model with the policy.
             is_compared = bool(args.kl_coef or args.kl_loss_coef or args.ci_test)
-            logprobs = _Logprobs(architecture.vocab_size, exact_reference=is_compared)
+            logprobs = _Logprobs(framework, architecture.vocab_size, exact_reference=is_compared)
             for chunk in unwrap_model(built[0]):
                 use_checkpoint_rope(chunk, architecture)
                 make_exact(chunk, architecture, is_on=lambda: logprobs.is_on)
             compare_in_job(f"trainer rank {dist.get_rank()}", fingerprint(architecture, args.params_dtype))
-            logprobs.install(framework, model)
+            logprobs.install(model)
         return built
 
     return model
@@ -78,7 +81,9 @@ def _patch_setup(framework: str) -> ModuleType:
 class _Logprobs:
     """Replaces the values of the framework's logprobs, and keeps their gradient. `is_on` says if a pass is exact."""
 
-    def __init__(self, vocab_size: int, *, exact_reference: bool = True) -> None:
+    def __init__(self, framework: str, vocab_size: int, *, exact_reference: bool = True) -> None:
+        self._actor = importlib.import_module(f"{framework}.backends.megatron_utils.actor")
+        self._responses = Responses(self._actor)
         self._exact_reference = exact_reference
         self._vocab_size = vocab_size
         self.is_on = True
@@ -86,21 +91,12 @@ class _Logprobs:
         self._differences: list[Tensor] = []
         self._has_old_logprobs = False
 
-    def install(self, framework: str, model: ModuleType) -> None:
-        name = "get_log_probs_and_entropy"
-        actor = importlib.import_module(f"{framework}.backends.megatron_utils.actor")
-        ordinary = require(
-            actor,
-            "get_log_probs_and_entropy",
-            reason="Compute logprobs as the rollout does.",
-            params=("logits", "args", "unconcat_tokens", "total_lengths", "response_lengths"),
-        )
-        for path, module in list(sys.modules.items()):  # Several modules have imported it by name.
-            if path.partition(".")[0] == framework and vars(module).get(name) is ordinary:
-                wrapper_of(module, "get_log_probs_and_entropy")(self._compute)
+    def install(self, model: ModuleType) -> None:
+        for module in self._responses.users:
+            wrapper_of(module, "get_log_probs_and_entropy")(self._compute)
         wrapper_of(model, "loss_function")(self._loss)
         wrapper_of(model, "train_one_step")(self._step)
-        wrapper_of(actor, "forward_only")(self._forward_only)
+        wrapper_of(self._actor, "forward_only")(self._forward_only)
 
     def _forward_only(self, ordinary: Original, *arguments: object, **options: object) -> Any:
         """Leave the reference model its own kernels."""
@@ -123,7 +119,7 @@ class _Logprobs:
         from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 
         group, flat = mpu.get_tensor_model_parallel_group(), logits.flatten(0, 1)
-        own = list(_own_tokens(options))
+        own = self._own_tokens(logits, options["args"], options)
         targets = flat.new_zeros(len(flat), dtype=torch.long)
         samples = zip(own, options["unconcat_tokens"], options["response_lengths"], strict=True)
         for (rows, indices), tokens, response in samples:
@@ -139,8 +135,14 @@ class _Logprobs:
         found = exact_logprobs(flat, targets, temperatures, self._vocab_size, keep=keep, group=group)
         return [found[rows] for rows, _ in own]
 
+    def _own_tokens(self, logits: Tensor, args: Namespace, batch: Mapping[str, Any]) -> list[tuple[Tensor, Tensor]]:
+        """Return for each sample the rows of this CP rank's logits that predict response tokens, and which these are."""
+        lengths = zip(batch["total_lengths"], batch["response_lengths"], strict=True)
+        indices = [torch.arange(response - total, response, device=logits.device) for total, response in lengths]
+        return self._responses.rows(logits, args, batch, indices)
+
     def _loss(
-        self, ordinary: Original, args: Namespace, batch: Mapping[str, Any], *rest: object, **options: object
+        self, ordinary: Original, args: Namespace, batch: Mapping[str, Any], *rest: Any, **options: object
     ) -> Any:
         """Compare the logprobs with the rollout's."""
         self._latest = []
@@ -148,7 +150,8 @@ class _Logprobs:
         trained = batch.get("log_probs") or self._latest  # The old logprobs, as in the framework's mean difference.
         if trained and batch.get("rollout_log_probs"):
             self._has_old_logprobs = trained is not self._latest
-            masks = [mask[own] for mask, (_, own) in zip(batch["loss_masks"], _own_tokens(batch), strict=True)]
+            samples = zip(batch["loss_masks"], self._own_tokens(rest[-1], args, batch), strict=True)
+            masks = [mask[own] for mask, (_, own) in samples]
             difference = (torch.cat(trained) - torch.cat(batch["rollout_log_probs"])).abs()
             self._differences.append(difference.where(torch.cat(masks).bool(), 0.0))
         return result
@@ -170,21 +173,6 @@ class _Logprobs:
                     level, remark = (logging.WARNING, _UNEXPECTED) if must_match and largest else (logging.INFO, "")
                     logger.log(level, _DIFFERENCE + remark, largest)
         return result
-
-
-def _own_tokens(batch: Mapping[str, Any]) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield for each sample the rows of this CP rank's logits that predict response tokens, and which these are."""
-    size = mpu.get_context_parallel_world_size()
-    start = 0
-    lengths = batch.get("max_seq_lens") or batch["total_lengths"]
-    for total, response, length in zip(batch["total_lengths"], batch["response_lengths"], lengths, strict=True):
-        positions = torch.arange(length)
-        if size > 1:
-            positions = zigzag_indices([pad_length(length, 2 * size)], size, mpu.get_context_parallel_rank())
-        indices = positions + 1 - (total - response)
-        rows = ((indices >= 0) & (indices < response)).nonzero()[:, 0]
-        yield to_device(start + rows, device()), to_device(indices[rows], device())
-        start += len(positions)
 
 
 def _keep_nuclei(keep: Tensor, rows: Tensor, indices: Tensor, ids: Any, offsets: Any, first: int) -> None:

@@ -31,7 +31,7 @@ from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace, Metric, Skipped
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
-from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems
+from trainer_hooks.frameworks.launcher.zero_advantages import model_skip_problems
 from trainer_hooks.frameworks.phases import PHASES
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
@@ -176,7 +176,7 @@ class FrameworkRank(StatefulRank):
     def skip_problems(self) -> list[str]:
         """Return why --skip-zero-advantages would change this model's training. A bridge configures its own losses."""
         config = get_model_config(self.model[0])
-        found = skip_problems(Namespace(**vars(self.args) | vars(config)))
+        found = model_skip_problems(self.args, config)
         if self.args.calculate_per_token_loss and not config.calculate_per_token_loss:
             found.append("--calculate-per-token-loss: this model averages each micro-batch by itself; leave it out")
         return found

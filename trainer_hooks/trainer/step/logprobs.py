@@ -122,6 +122,7 @@ def _to_gradient_(
         from megatron_rollout.kernels import logprobs as logprobs_kernels
 
         logprobs_kernels.score_gradient_(logits, column, log_z, entropy, g, h, divisor, _LOG_ZERO)
+        torch.autograd.graph.increment_version(logits)  # Autograd cannot see that a kernel has written them.
         return
     for at in _slices(logits):
         log_p = logits[at].to(log_z.dtype).div(divisor).sub_(log_z[at, None])

@@ -1,0 +1,29 @@
+"""Run functions of ours in each train actor, after the script's own `--custom-megatron-init-path`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from trainer_hooks.frameworks.settings import Settings, load_function, option
+
+_RUN = f"{__name__}.run_init_hooks"
+
+
+def add_init_hook(framework: str, args: Namespace, path: str) -> None:
+    """Make each train actor call the function at `path` with its options, once, before it builds the model.
+
+    Call this in the driver. The hooks run in the order of these calls, so the patches of the last one are outermost.
+    """
+    settings = Settings(args)
+    if (given := option(args, "custom_megatron_init_path")) != _RUN:
+        settings.given_megatron_init_path = given
+        args.custom_megatron_init_path = _RUN
+    settings.framework = framework
+    settings.init_hooks = tuple(dict.fromkeys((*settings.init_hooks, path)))
+
+
+def run_init_hooks(args: Namespace) -> None:
+    """Run the script's own function, and then ours."""
+    settings = Settings(args)
+    for path in filter(None, (settings.given_megatron_init_path, *settings.init_hooks)):
+        load_function(path)(args)

@@ -1,0 +1,30 @@
+"""`--low-memory-logprobs` in the launcher, and the advice for a trainer that runs out of memory."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from trainer_hooks.frameworks.init_hooks import add_init_hook
+from trainer_hooks.frameworks.launcher.args import raise_if, wants_megatron
+from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY, rule_problems
+
+
+def low_memory_problems(framework: str, args: Namespace) -> list[str]:
+    """Return one message for each option that needs the logits, or is not known to do without them."""
+    own = rule_problems(args, LOW_MEMORY, "slime") if framework == "slime" else rule_problems(args, LOW_MEMORY, "miles")
+    return rule_problems(args, LOW_MEMORY) + own
+
+
+def use_memory_hooks(framework: str, args: Namespace, is_tested: bool) -> None:
+    """Prepare the train actors. Call this before `use_exact_training`, whose logprobs must replace ours.
+
+    Raises:
+        ConfigError: The run cannot use --low-memory-logprobs.
+    """
+    if args.low_memory_logprobs:
+        unknown = [f"the losses of this {framework} are not known to do without the logits; leave it out"]
+        raise_if(low_memory_problems(framework, args) if is_tested else unknown, LOW_MEMORY)
+        add_init_hook(framework, args, "trainer_hooks.frameworks.rank.low_memory.install")
+    has_cells = args.num_trainer_cells is not None
+    if is_tested and (args.low_memory_logprobs or has_cells or wants_megatron(args)):
+        add_init_hook(framework, args, "trainer_hooks.frameworks.rank.out_of_memory.install")

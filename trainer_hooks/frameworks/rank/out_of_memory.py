@@ -1,0 +1,54 @@
+"""Add to a train actor's out-of-memory error what has filled its micro-batch, and what would help."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import inspect
+import re
+from argparse import Namespace
+from typing import Any
+
+from megatron_rollout.patches import Original, PatchError, wrapper_of
+from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
+from trainer_hooks.frameworks.launcher.trainer_memory import low_memory_problems
+from trainer_hooks.frameworks.settings import Settings
+
+_OUT_OF_MEMORY = re.compile("out of memory|can't allocate memory|_ALLOC_FAILED")
+
+
+def install(args: Namespace) -> None:
+    """Patch the framework's passes in this process."""
+    actor = importlib.import_module(f"{Settings(args).framework}.backends.megatron_utils.actor")
+
+    def explain_lack_of_memory(original: Original, *arguments: object, **options: object) -> Any:
+        """Name the longest sample and the limit of tokens in an out-of-memory error."""
+        try:
+            return original(*arguments, **options)
+        except RuntimeError as error:
+            first, newline, rest = str(error).partition("\n")  # The event log keeps only the first line.
+            if _OUT_OF_MEMORY.search(first):
+                given = inspect.signature(original).bind(*arguments, **options).arguments
+                longest = max(given["data_iterator"][0].rollout_data["total_lengths"])
+                is_policy = getattr(given["model"][0], "role", "actor") == "actor"
+                error.args = (f"{first} {_advice(args, longest, is_policy)}{newline}{rest}",)
+            raise
+
+    with contextlib.suppress(PatchError):  # A release that has renamed these trains without the advice.
+        for name in ("forward_only", "train"):
+            wrapper_of(actor, name, params=("model", "data_iterator"))(explain_lack_of_memory)
+
+
+def _advice(args: Namespace, longest: int, is_policy: bool) -> str:
+    if args.use_dynamic_batch_size:
+        limit = f"--max-tokens-per-gpu {args.max_tokens_per_gpu}"
+        fills_micro_batch = longest >= args.max_tokens_per_gpu * args.context_parallel_size
+    else:
+        limit = f"--micro-batch-size {args.micro_batch_size}"
+        fills_micro_batch = args.micro_batch_size == 1
+    remedy = "Lower that limit"
+    if fills_micro_batch:
+        remedy = "A sample is not split among micro-batches, so shorten the samples or raise --context-parallel-size"
+    if is_policy and not args.low_memory_logprobs and not low_memory_problems(Settings(args).framework, args):
+        remedy += f", or add {LOW_MEMORY}"
+    return f"This rank's longest sample has {longest} tokens, with {limit}. {remedy}."

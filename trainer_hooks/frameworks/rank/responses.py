@@ -1,0 +1,66 @@
+"""Find the framework's `get_log_probs_and_entropy`, and ask it which rows of the logits predict the responses."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import sys
+from argparse import Namespace
+from collections.abc import Mapping, Sequence
+from types import ModuleType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from megatron_rollout.patches import require
+
+
+class Responses:
+    """The code of slime or Miles that turns a micro-batch's logits into the logprobs of its responses.
+
+    It is found from `actor`, which is the train actor's module or any other that has `get_log_probs_and_entropy`.
+
+    Attributes:
+        home: The module that defines `get_log_probs_and_entropy`.
+        users: All modules that have this function, which several have imported by name.
+    """
+
+    def __init__(self, actor: ModuleType) -> None:
+        framework = actor.__name__.partition(".")[0]
+        found = require(
+            actor,
+            "get_log_probs_and_entropy",
+            reason="Compute the logprobs in another way.",
+            params=("logits", "args", "unconcat_tokens", "total_lengths", "response_lengths"),
+        )
+        function = inspect.unwrap(found)
+        self.home = sys.modules[function.__module__]
+        self.users: list[ModuleType] = [
+            module
+            for path, module in list(sys.modules.items())
+            if path.partition(".")[0] == framework
+            and inspect.unwrap(vars(module).get("get_log_probs_and_entropy", None)) is function  # type: ignore[arg-type]
+        ]
+        self._select = require(self.home, "get_responses", reason="Let the framework find the rows of the responses.")
+
+    def rows(
+        self, logits: Tensor, args: Namespace, batch: Mapping[str, Any], labels: Sequence[Tensor]
+    ) -> list[tuple[Tensor, Tensor]]:
+        """Return for each sample the rows of this CP rank's `logits.flatten(0, 1)` that predict its response.
+
+        Each comes with the labels of the tokens that these rows predict. `labels` has one for every token of each sample.
+        """
+        numbers = torch.arange(logits.shape[:2].numel(), dtype=torch.float32, device=logits.device)
+        layout = {
+            name: batch[name] for name in ("total_lengths", "response_lengths", "max_seq_lens") if batch.get(name)
+        }
+        found = self._select(numbers.view(*logits.shape[:2], 1), args=unscaled(args), unconcat_tokens=labels, **layout)
+        return [(rows[:, 0].long(), own[: len(rows)]) for rows, own in found]  # An empty response gets all its labels.
+
+
+def unscaled(args: Namespace) -> Namespace:
+    """Return options with which the framework neither divides nor rounds what it takes for logits."""
+    plain = copy.copy(args)
+    vars(plain).update(rollout_temperature=1.0, true_on_policy_mode=False)
+    return plain
