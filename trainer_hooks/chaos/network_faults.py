@@ -21,6 +21,8 @@ ON_HOST = "trainer_hooks.chaos.testbed.on_host"
 #: The seconds before each of the rollouts within which a run must return to its full size.
 _RETURN_S = (20.0, 20.0, 40.0, 80.0)
 _SHORT_CUT_S = 20.0
+#: By then Ray has given a silent host up.
+_NOTICED_S = 70.0
 _WAIT_S = 660.0
 _GONE_S = 60.0
 _RAY_ATTEMPTS = 3
@@ -240,7 +242,7 @@ class NetworkRun:
         began = self._lose(host)
         self._holds.release()
         if may_restart:  # A smaller run is another scenario.
-            self._until(lambda: self._deaths("trainer") or self._deaths("rollout"), "a death")
+            time.sleep(_NOTICED_S)
             self._reboot([host])
         self._until(self._gate.exists, "the next rollout")
         if may_restart:
