@@ -74,7 +74,7 @@ def test_a_run_that_loses_a_node_goes_on_if_a_cell_and_a_server_fit(allocate):
         least = args.actor_num_nodes * NODE // args.num_trainer_cells + args.rollout_num_gpus_per_engine
         assert (smallest.gpus <= full.gpus - NODE) == (least <= full.gpus - NODE), args
         resumed += smallest.gpus <= full.gpus - NODE
-    assert resumed == 64
+    assert resumed == 66  # In six layouts on two nodes, a cell and a server need more than one.
 
 
 def test_servers_that_begin_within_a_node_are_noticed(allocate):
