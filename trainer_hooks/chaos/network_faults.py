@@ -202,7 +202,8 @@ class NetworkRun:
         return self._cut_pair(self._cell_hosts()[-1], self._hosts[-1], "rollout")
 
     def cells_cut(self) -> float:
-        return self._cut_pair(*self._cell_hosts()[:2], "trainer")
+        one, other = self._cell_hosts()
+        return self._cut_pair(one, other, "trainer")
 
     def restart_shrinks(self) -> float:
         """Lose the hosts of all cells, of which one stays away."""

@@ -400,12 +400,12 @@ class WeightUpdate:
 
     def _try_alone(self, senders: Sequence[Cell], servers: Sequence[RolloutServer]) -> dict[int, Exception]:
         """Send to one server at a time, and return the errors of those that no sender updates. A death ends this."""
-        refusals = {}
+        refusals: dict[int, Exception] = {}
         for server in servers:
             for sender in dict.fromkeys(senders):
                 if self._has_lost_a_party() or (failure := self._send_only(sender, [server])) is None:
+                    refusals.pop(server.number, None)
                     break
-            else:
                 refusals[server.number] = failure
         return refusals
 
