@@ -1,6 +1,6 @@
 """The peak memory of the framework's own train actors with --low-memory-logprobs, and without it.
 
-    FRAMEWORK_ENVIRONMENT/bin/python -m benchmarks.cells.bench_logit_memory [--quick] [--output FILE]
+    FRAMEWORK_ENVIRONMENT/bin/python -m benchmarks.cells.bench_logit_memory [--quick] [--layouts NAME ...] [--output FILE]
 
 The actors train on one rollout of four micro-batches in bfloat16, on the CPU. That includes the reference, old-policy and
 training passes, with a temperature and an entropy loss. The model is tiny beside its vocabulary. Each figure is the largest
@@ -62,7 +62,7 @@ def write_job(directory: Path) -> Path:
 
 
 def as_on_a_gpu() -> None:
-    """Leave out the float32 result inside a bfloat16 product, our float32 slices, and slime's product for the entropy."""
+    """Leave out the float32 result inside a bfloat16 product, most of our slices, and slime's product for the entropy."""
     from megatron.core.tensor_parallel import layers
 
     from megatron_rollout.patches import patch
@@ -75,7 +75,7 @@ def as_on_a_gpu() -> None:
         return result
 
     patch(layers, "_linear_forward_with_optional_batch_invariant_matmul", product, reason="Multiply in slices.")
-    patch(logprobs, "_AT_ONCE", 2**16, reason="The slices are as small beside these logits as beside real ones.")
+    patch(logprobs, "_AT_ONCE", 2**14, reason="A GPU has no such slices.")
     if utils := sys.modules.get("slime.utils.ppo_utils"):
         source = inspect.getsource(utils._VocabParallelLogProbEntropy)
         exec(source.replace("if softmax.is_cuda:", "if True:"), vars(utils))
@@ -102,12 +102,14 @@ def measure(job: Path, tp: int, cp: int, more: str) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
     parser.add_argument("--output", type=Path, help="a JSON file, which keeps the figures of the other frameworks")
     given = parser.parse_args()
     own = {}
     with tempfile.TemporaryDirectory() as scratch:
         job = write_job(Path(scratch))
-        for name, sizes in list(LAYOUTS.items())[: 1 if given.quick else None]:
+        for name in ["one rank"] if given.quick else given.layouts:
+            sizes = LAYOUTS[name]
             own[name] = {"with": measure(job, *sizes, LOW_MEMORY), "without": measure(job, *sizes, "")}
             print(name, own[name], flush=True)
     frameworks: dict[str, Any] = {}
