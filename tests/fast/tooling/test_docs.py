@@ -97,3 +97,21 @@ def test_tests_and_benchmarks_named_in_the_manual_exist():
     text = "".join(page.read_text() for page in PAGES if not page.name.startswith(("upgrading", "scripts_")))
     paths = re.findall(r"(?<![\w/.-])(?:tests|benchmarks)/[\w./-]*\w", text)
     assert paths and [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_the_written_manual_and_its_ordered_pages_stay_within_their_word_limits():
+    generated = (
+        "options",
+        "rejected_options",
+        "patches",
+        "metrics",
+        "sglang_differences",
+        "scripts_slime",
+        "scripts_miles",
+    )
+    written = [page for page in PAGES if page.stem not in generated and page.parent.name != "benchmarks"]
+    rows = re.findall(r"(?m)^\| \d+\. [^|]*", (ROOT / "README.md").read_text())
+    ordered = [ROOT / "README.md", *(ROOT / path for path in re.findall(r"\((docs/\w+\.md)\)", "".join(rows)))]
+    words = {page: len(page.read_text().split()) for page in written}
+    assert len(ordered) > 8 and sum(words[page] for page in ordered) <= 7000
+    assert sum(words.values()) <= 36_000, "delete what is replaced or stands twice"

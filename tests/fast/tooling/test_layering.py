@@ -54,15 +54,15 @@ def modules():
     }
 
 
-def imports(node):
-    """Yield (local name, dotted path) for every import that runs, including those inside functions."""
+def imports(node, with_types=False):
+    """Yield (local name, dotted path) for every import that runs, also inside functions, and `with_types` for the others."""
     if isinstance(node, ast.Import | ast.ImportFrom):
         prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
         yield from ((alias.asname or alias.name.split(".")[0], prefix + alias.name) for alias in node.names)
-    elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
+    elif with_types or not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
         for child in ast.iter_child_nodes(node):
             if not isinstance(child, ast.expr):  # An expression holds no statement.
-                yield from imports(child)
+                yield from imports(child, with_types)
 
 
 def level(path):
@@ -79,13 +79,15 @@ def test_no_import_runs_upward(modules):
 
 
 def test_no_imports_form_a_cycle(modules):
-    """`compat` is left out, because its adapters and the code that they adapt import each other on use."""
+    """Imports for types count too. `compat` does not, because its adapters and what they adapt import each other on use."""
 
     def module_of(path):
         return path if path in modules else path.rpartition(".")[0]
 
     current = {name: tree for name, tree in modules.items() if ".compat." not in name}
-    graph = {name: {module_of(path) for _, path in imports(tree)} - {name} for name, tree in current.items()}
+    graph = {
+        name: {module_of(path) for _, path in imports(tree, with_types=True)} - {name} for name, tree in current.items()
+    }
     assert len(list(graphlib.TopologicalSorter(graph).static_order())) >= len(current)
 
 
