@@ -173,6 +173,7 @@ _SCRIPTS = (
         )
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_host_cells --quick'
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_zero_advantages --rounds 3'
+        + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_logit_memory --quick'
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_driver --quick',
     ),
     Step("benchmarks-failures", 40, _python(f"-m benchmarks.goodput.bench_failure_cost {_SLIME} {_TO_FILE}")),
