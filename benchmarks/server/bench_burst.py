@@ -14,6 +14,7 @@ take turns. The figures are medians of processor milliseconds, for 256 and 512 r
 | `client` | The client, in its own process | Mostly beside the server |
 
 `host_ms` is the sum of the server's parts, and `exposed_ms` that of `last_steps` and `replies`. Launches are left out.
+`tail_ms` is the time on the clock from the last step to the last reply, which needs quiet cores.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from benchmarks.shapes import SHAPES
 from trainer_hooks.compare.client import Client
 
 _PARTS = "requests", "first_steps", "decode_steps", "last_steps", "replies"
+_FIGURES = "host_ms", "exposed_ms", "tail_ms"
 
 
 class BurstServer:
@@ -60,9 +62,10 @@ class BurstServer:
         work, began = replace(WORKLOADS["short"], prompts=requests), time.process_time()
         async with Client(self._url) as http:
             await measure(http, work, vocab=SHAPES["qwen3-4b"]["vocab_size"], seed=seed, scale=1.0, limit_s=300)
-        client = time.process_time() - began
+            client, ended_at = time.process_time() - began, time.monotonic()
         print(file=self._process.stdin, flush=True)
-        return self._read() | {"client": client}
+        parts = self._read()
+        return parts | {"client": client, "tail_ms": ended_at - parts["last_step_at"]}
 
 
 @contextlib.contextmanager
@@ -80,9 +83,7 @@ def started(checkout: Path) -> Iterator[BurstServer]:
 def _medians(runs: list[dict[str, float]]) -> dict[str, int]:
     for run in runs:
         run |= {"host_ms": sum(run[part] for part in _PARTS), "exposed_ms": run["last_steps"] + run["replies"]}
-    return {
-        part: round(1e3 * median(run[part] for run in runs)) for part in (*_PARTS, "client", "host_ms", "exposed_ms")
-    }
+    return {part: round(1e3 * median(run[part] for run in runs)) for part in (*_PARTS, "client", *_FIGURES)}
 
 
 def main() -> None:
@@ -103,7 +104,7 @@ def main() -> None:
                     seconds = asyncio.run(server.burst(requests, f"{number} {requests}"))
                     found[name] += [seconds] * (number >= 0)
     parts = {requests: {name: _medians(own) for name, own in found.items()} for requests, found in runs.items()}
-    result = {figure: parts[256]["now"][figure] for figure in ("host_ms", "exposed_ms")}
+    result = {figure: parts[256]["now"][figure] for figure in _FIGURES}
     result |= {"parts": parts, "rounds": args.rounds, "commit": commit(), "machine": machine()}
     write_json(args.output, result)
     print(json.dumps(result))

@@ -85,6 +85,7 @@ def main() -> None:
         step()
         part = "first_steps" if admits else "last_steps" if loop.outstanding() < unfinished else "decode_steps"
         charge("loop", time.thread_time(), part)
+        marks["last_step_at"] = time.monotonic()
 
     step, loop._step = loop._step, timed_step
     gc.collect()
@@ -93,7 +94,7 @@ def main() -> None:
     print(json.dumps({"port": server.port, "source": megatron_rollout.__file__}), flush=True)
     for _ in sys.stdin:
         charge("http", time.clock_gettime(http_clock), "replies")
-        print(json.dumps(spent), flush=True)
+        print(json.dumps({**spent, "last_step_at": marks["last_step_at"]}), flush=True)
         spent.clear()
     os._exit(0)  # The step loop never ends.
 

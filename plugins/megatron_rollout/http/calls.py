@@ -10,6 +10,7 @@ import asyncio
 import collections
 import contextlib
 import logging
+import math
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -126,7 +127,8 @@ class Sample:
     def _extend(self, parts: Sequence[TokenDelta | GenerationOutput], span: slice) -> None:
         for part in parts:
             self.ids += part.output_ids[span]
-            self.logprobs += map(json_logprob, part.logprobs[span])
+            logprobs = part.logprobs[span]
+            self.logprobs += map(json_logprob, logprobs) if -math.inf in logprobs else logprobs
             if part.top_logprobs:
                 self.tops += [[(token, json_logprob(value)) for token, value in top] for top in part.top_logprobs[span]]
             self.tops += map(PackedRow, part.packed_top_logprobs[span])
@@ -173,7 +175,7 @@ class Frontend:
         #: The future of each sample in flight, by call id and sample id.
         self.calls: dict[str, dict[str, Future[GenerationOutput]]] = {}
         self.in_flight = InFlight(client)
-        self._pacer = Pacer(lambda: time.monotonic() - client.status().stepped_at < _STEPPING_S)
+        self._pacer = Pacer(self._is_stepping)
         self._decoding = ThreadPoolExecutor(1, "detokenizer")
         self.samples_in_flight = 0
         self._streamed_samples = 0
@@ -185,6 +187,12 @@ class Frontend:
         self.finished_tokens = 0
         self.disconnects = 0
         self.on_finished: Callable[[GenerationOutput, float], None] = lambda output, latency_s: None
+
+    def _is_stepping(self) -> bool:
+        """Return whether the step loop needs the GIL. The last replies of a rollout need not rest for it."""
+        status = self.client.status()
+        has_requests = status.running_requests + status.waiting_requests > 0
+        return has_requests and time.monotonic() - status.stepped_at < _STEPPING_S
 
     def check_serving(self) -> None:
         """Raise RequestError 503, which routers retry elsewhere, if the cell is not accepting requests."""

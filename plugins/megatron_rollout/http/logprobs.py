@@ -7,8 +7,8 @@ fields are `Rows` and `Base64`, which are formatted while the reply is sent.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
-from itertools import accumulate, chain
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, chain, repeat
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
@@ -147,7 +147,7 @@ def logprob_fields(
     if not asked.return_logprob:
         return fields
     texts = tokens if asked.return_text_in_logprobs else None
-    fields["output_token_logprobs"] = _long_entries(zip(sample.ids, logprobs, strict=True), texts)
+    fields["output_token_logprobs"] = _long_entries(sample.ids, logprobs, texts)
     fields["output_token_logprobs_length"] = len(sample.ids)
     flat = asked.return_flat_raw_output_top_logprobs or (score_centering and not asked.return_text_in_logprobs)
     if asked.top_logprobs_num and flat:
@@ -164,9 +164,9 @@ def entries(row: Row, texts: TokenText | None) -> list[tuple[float | None, int, 
     return [(logprob, token, None if texts is None else texts.text(token)) for token, logprob in row]
 
 
-def _long_entries(row: Row, texts: TokenText | None) -> Rows:
-    """Like `entries`, for a pair per token of a prompt or a response."""
-    return Rows((logprob, token, None if texts is None else texts.text(token)) for token, logprob in row)
+def _long_entries(ids: Sequence[int], logprobs: Iterable[float | None], texts: TokenText | None) -> Rows:
+    """Like `entries`, for each token of a prompt or a response. No Python code runs per token without `texts`."""
+    return Rows(zip(logprobs, ids, repeat(None, len(ids)) if texts is None else map(texts.text, ids), strict=True))
 
 
 def top_rows(output: GenerationOutput, top_k: int) -> Iterator[Row]:
@@ -196,8 +196,7 @@ def lazy_prompt_fields(
     fields: dict[str, Any] = {"input_token_logprobs": []}
     if output.prompt_logprobs is not None:
         own = chain([None], map(json_logprob, output.prompt_logprobs[scoring.start :]))
-        pairs = zip(output.prompt_ids[scoring.start - 1 :], own, strict=True)
-        fields["input_token_logprobs"] = _long_entries(pairs, texts)
+        fields["input_token_logprobs"] = _long_entries(output.prompt_ids[scoring.start - 1 :], own, texts)
     if top_k := asked.top_logprobs_num:
         if asked.return_flat_raw_top_logprobs:
             flat = [output.prompt_top_ids], [output.prompt_top_logprobs]

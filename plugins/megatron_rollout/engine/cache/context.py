@@ -102,6 +102,9 @@ class PagedContext(ContextWithoutCache):
         """The request id of each row."""
         return self.request_ids.numpy()[: self.total_request_count].tolist()
 
+    def _row(self, request_id: int) -> int:
+        return int(np.flatnonzero(self.request_ids.numpy()[: self.total_request_count] == request_id)[0])
+
     @property
     def running_tokens(self) -> int:
         """The total length of the rows."""
@@ -290,7 +293,7 @@ class PagedContext(ContextWithoutCache):
 
     def cache_response(self, request_id: int, hashes: list[int]) -> None:
         """Enter the full blocks of a running request into the prefix cache. `hashes` cover all its tokens."""
-        count = int(self._computed()[self.running.index(request_id)]) // self.block_size_tokens
+        count = int(self._computed()[self._row(request_id)]) // self.block_size_tokens
         count = min(count, len(hashes))  # Drafts may have been accepted beyond a stop.
         blocks = self.blocks_of(request_id)[:count]
         self.kv_block_allocator.register_kv_block_hashes(blocks, hashes[:count])
@@ -314,7 +317,7 @@ class PagedContext(ContextWithoutCache):
         """Return the KV blocks of a request that holds some."""
         if request_id == self.chunked_prefill_request_id:
             return self._chunked_blocks.tolist()
-        blocks = self.request_to_kv_block_ids.numpy()[self.running.index(request_id)]
+        blocks = self.request_to_kv_block_ids.numpy()[self._row(request_id)]
         return blocks[blocks >= 0].tolist()
 
     def remove(self, request_ids: list[int]) -> None:

@@ -68,7 +68,12 @@ class BlockAllocator(KVBlockAllocator):
     ) -> list[int]:
         """Make blocks available for matching, unless their content is cached already."""
         new = {b: h for b, h in zip(block_ids, block_hashes, strict=True) if h not in self.kv_hash_to_block_id}
-        return super().register_kv_block_hashes(list(new), list(new.values()))
+        # megatron-core's method also keeps its tree, with a dozen calls into torch that each give up the GIL.
+        blocks, stored = list(new), self.block_hashes.numpy()
+        assert (stored[blocks] == -1).all(), "a cached block cannot get another hash"
+        stored[blocks] = list(new.values())
+        self.kv_hash_to_block_id.update(zip(new.values(), blocks, strict=True))
+        return blocks
 
     def supersede(self, block_ids: list[int], block_hashes: list[int]) -> None:
         """Cache these blocks in place of other copies of their content, which may have lost their window pages."""

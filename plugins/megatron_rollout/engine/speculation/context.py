@@ -97,7 +97,7 @@ class SpeculativeContext(PagedContext):
     def cache_response(self, request_id: int, hashes: list[int]) -> None:
         """Cache a response, but keep its recurrent state only if it is certain to be that of the last full block."""
         if self.snapshots is not None:
-            least, block = int(self._computed()[self.running.index(request_id)]), self.block_size_tokens
+            least, block = int(self._computed()[self._row(request_id)]), self.block_size_tokens
             boundary = min(least // block, len(hashes)) * block
             if least + self._in_flight >= boundary + block or boundary <= self._snapshot_since[self.slots[request_id]]:
                 self.snapshots.discard(~request_id)
