@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+import math
 import pickle
 import random
 from array import array
@@ -14,10 +15,13 @@ import numpy as np
 import pytest
 from frontend_support import FakeEngine, byte_level_tokenizer, served
 
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.engine.routed_experts import Int32Bytes, RoutedExperts, _Page
 from megatron_rollout.http import encoding
+from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.encoding import Base64, Pacer, Rows, json_pieces
-from megatron_rollout.types import GenerationOutput
+from megatron_rollout.types import GenerationOutput, RolloutSpec
 
 TOKENIZER = byte_level_tokenizer()
 TOKENS = 12_000
@@ -79,6 +83,17 @@ def test_other_work_runs_while_replies_are_encoded(monkeypatch):
         return np.diff(seen).max()
 
     assert asyncio.run(main()) < 10_000 and len(made) == 200_000
+
+
+@pytest.mark.parametrize(("running", "rests"), [(1, True), (0, False)])
+def test_replies_rest_only_while_the_engine_has_requests(monkeypatch, running, rests):
+    status = SimpleNamespace(running_requests=running, waiting_requests=0, stepped_at=math.inf)
+    client = SimpleNamespace(tokenizer=TOKENIZER, spec=RolloutSpec("model", EngineConfig()), status=lambda: status)
+    pauses, sleep = [], asyncio.sleep
+    monkeypatch.setattr(encoding, "_SLICE_S", 1e-9)
+    monkeypatch.setattr(asyncio, "sleep", lambda seconds: pauses.append(seconds) or sleep(0))
+    asyncio.run(Frontend(client, FrontendSettings()).reply(Rows(range(1000))))
+    assert pauses and any(pauses) == rests
 
 
 def test_a_reply_is_encoded_no_further_once_its_client_has_left():
