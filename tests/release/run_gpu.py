@@ -129,6 +129,13 @@ STEPS = (
         600,
         "-m benchmarks.trainer.bench_true_on_policy --quick",
     ),
+    # The targets are a `bytes_per_entry` of 2.5, and a `time_ratio` of at most 1. Of slime, it needs only the source.
+    Step(
+        "logprob-pass",
+        "env {slime} -m benchmarks.trainer.bench_logprob_pass --output {out}/logprob-pass.json",
+        180,
+        "env {slime} -m benchmarks.trainer.bench_logprob_pass --quick",
+    ),
     # The target for the ratios is 0.97.
     Step(
         "sglang-4b-agents",

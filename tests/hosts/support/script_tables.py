@@ -55,7 +55,8 @@ class Example:
     """One script. `problems` lists unsupported features, and `failure` says why the script could not be checked.
 
     `inexact` lists the further problems with --true-on-policy. `cells` is the largest number of trainer cells, or the
-    problems with a single one. `unskippable` lists the further problems with --skip-zero-advantages.
+    problems with a single one. `unskippable` lists the further problems with --skip-zero-advantages, and
+    `needs_logits` those with --low-memory-logprobs.
     """
 
     script: str
@@ -66,6 +67,7 @@ class Example:
     inexact: Sequence[str] = ()
     cells: int | list[str] = 1
     unskippable: Sequence[str] = ()
+    needs_logits: Sequence[str] = ()
 
 
 def estimate_memory(args):
@@ -140,7 +142,9 @@ the MTP head of their checkpoint.
 "Most cells" is the largest `--num-trainer-cells` that the script's GPUs, parallel sizes and options allow.
 [Memory](../fault_tolerance.md#choosing-the-number-of-trainer-cells) can lower it. **{single}** scripts allow only one cell,
 and so [return to a checkpoint](../checkpoints.md#a-run-with-one-cell) when a trainer GPU fails.
-**{sum(_skip_column(one) == "yes" for one in accepted)}** accept [`--skip-zero-advantages`](../zero_advantages.md).
+**{sum(_skip_column(one) == "yes" for one in accepted)}** accept [`--skip-zero-advantages`](../zero_advantages.md),
+but a model that a bridge builds, as with LoRA, is checked again when it has loaded, and may then be rejected.
+**{sum(not one.needs_logits for one in accepted)}** accept [`--low-memory-logprobs`](../long_samples.md).
 
 """
     header = [
@@ -155,11 +159,13 @@ and so [return to a checkpoint](../checkpoints.md#a-run-with-one-cell) when a tr
     rows = [
         [
             *(one.script, one.model_type, _cells_column(one.cells), *_memory_columns(one.memory)),
-            *(_exact_column(one), _skip_column(one), checked(one.script, framework)),
+            *(_exact_column(one), _skip_column(one), _verdict(one.needs_logits), checked(one.script, framework)),
         ]
         for one in accepted
     ]
-    text += _table([*header, "`--true-on-policy`", "`--skip-zero-advantages`", "Checked"], rows)
+    text += _table(
+        [*header, "`--true-on-policy`", "`--skip-zero-advantages`", "`--low-memory-logprobs`", "Checked"], rows
+    )
     if slower := [(one.script, *one.memory.slowdowns) for one in accepted if one.memory and one.memory.slowdowns[0]]:
         text += f"""
 ## Probably slower than with SGLang
@@ -214,8 +220,11 @@ def _exact_column(example):
 
 
 def _skip_column(example):
-    names = [problem.split()[0].rstrip(":") for problem in example.unskippable]
-    names += [] if isinstance(example.cells, int) else ["it has no cells"]
+    return _verdict(example.unskippable, *([] if isinstance(example.cells, int) else ["it has no cells"]))
+
+
+def _verdict(problems, *more):
+    names = [*(problem.split()[0].rstrip(":") for problem in problems), *more]
     return f"no: {'; '.join(names)}" if names else "yes"
 
 
