@@ -42,6 +42,7 @@ from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
 from trainer_hooks.frameworks.launcher.args import trainer_cell_problems  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
+from trainer_hooks.frameworks.launcher.trainer_memory import low_memory_problems  # noqa: E402
 from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems  # noqa: E402
 
 LIMIT_S = 60
@@ -344,7 +345,7 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             problems = [_short(line, directory) for line in ours]
             return Example(script, model["model_type"], problems, "" if problems else _describe(error))
         unskippable = skip_problems(argparse.Namespace(**vars(args) | {"num_trainer_cells": 1}))
-        found = exact_problems(directory), most_cells(args), unskippable
+        found = exact_problems(directory), most_cells(args), unskippable, low_memory_problems(FRAMEWORK, args)
         return Example(script, model["model_type"], [], "", estimate_memory(args), *found)  # The estimate comes last.
 
 
