@@ -155,7 +155,7 @@ def test_the_same_command_resumes_although_its_script_draws_a_new_save(tmp_path)
     with shell(tmp_path) as terminal:
         root, script = terminal.root, terminal.checkout / "scripts/run_qwen3_4b.py"
         command = f"""python3 -m trainer_hooks.{FRAMEWORK} {script} --model-dir {root}/models --data-dir {root}/datasets
-            --output-dir {tmp_path}/saves --no-enable-eval -- --num-trainer-cells 1 --output-dir {tmp_path}/run
+            --output-dir {tmp_path}/saves -- --num-trainer-cells 1 --output-dir {tmp_path}/run
             --context-parallel-size 1 --debug-train-only --rollout-function-path {__name__}.generate_rollout
             --debug-exit-after-rollout 8"""
         scripts = [script, CHECKOUT / "miles/utils/external_utils/command_utils.py"]
