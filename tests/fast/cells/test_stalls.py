@@ -88,9 +88,9 @@ def test_the_only_cell_gets_ten_minutes_if_it_stops_in_a_save():
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("seconds", [None, 300.0])
+@pytest.mark.parametrize("seconds", [None, 300.0, 900.0])
 def test_the_only_cell_gets_the_limit_of_a_save_while_the_storage_answers(seconds):
-    limit_s = seconds or 3600
+    limit_s = max(seconds or 3600, 600)
     stall = stall_of(hangs.Hang("save", "request", cells=1), cell_save_timeout=seconds)
     assert limit_s - 20 <= stall.detection_s <= limit_s + 120
 

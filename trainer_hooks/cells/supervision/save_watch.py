@@ -53,7 +53,7 @@ class SaveWatch:
     """Lets one cell of a group write at a time, and another take over if it dies or hangs.
 
     A save may take any time while its files grow. If they do not, its cell is killed after a learned limit. The last cell
-    gets `save_stall_s` instead, or `last_cell_s` if it sends no heartbeats either.
+    gets `save_stall_s` instead, but at least `last_cell_s`, and only that if it sends no heartbeats either.
 
     Storage that does not answer is waited out for `outage_s`. The driver tries it itself before it kills the last cell.
     It also blames the storage if the cell that has taken a stalled save over stalls too.
@@ -104,6 +104,7 @@ class SaveWatch:
         timeouts = self._timeouts
         learned_s = self._limit.seconds()
         outage_s = max(timeouts.save_stall_s, timeouts.outage_s)
+        last_cell_s = max(timeouts.save_stall_s, timeouts.last_cell_s)  # A false alarm would restart the run.
         poll_s = min(_POLL_S, learned_s / 4)
         silent = Stopwatch(poll_s)
         own = Stopwatch(poll_s)  # The part of the silence that the storage does not explain.
@@ -119,7 +120,7 @@ class SaveWatch:
                 own.restart()
                 continue
             is_last_cell = cell in self._cells.irreplaceable()
-            limit_s = timeouts.save_stall_s if is_last_cell else learned_s  # A false alarm would restart the run.
+            limit_s = last_cell_s if is_last_cell else learned_s
             if own.read() > limit_s / 2 and not _storage_answers(directories):
                 own.restart()
             if self._storage_is_suspect:
