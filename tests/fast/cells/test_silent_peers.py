@@ -1,8 +1,11 @@
 """Nothing goes on waiting for a peer whose node has gone without a word, and no limit learns from such a wait."""
 
+import asyncio
 import threading
+from importlib.util import find_spec
 from types import SimpleNamespace
 
+import httpx
 import pytest
 from dist_utils import wait_for
 
@@ -15,6 +18,7 @@ from trainer_hooks.cells.supervision.health import CellTimeouts, Phase
 from trainer_hooks.cells.supervision.pace import Pace
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
+from trainer_hooks.frameworks.servers import router
 
 
 def test_a_receiver_gives_up_when_its_senders_store_is_silent():
@@ -55,8 +59,8 @@ def test_the_limit_of_an_update_learns_nothing_from_one_that_fails(fails, limit_
 
 
 def test_deterministic_requests_do_not_wait_for_a_server_without_a_node():
-    router, has_node = StaticRouter(range(2)), [True, True]
-    dispatcher = SimpleNamespace(cell_died=lambda *_: router.cell_down(0), give_up=router.give_up)
+    static, has_node = StaticRouter(range(2)), [True, True]
+    dispatcher = SimpleNamespace(cell_died=lambda *_: static.cell_down(0), give_up=static.give_up)
     cells = {index: SimpleNamespace(actors=[]) for index in range(2)}
     generation = SimpleNamespace(cells=cells, dispatcher=dispatcher, remove=cells.pop)
     trainers = SimpleNamespace(hardware=SimpleNamespace(available=has_node.__getitem__), cells=range(2))
@@ -65,12 +69,30 @@ def test_deterministic_requests_do_not_wait_for_a_server_without_a_node():
     fleet = RolloutFleet(generation, list, trainers, log=SimpleNamespace(append=lambda *_, **__: None), **options)
     try:
         fleet.died(0, "it is silent")
-        wait_for(lambda: 0 not in router.up)
-        router.submit(GenerationRequest("one", (1,), SamplingParams()))
+        wait_for(lambda: 0 not in static.up)
+        static.submit(GenerationRequest("one", (1,), SamplingParams()))
         fleet.inspect()
-        assert router.take() == []
+        assert static.take() == []
         has_node[0] = False
         fleet.inspect()
-        assert [cell for cell, _ in router.take()] == [1]
+        assert [cell for cell, _ in static.take()] == [1]
     finally:
         fleet.close()
+
+
+def test_an_abort_stops_waiting_for_a_server_once_it_is_dead(monkeypatch):
+    async def never_answer(request):
+        dead.add("http://127.0.0.1:15000")
+        await asyncio.sleep(60 if request.url.port == 15000 else 0)
+        return httpx.Response(418)
+
+    async def abort(port):
+        async with httpx.AsyncClient(transport=httpx.MockTransport(never_answer)) as client:
+            return (await client.post(f"http://127.0.0.1:{port}/abort_request")).status_code
+
+    dead = set()
+    monkeypatch.setattr(httpx.AsyncClient, "send", httpx.AsyncClient.send)
+    monkeypatch.setattr(router.importlib.util, "find_spec", lambda name: name == "httpx")
+    router.hold_requests(lambda url: asyncio.sleep(0), dead.__contains__)
+    monkeypatch.setattr(router.importlib.util, "find_spec", find_spec)
+    assert [asyncio.run(abort(port)) for port in (15000, 15001)] == [200, 418]

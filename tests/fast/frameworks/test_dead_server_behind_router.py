@@ -118,7 +118,7 @@ class ServingCluster:
 @pytest.fixture
 def cluster(monkeypatch):
     monkeypatch.setattr(manager.CellProcess, "begin_process", lambda self: None)
-    monkeypatch.setattr("trainer_hooks.frameworks.servers.service.hold_requests", lambda wait: None)
+    monkeypatch.setattr("trainer_hooks.frameworks.servers.service.hold_requests", lambda *_: None)
     monkeypatch.setattr(pinger, "PING_S", pinger.PING_S / FACTOR)
     start_ray(num_cpus=1, num_gpus=0, object_store_memory=100 << 20)
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import importlib.util
 import multiprocessing
@@ -15,12 +16,14 @@ from typing import Any
 
 import httpx
 
+from megatron_rollout.distributed.ports import base_url
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.threads import Background
 from trainer_hooks.frameworks.auth import token_of, uses_miles_router
 from trainer_hooks.frameworks.settings import option
 
 _REQUEST_S = 5.0
+_ABORT_POLL_S = 0.5
 
 
 @dataclass
@@ -38,8 +41,27 @@ def extend_retries(args: Namespace) -> None:
         args.router_retry_max_retries, args.router_retry_max_backoff_ms = 12, 1000
 
 
-def hold_requests(wait: Callable[[Any], Awaitable[None]]) -> None:
-    """Make the asynchronous HTTP clients of this process await `wait(url)` before each request."""
+def hold_requests(wait: Callable[[Any], Awaitable[None]], is_dead: Callable[[str], bool] = lambda url: False) -> None:
+    """Make the asynchronous HTTP clients of this process await `wait(url)` before each request.
+
+    An /abort_request succeeds once `is_dead(base URL)`. Miles sends one to each server after every rollout, and would
+    wait two minutes for each of 60 attempts at a silent one.
+    """
+
+    @wrapper_of("httpx.AsyncClient", "send")
+    async def abort_while_alive(original: Original, client: object, request: httpx.Request, **named: object) -> object:
+        """Stop aborting the requests of a dead server."""
+        if request.url.path != "/abort_request":
+            return await original(client, request, **named)
+        server = base_url(request.url.host, request.url.port or 80)
+        sending = asyncio.ensure_future(original(client, request, **named))
+        try:
+            while not is_dead(server):
+                if (await asyncio.wait([sending], timeout=_ABORT_POLL_S))[0]:
+                    return sending.result()
+        finally:
+            sending.cancel()
+        return httpx.Response(httpx.codes.OK, json={}, request=request)
 
     def hold(client: str, method: str, url_of: Callable[..., object]) -> None:
         if importlib.util.find_spec(client.partition(".")[0]):

@@ -319,7 +319,7 @@ class ServerService:
             if supervisor and supervisor.broken_weights:  # The router would retry each attempt for seconds.
                 raise NoLiveEngines(supervisor.broken_weights)
 
-        hold_requests(served)
+        hold_requests(served, lambda url: url in self.dead_urls)
 
     def _holds(self, supervisor: ServerSupervisor) -> bool:
         return not (self.stopped.is_set() or self._rescue_failure) and (self._rescuing or supervisor in self._holding)

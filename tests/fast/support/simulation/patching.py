@@ -104,7 +104,7 @@ def simulated(verbose=False):
         )
         replace(service_module, ActorLauncher=lambda *_: world.servers, HttpRouter=lambda *_: world.servers.router)
         replace(
-            service_module, LinkServer=lambda service, *_: SimpleNamespace(link=service), hold_requests=lambda _: None
+            service_module, LinkServer=lambda service, *_: SimpleNamespace(link=service), hold_requests=lambda *_: None
         )
         replace(service_module, ActorServer=servers.Server, _ROUND_S=3.0)
         replace(membership, _POLL_S=10.0)
