@@ -45,9 +45,10 @@ def _start_first_server(args):
 
 def options_of_server(args):
     """Return the parsed flags of a run's first server, or raise ConfigError. This changes the process."""
-    os.path.exists = genericpath.exists  # For the script, every path has existed, and so no name was one of the Hub.
-    # --sglang-config may name the model again, by a path of the script's author.
-    return server_args.parse([*command_of(lambda: _start_first_server(args)), "--model-path", args.hf_checkpoint])
+    # For the script, every path exists, and so no name is one of the Hub.
+    with mock.patch.object(os.path, "exists", genericpath.exists):
+        # --sglang-config may name the model again, by a path of the script's author.
+        return server_args.parse([*command_of(lambda: _start_first_server(args)), "--model-path", args.hf_checkpoint])
 
 
 @contextlib.contextmanager

@@ -345,8 +345,8 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             problems = [_short(line, directory) for line in ours]
             return Example(script, model["model_type"], problems, "" if problems else _describe(error))
         unskippable = skip_problems(argparse.Namespace(**vars(args) | {"num_trainer_cells": 1}))
-        found = exact_problems(directory), most_cells(args), unskippable, low_memory_problems(FRAMEWORK, args)
-        return Example(script, model["model_type"], [], "", estimate_memory(args), *found)  # The estimate comes last.
+        found = estimate_memory(args), exact_problems(directory), most_cells(args), unskippable
+        return Example(script, model["model_type"], [], "", *found, low_memory_problems(FRAMEWORK, args))
 
 
 def _raise_error(_: argparse.ArgumentParser, message: str) -> None:
