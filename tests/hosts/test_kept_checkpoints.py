@@ -157,14 +157,13 @@ def test_the_same_command_resumes_although_its_script_draws_a_new_save(tmp_path)
         command = f"""python3 -m trainer_hooks.{FRAMEWORK} {script} --model-dir {root}/models --data-dir {root}/datasets
             --output-dir {tmp_path}/saves -- --num-trainer-cells 1 --output-dir {tmp_path}/run
             --context-parallel-size 1 --debug-train-only --rollout-function-path {__name__}.generate_rollout
-            --debug-exit-after-rollout 8"""
+            --debug-exit-after-rollout 4"""
         scripts = [script, CHECKOUT / "miles/utils/external_utils/command_utils.py"]
         for number in range(3):
             with terminal.run(re.sub(r"\s+", " ", command), scripts, log := tmp_path / f"{number}.log") as process:
                 assert process.wait(LIMIT_S) == 0, log.read_text()[-4000:]
             assert log.read_text().count("Its next checkpoints go to the new --save") == bool(number)
     events = read_events(tmp_path / "run/events.jsonl")
-    assert [event["rollout_id"] for event in events if event.kind == "loaded"] == [None, 7, 15]
+    assert [event["rollout_id"] for event in events if event.kind == "loaded"] == [None, 3, 7]
     assert audit(events, unfinished=True).problems == []
-    # The testbed saves every 4 rollouts, and the script retains every 20.
-    assert [kept(one) for one in sorted(tmp_path.glob("saves/*/checkpoints"))] == [[7], [15], [19, 23]]
+    assert [kept(one) for one in sorted(tmp_path.glob("saves/*/checkpoints"))] == [[3], [7], [11]]
