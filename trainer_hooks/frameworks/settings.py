@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import pkgutil
 import sys
 from typing import Any
@@ -28,11 +29,17 @@ def load_function(path: str) -> Any:
     """
     loaders = (getattr(sys.modules.get(name), "load_function", None) for name in _LOADERS)
     try:
-        return next(filter(None, loaders), pkgutil.resolve_name)(path)
+        return next(filter(None, loaders), _import_attribute)(path)
     except _NOT_FOUND:
         with contextlib.suppress(*_NOT_FOUND):
             return pkgutil.resolve_name(path)
         raise  # `resolve_name` would hide an error inside the module.
+
+
+def _import_attribute(path: str) -> Any:
+    """Load a function in a process without a framework. Its folders may have hyphens, which `pkgutil` rejects."""
+    module, _, name = path.rpartition(".")
+    return getattr(importlib.import_module(module), name)
 
 
 def roles(args: object) -> tuple[str, ...]:
