@@ -116,7 +116,7 @@ def test_the_audit_accepts_the_logs(release, capsys):
     assert audit.main(["grpo/events.jsonl", "--heals", "2"]) == 1
     assert "expected 2 heals, the log holds 1" in capsys.readouterr().out
     (discard,) = [event for event in log.iter_events("grpo/events.jsonl") if event.get("decision") == "discard"]
-    assert "died" in dict(discard["votes"])[1]
+    assert ("has ended abruptly" if release == "1898d3d" else "died") in dict(discard["votes"])[1]
 
 
 @pytest.mark.e2e

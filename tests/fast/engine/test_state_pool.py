@@ -34,7 +34,7 @@ def test_the_slots_of_an_idle_batch_keep_the_conversations(one_rank, checkpoints
 
 
 def _burst(rank, world, checkpoint):
-    engine, reference = (gpu_like_engine(checkpoint, 40, max_requests=3) for _ in range(2))
+    engine, reference = (gpu_like_engine(checkpoint, 40, snapshots=0, max_requests=3) for _ in range(2))
     seen = watch_states(engine)
     stems = [_text(number, BLOCK) for number in range(2)]
     for stem in stems:

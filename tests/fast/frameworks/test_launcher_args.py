@@ -83,12 +83,13 @@ def test_a_server_is_started_with_sglangs_options_and_ours(checkpoints):
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
-        ("", (None, "uniform")),
+        ("", ("ngram", "gumbel")),
+        ("--no-rollout-drafts", (None, "uniform")),
         ("--rollout-drafts", ("ngram", "gumbel")),
         ("--rollout-drafts --rollout-sampling-noise uniform", ("ngram", "uniform")),
     ],
 )
-def test_one_flag_turns_on_drafts(checkpoints, given, expected):
+def test_one_flag_turns_off_drafts(checkpoints, given, expected):
     engine = make_spec(started(checkpoints["qwen3"], *given.split(), sglang="")).engine
     assert (engine.speculative_algorithm, engine.sampling_noise) == expected
 

@@ -30,6 +30,8 @@ def engine_of(entry_point, words, checkpoint):
 
 def example(flag):
     """Return the words that give a flag another value than its default, and the fields that they must set."""
+    if flag.name == "--no-rollout-drafts":
+        return ["--rollout-drafts"], {"speculative_algorithm": None, "sampling_noise": "uniform"}
     if flag.kind is None:
         return [], flag.implies or {flag.sets: not flag.unset}
     if isinstance(flag.kind, tuple):

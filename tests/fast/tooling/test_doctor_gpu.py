@@ -198,7 +198,7 @@ def test_the_server_gets_the_runs_flags_but_not_its_address_or_secrets():
     args = argparse.Namespace(hf_checkpoint="m", rollout_num_gpus_per_engine=2, colocate=False)
     given = "--sglang-api-key secret --sglang-mem-fraction-static 0.7 --host=0.0.0.0 --await-weights --deterministic"
     found = " ".join(cli.server_flags(args, given.split()))
-    assert found == "--model-path m --tp-size 2 --mem-fraction-static 0.7 --deterministic"
+    assert found == "--model-path m --tp-size 2 --speculative-by-default --mem-fraction-static 0.7 --deterministic"
 
 
 @pytest.mark.parametrize(

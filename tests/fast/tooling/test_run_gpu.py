@@ -87,10 +87,15 @@ def test_the_drafts_kernels_come_first_and_a_step_that_runs_out_of_time_stops_no
     assert "tests/gpu/test_default_drafts.py" in ran[0] and "--model qwen3-4b " in ran[1] and "--also drafts" in ran[1]
 
 
+@pytest.mark.e2e
 def test_what_runs_beside_a_step_is_awaited_and_does_not_count(tmp_path):
     beside = "-c 'import time; time.sleep(0.3); print(1); exit(1)'"
-    found = run_gpu.run("-c 'print({})'", 60, tmp_path, tmp_path / "log", beside)
-    assert found["status"] == "passed" and (tmp_path / "beside.log").read_text() == "1\n"
+    # `run` kills every child of its process at the end, so it gets a process of its own.
+    code = "import pathlib, run_gpu, sys; out, step, beside = pathlib.Path(sys.argv[1]), *sys.argv[2:]\n"
+    code += "print(run_gpu.run(step, 60, out, out / 'log', beside)['status'])"
+    command = [sys.executable, "-c", code, str(tmp_path), "-c 'print({})'", beside]
+    status = subprocess.check_output(command, cwd=ROOT / "tests/release", text=True, timeout=100)
+    assert status == "passed\n" and (tmp_path / "beside.log").read_text() == "1\n"
 
 
 def test_a_timeline_counts_the_gpus_waits_once():

@@ -14,10 +14,11 @@ OUR_DRAFTS = "MEGATRON_NGRAM"
 
 def makes_ngram_drafts(args: Namespace) -> bool:
     """Return whether our servers draft for --hf-checkpoint without an option of SGLang. False if it cannot be read."""
-    if args.no_rollout_drafts or args.deterministic or option(args, "sglang_enable_deterministic_inference"):
+    given = vars(args).get  # A program may have built `args` itself, without the newer options.
+    if given("no_rollout_drafts") or given("deterministic") or option(args, "sglang_enable_deterministic_inference"):
         return False
     try:
-        return args.rollout_drafts or drafts_by_default(read_architecture(args.hf_checkpoint))
+        return given("rollout_drafts") or drafts_by_default(read_architecture(given("hf_checkpoint") or ""))
     except (ValueError, OSError):
         return False
 
