@@ -152,7 +152,7 @@ def chosen(options: argparse.Namespace) -> list[Trial]:
     quick, everything = quick_trials(), all_trials()
     if options.host:
         quick, everything = framework_trials(quick, policy="continue"), [*framework_trials(everything), *SERVER_TRIALS]
-    cluster = cluster_trials(lost_nodes=bool(options.only)) if options.host else []
+    cluster = cluster_trials(lost_nodes=bool(getattr(options, "only", ()))) if options.host else []
     network = network_trials(in_slime=bool(options.host))
     if count is not None:
         if not options.host or count < 1:

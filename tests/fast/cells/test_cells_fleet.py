@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet, RestartPolicy, State
+from trainer_hooks.cells.supervision.hardware import Hardware
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.log import EventLog, read_events
@@ -195,7 +196,7 @@ class Refits(RuleBasedStateMachine):
         self.fleet = RolloutFleet(
             generation,
             lambda cell: [],
-            SimpleNamespace(cells=range(3), mark_dead=lambda cell, cause: None),  # type: ignore[arg-type]
+            SimpleNamespace(hardware=Hardware(), cells=range(3), mark_dead=lambda cell, cause: None),  # type: ignore[arg-type]
             restarts=RestartPolicy(),
             timeouts=CellTimeouts(heartbeat_s=60.0),
             step=lambda: 0,

@@ -26,6 +26,7 @@ from megatron_rollout.types import GenerationOutput, GenerationRequest
 from trainer_hooks.cells.refit import WeightSync, pairing
 from trainer_hooks.cells.supervision.fleet import Cell as TrainerCell
 from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
+from trainer_hooks.cells.supervision.hardware import Hardware
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.log import EventLog
@@ -98,7 +99,7 @@ def make(tmp_path: Path) -> Iterator[Make]:
             count: int, *, restarts: int = 5, static: bool = False, colocated: bool = False, **options: Any
         ) -> Generation:
             generation = Generation(count, static, threads)
-            trainers: Any = SimpleNamespace(cells=range(count), mark_dead=lambda cell, cause: None)
+            trainers: Any = SimpleNamespace(hardware=Hardware(), cells=range(count), mark_dead=lambda cell, cause: None)
             generation.fleet = RolloutFleet(
                 generation,  # type: ignore[arg-type]
                 lambda cell: threads.actors(),
