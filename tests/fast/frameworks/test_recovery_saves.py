@@ -1,12 +1,14 @@
 """The script's options leave the same files with cells as without, and --recovery-save-interval adds only the newest."""
 
 import errno
+import itertools
 import os
 import shutil
 from argparse import Namespace
 from pathlib import Path
 
 import pytest
+import ray
 from saving_runs import Killed, Script, leftovers, rollouts_in
 
 from megatron_rollout.config import ConfigError
@@ -76,6 +78,21 @@ def test_a_failed_background_write_is_repeated_or_made_up_for(tmp_path, is_late,
     script.run_in_cells(7)
     assert logged(script, "checkpoint_failed", "checkpoint") == ["iter_0000003"]
     assert {tracked(one.args.save) for one in script.trainers.values()} == {5 + use_critic if is_late else 3}
+
+
+@pytest.mark.parametrize(("steps", "kept"), [(6, [1, 2]), (7, [1])], ids=["between rollouts", "within a rollout"])
+def test_the_save_before_a_restart_has_a_whole_rollout_and_deletes_nothing(tmp_path, steps, kept):
+    done = itertools.count()
+
+    def lose_the_manager(name):
+        if name == "train" and next(done) == steps:
+            raise ray.exceptions.ActorDiedError()
+
+    script = Script(tmp_path, save_interval=100, recovery_save_interval=2)
+    script.point = lose_the_manager
+    with pytest.raises(ray.exceptions.ActorDiedError):
+        script.run_in_cells(4)
+    assert rollouts_in(tmp_path / "save") == kept
 
 
 def test_the_ranks_say_when_a_checkpoint_is_complete(tmp_path, monkeypatch):
