@@ -106,6 +106,12 @@ def track(directory: str, rollout: int) -> None:
         write_atomically(Path(directory, name), str(rollout))
 
 
+def track_if_behind(directory: str, rollout: int) -> None:
+    """Track a complete checkpoint whose cell may have died before it had written the tracker file."""
+    if (tracked(directory) or 0) <= rollout:
+        track(directory, rollout)
+
+
 def finish_times(directory: str) -> dict[int, float]:
     """Return when each checkpoint was finished, by rollout. The legacy format has no mark, so its first file counts."""
     times = {}

@@ -229,9 +229,8 @@ class RoleSaver:
         # The files tell of a cell that has died before it could report.
         if not directory or not (self._sees_complete(save.rollout_id) or save.rollout_id in report.complete):
             return False
-        is_tracked = save.rollout_id in report.complete  # Otherwise its cell may have died before the tracker.
-        if not is_tracked and (checkpoint_dirs.tracked(directory) or 0) <= save.rollout_id:
-            checkpoint_dirs.track(directory, save.rollout_id)
+        if save.rollout_id not in report.complete:  # A rank that reports a checkpoint has tracked it.
+            checkpoint_dirs.track_if_behind(directory, save.rollout_id)
         self._cells.log.append(
             "checkpoint",
             checkpoint=checkpoint_dirs.path_of(directory, save.rollout_id).name,

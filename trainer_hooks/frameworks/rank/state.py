@@ -32,7 +32,7 @@ from trainer_hooks.cells.ranks.state import (
 from trainer_hooks.cells.ranks.state_transfer import round_trip
 from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.checkpoints.background import finalize_write
-from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
+from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete, track_if_behind
 from trainer_hooks.frameworks.rank.offloading import Offloading
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups
@@ -97,7 +97,9 @@ class StatefulRank(CellRank):
             self._writes = rollout_id
             with _without(self.args, turned_off):
                 super().save_model(rollout_id, force_sync=force_sync)  # type: ignore[misc]
-            return SaveReport(earlier.complete | self._completed(), earlier.failure)
+            if (complete := self._completed()) and keep_checkpoint:
+                track_if_behind(self.args.save, rollout_id)
+            return SaveReport(earlier.complete | complete, earlier.failure)
 
     def has_finite_weights(self) -> bool:
         """Return whether this rank's weights are free of NaN and infinity. Of quantized ones, the scales count."""
