@@ -75,7 +75,8 @@ def test_a_recording_has_the_settings_of_the_real_run(experts, tmp_path):
     assert scripts.alone(record, experts, tmp_path, more) is False
     comparison = comparison_of(*cli._parse([str(tmp_path), "--report", f"{tmp_path}/report.json"]), 8)
     sglang, settings = comparison.engines[0], comparison.settings
-    assert (comparison.whole, sglang.servers, sglang.concurrency, comparison.recording.seconds) == (1, 2, 128, 12.5)
+    assert (comparison.whole, sglang.servers, sglang.concurrency) == (1, 2, 128)
+    assert comparison.recording.time.whole_s == 12.5
     assert (settings.sampling["temperature"], settings.over_sampling.at_once, settings.not_followed) == (0.8, 2, [])
     router = sglang.router_command(["http://127.0.0.1:3"], 4, 5)
     router = router[router.index("sglang_router.launch_router") + 1 :]
