@@ -32,7 +32,7 @@ from trainer_hooks.cells.ranks.state import (
 from trainer_hooks.cells.ranks.state_transfer import round_trip
 from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.checkpoints.background import finalize_write
-from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete, track_if_behind
+from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
 from trainer_hooks.frameworks.rank.offloading import Offloading
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups
@@ -69,7 +69,7 @@ class StatefulRank(CellRank):
     loads_frozen_weights = False
     #: Whether the running save must leave Megatron's checkpoint as it is.
     keeps_checkpoint = False
-    #: The rollout of this rank's latest save.
+    #: The rollout of the latest checkpoint that this rank has begun to write.
     _writes: int | None = None
     #: Whether an attempt has started and not completed.
     _unfinished = False
@@ -94,12 +94,11 @@ class StatefulRank(CellRank):
             earlier = self._finalize(blocking=True)
             turned_off = [*_AFTER_CHECKPOINT * for_recovery, *["async_save"] * bool(force_sync or earlier.failure)]
             self.keeps_checkpoint = keep_checkpoint
-            self._writes = rollout_id
+            if not keep_checkpoint:
+                self._writes = rollout_id
             with _without(self.args, turned_off):
                 super().save_model(rollout_id, force_sync=force_sync)  # type: ignore[misc]
-            if (complete := self._completed()) and keep_checkpoint:
-                track_if_behind(self.args.save, rollout_id)
-            return SaveReport(earlier.complete | complete, earlier.failure)
+            return SaveReport(earlier.complete | self._completed(), earlier.failure)
 
     def has_finite_weights(self) -> bool:
         """Return whether this rank's weights are free of NaN and infinity. Of quantized ones, the scales count."""

@@ -14,7 +14,7 @@ import ray
 
 from megatron_rollout import ray_utils
 from megatron_rollout.threads import Threads
-from simulation import cluster, kernel, ranks, servers
+from simulation import cluster, kernel, links, servers
 from trainer_hooks import log, run_base
 from trainer_hooks.cells import membership
 from trainer_hooks.cells.ranks import rank
@@ -87,7 +87,7 @@ def simulated(verbose=False):
         replace(remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_actors, local_pids=lambda _: []))
         replace(stacks, _dump_here=lambda pids: dict.fromkeys(pids, '  File "ranks.py", line 1 in work'))
         replace(save_watch, _storage_answers=lambda directories: world.storage.answers())
-        replace(rank, CrossCellGroup=ranks.Link, send_state=ranks.send_state, receive_state=ranks.receive_state)
+        replace(rank, CrossCellGroup=links.Link, send_state=links.send_state, receive_state=links.receive_state)
         replace(rank, synchronize=lambda: None, fault_point=lambda name: None, _PROBE_ELEMENTS=1)
         replace(restart, os=SimpleNamespace(environ=_Current("environment")))
         replace(log, os=_Current("storage"))

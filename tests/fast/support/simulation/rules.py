@@ -2,7 +2,7 @@
 
 from simulation import kernel
 from simulation.cluster import CUTS, are_cut
-from simulation.ranks import LINK_FAULTS
+from simulation.links import LINK_FAULTS
 from trainer_hooks.cells.train_group import NoCellCanGoOn
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver import run
