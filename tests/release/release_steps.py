@@ -80,6 +80,12 @@ def _hosts(environment: str, tests: str) -> str:
     return f'"$ENVS/{environment}/bin/python" -m pytest {tests}'
 
 
+def _in_parts(name: str, environment: str, *parts: str) -> list[Step]:
+    """Divide tests/hosts by the files' initials, so that an interruption or a fix repeats less. slime_only is apart."""
+    files = "$(find tests/hosts -name slime_only -prune -o -name 'test_[{}]*.py' -print | sort)"
+    return [Step(f"{name}-{initials}", 40, _hosts(environment, files.format(initials))) for initials in parts]
+
+
 def _slow(tests: str) -> str:
     return f'RANDOM_MIX_SEED="$SEED" {_RUN} pytest {tests} -n 2 --dist loadfile -m slow'
 
@@ -110,10 +116,10 @@ _BEFORE_A_TAG = (
     Step("miles-lora", 40, _hosts("miles-lora", "tests/hosts/lora --transformer-engine -m slow")),
     Step("chaos-slime", 30, f"{_CHAOS} --host slime {_SLIME} --random 4"),
     Step("network", 30, _python(f"tests/release/bench_network.py {_SLIME} {_TO_FILE} --only {_NETWORK_TRIALS}")),
-    Step("miles", 60, _hosts("miles", "tests/hosts")),
+    *_in_parts("miles-shared", "miles", "a-l", "m-z"),
     *(Step(f"{name}-sglang", 40, _hosts(name, f"{_BESIDE_SGLANG} -m slow")) for name in ("slime", "miles")),
     Step("slime-only", 90, _hosts("slime", "tests/hosts/slime_only")),
-    Step("slime-shared", 80, _hosts("slime", "tests/hosts --ignore tests/hosts/slime_only")),
+    *_in_parts("slime-shared", "slime", "a-c", "d-k", "l-r", "s-z"),
 )
 _IN_ROTATION = (
     Step("slime-slow", 90, _hosts("slime", f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")),

@@ -219,6 +219,15 @@ def test_every_test_that_ci_may_skip_is_in_the_release_tier():
     assert files and [path.name for path in files if str(path.relative_to(ROOT)) not in commands] == []
 
 
+@pytest.mark.parametrize("name", ["slime", "miles"])
+def test_the_parts_of_the_frameworks_tests_have_each_file_once(name):
+    steps = [step for step in release_steps.STEPS if step.name.startswith(f"{name}-shared-")]
+    script = "echo " + " ".join(step.command.partition(" -m pytest ")[2] for step in steps)
+    found = subprocess.check_output(["bash", "-c", script], cwd=ROOT, text=True, timeout=60).split()
+    expected = [path for path in ROOT.glob("tests/hosts/**/test_*.py") if "slime_only" not in path.parts]
+    assert sorted(ROOT / path for path in found) == sorted(expected)
+
+
 def words_of_all_steps():
     commands = [step.command for step in release_steps.STEPS]
     commands += [f"{step.command} {step.quick}" for step in run_gpu.STEPS]
