@@ -5,12 +5,15 @@ from unittest import mock
 
 import pytest
 import ray
+from cells_threads import Threads
 from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
 from trainer_hooks.cells.supervision import hardware
 from trainer_hooks.cells.supervision import relocation as relocation_module
+from trainer_hooks.cells.supervision.fleet import Fleet, RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import SharedHardware, Slot, SlotTable, place_of
+from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.spares import ActorRequest
 from trainer_hooks.frameworks import actor_start
@@ -85,6 +88,23 @@ def four_nodes(monkeypatch):
     monkeypatch.setattr(ray.util, "placement_group_table", lambda group: {"bundles_to_node_id": placed[group.id]})
     first = SimpleNamespace(id=0, bundle_specs=[{"GPU": 1}] * 8)
     return [Slot(first, rank, gpu=rank % 2) for rank in range(8)]
+
+
+def test_a_cell_is_not_restarted_on_the_node_that_it_has_just_lost(four_nodes, relocation, monkeypatch, tmp_path):
+    monkeypatch.setattr(hardware, "_REFRESH_S", 1000.0)
+    monkeypatch.setattr("trainer_hooks.cells.supervision.fleet.RemoteExits", mock.Mock())
+    with EventLog(tmp_path / "fleet") as log, Threads() as threads:
+        options = dict(timeouts=CellTimeouts(heartbeat_s=1000.0), restarts=RestartPolicy(backoff_s=0.0), step=lambda: 0)
+        fleet = Fleet(
+            "trainer", range(2), lambda _: threads.actors(), log=log, hardware=SlotTable(four_nodes, 4), **options
+        )
+        fleet.start_all()
+        monkeypatch.setattr(hardware, "live_nodes", lambda: {name: name for name in "abc"})
+        for cell in fleet.those(State.EMPTY):
+            fleet.mark_dead(cell, DeathCause(DeathKind.EXIT, "killed"))
+        fleet.launch_due()
+        fleet.shutdown()
+    assert [cell.incarnation for cell in fleet.cells.values()] == [2, 1]
 
 
 def nodes_of(table):

@@ -420,16 +420,21 @@ class Fleet:
         self._retry_kills()
         if self.replaces:
             self._find_places()
+        if self.hardware.table is not None and self._due():
+            self.hardware.table.refresh(force=True)  # The routine view may still have a node that was just lost.
         with self.changed:
             if self._closed.is_set():
                 return
-            due = [cell for cell in self.those(State.DEAD) if cell.retry_at <= self._clock() and not cell.ending]
-            due = [cell for cell in due if not (self._blocked(cell) or (cell.starter and cell.starter.is_alive()))]
-            launched = [Cell(one.index, one.incarnation + 1, down_since=one.down_since) for one in due]
+            launched = [Cell(one.index, one.incarnation + 1, down_since=one.down_since) for one in self._due()]
             self.cells.update({cell.index: cell for cell in launched})
             self.changed.notify_all()
             for cell in launched:
                 cell.starter = self._starts.start(f"start-{self._name}-{cell.index}", self._replace, cell)
+
+    def _due(self) -> list[Cell]:
+        with self.changed:
+            due = [cell for cell in self.those(State.DEAD) if cell.retry_at <= self._clock() and not cell.ending]
+            return [cell for cell in due if not (self._blocked(cell) or (cell.starter and cell.starter.is_alive()))]
 
     def _retry_kills(self) -> None:
         """A process that survives SIGKILL for `start_s` holds up its cell no longer. The next starts show if it matters."""
