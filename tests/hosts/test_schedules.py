@@ -13,6 +13,7 @@ import ray
 from framework_modules import framework_module
 from worlds import IS_MILES_RELEASE, bare_manager, manager_class
 
+from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
@@ -45,6 +46,24 @@ def cells_without_actors(args, config):
     cells.args = args
     cells._config = config
     return cells
+
+
+@pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
+@pytest.mark.parametrize(("kind", "copies"), [(DeathKind.CUT_OFF, 1), (DeathKind.HANG, 1), (DeathKind.EXIT, 0)])
+def test_no_rank_fetches_an_object_that_an_unreachable_cell_may_hold(monkeypatch, kind, copies):
+    monkeypatch.setattr(ray, "get", lambda reference, timeout: reference)
+    monkeypatch.setattr(ray, "put", lambda value: value + 100)
+    config = dict(dp_size=1, cp_size=1, vpp_size=1, microbatch_group_size_per_vp_stage=1)
+    sizes = dict(global_batch_size=4, use_dynamic_batch_size=False, micro_batch_size=1, max_tokens_per_gpu=None)
+    cells = cells_without_actors(SimpleNamespace(**MODEL, **sizes, balance_data=False, balance_by_flops=False), config)
+    cells.timeouts = CellTimeouts()
+    cells.cells = SimpleNamespace(those=lambda *states: ["a live cell"])
+    rows = list(range(5))
+    batch = {"tokens": [range(8)] * 4, "rollout_ids": rows[:-1], STORED: StoredSamples(rows, [8] * 5, rows, 5)}
+    cells._note_down(SimpleNamespace(cause=DeathCause(kind)))
+    for _ in range(2):
+        ((shard,),) = (share.data.boxes for share in cells.split((0, batch), 1))
+        assert [*sorted(shard.samples), shard.batch_wide] == [one + 100 * copies for one in (0, 1, 2, 3, 5)]
 
 
 @pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")

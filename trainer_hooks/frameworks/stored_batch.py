@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from types import ModuleType, SimpleNamespace
 from typing import Any, Protocol
@@ -79,6 +79,14 @@ class StoredSamples:
     def shard(self, rows: Sequence[int], **schedule: object) -> Shard:
         """Return the shard of a rank that trains `rows`. `schedule` holds further entries for the framework."""
         return Shard([self.samples[row] for row in rows], self.batch_wide, {"partition": list(rows), **schedule})
+
+    def copied(self, timeout_s: float) -> StoredSamples:
+        """Return the samples as new objects, which only this process's node holds.
+
+        Ray fetches an object from any node that has it, and doubles its wait each time that this node does not answer.
+        """
+        batch_wide, *samples = (ray.put(ray.get(one, timeout=timeout_s)) for one in (self.batch_wide, *self.samples))
+        return replace(self, samples=samples, batch_wide=batch_wide)
 
 
 def store_batch(

@@ -29,7 +29,7 @@ from megatron_rollout.sharding import PARTITION, STEP_ROWS, split_train_data_by_
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Position, Step
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
-from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
+from trainer_hooks.cells.supervision.fleet import Cell, RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, Hung
 from trainer_hooks.cells.supervision.remote_exits import StartingRanks
@@ -70,6 +70,8 @@ class FrameworkCells:
     shares_gpus = True
     servers_outlive_manager = False
     _slots: SlotTable | None = None
+    #: Whether a node that other cells cannot reach may hold samples of the batch.
+    _suspects_a_node = False
 
     def __init__(self, args: Namespace, num_nodes: int, num_gpus_per_node: int, pg: Placement, **options: Any) -> None:
         self.args = args
@@ -118,7 +120,7 @@ class FrameworkCells:
         self.saver = RoleSaver(args, self.cells, pruner=self.run.pruner, advisor=self.run.advisor)
         self.run.savers.append(self.saver)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
-        self.cells.on_down = lambda cell, why: self._stop_if_state_is_lost()
+        self.cells.on_down = lambda cell, why: self._note_down(cell)
         atexit.register(self._end)
         if self.role == "actor" and args.control_port is not None:
             self.run.start_control_api(args)
@@ -146,8 +148,10 @@ class FrameworkCells:
         with self.run.trainers:
             return list(dict.fromkeys(chain(*self._one("skip_problems"))))
 
-    def _stop_if_state_is_lost(self) -> None:
+    def _note_down(self, cell: Cell) -> None:
         """Start no more replacements once no cell is left to heal them. The launcher restarts the whole run."""
+        if cell.cause is not None and cell.cause.kind in (DeathKind.CUT_OFF, DeathKind.HANG):
+            self._suspects_a_node = True
         if not self.cells.those(State.READY, State.EMPTY):  # An empty cell may already have received the state.
             self.cells.close()
 
@@ -319,6 +323,9 @@ class FrameworkCells:
         """Split a rollout among cells by token count, equally or in proportion to `weights`."""
         rollout_id, batch = data
         batch = self.store(batch)
+        if self._suspects_a_node and STORED in batch:
+            self._suspects_a_node = False
+            batch[STORED] = batch[STORED].copied(self.timeouts.progress_s)
         options = copy.copy(self.args)
         options.balance_data = True
         skipped = batch.get(SKIPPED)
