@@ -88,7 +88,7 @@ class CrossWorldGroup:
         self.world_size = world_size
         self.timeout_s = timeout_s
         self._where = (host, port)
-        self._store = store
+        self._store = self._probed_store = store
         self._backend = backend or ("cpu:gloo,cuda:nccl" if on_gpu() else "gloo")
         self._address = address
         self._silence_s = silence_s
@@ -124,6 +124,8 @@ class CrossWorldGroup:
         if self._store is None:
             # A framework's trainer serves this store, and waits until `world_size` clients have connected.
             self._store = dist.TCPStore(*self._where, self.world_size, is_master=False, timeout=limit)
+            # A client makes one call at a time, and NCCL waits in the group's own for a trainer that is late.
+            self._probed_store = dist.TCPStore(*self._where, is_master=False, timeout=limit)
         gloo_listens_on(self._address)
         # torch's public constructors accept only ranks of the default world.
         with outlives_peers():
@@ -325,10 +327,10 @@ class CrossWorldGroup:
             probe.result()
         if self._probe is not None and time.monotonic() > self._probed_at + self._silence_s:
             raise TransferTimeout(f"{self}: {what}: its store has not answered for {self._silence_s:g} s")
-        if self._probe is None and self._store is not None and time.monotonic() > self._next_probe:
+        if self._probe is None and self._probed_store is not None and time.monotonic() > self._next_probe:
             self._probed_at = time.monotonic()
             self._next_probe = self._probed_at + _PROBE_S
-            self._probe = in_daemon_thread(self._store.num_keys)
+            self._probe = in_daemon_thread(self._probed_store.num_keys)
 
 
 def _posted(work: Any, tensor: torch.Tensor, target: torch.Tensor | None = None) -> Posted:

@@ -7,8 +7,10 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
+import torch.distributed as dist
 from dist_utils import wait_for
 
+from megatron_rollout.distributed import cross_world
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferTimeout
 from megatron_rollout.driver.routers import StaticRouter
 from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -28,6 +30,17 @@ def test_a_receiver_gives_up_when_its_senders_store_is_silent():
     with pytest.raises(TransferTimeout, match="its store has not answered for 0.1 s"):
         group.wait([lambda limit: never.wait(60)])
     never.set()
+
+
+def test_a_receiver_waits_for_a_late_sender_whose_store_answers(monkeypatch):
+    monkeypatch.setattr(cross_world, "_PROBE_S", 0.01)
+    monkeypatch.setattr(cross_world.distributed_c10d, "_new_process_group_helper", lambda *_, **__: ("group", None))
+    monkeypatch.setattr(cross_world.distributed_c10d, "_world", SimpleNamespace(pg_group_ranks={}))
+    served = dist.TCPStore("127.0.0.1", 0, 2, is_master=True, wait_for_workers=False)
+    group = CrossWorldGroup(name="test", rank=1, world_size=2, host="127.0.0.1", port=served.port, silence_s=2.0)
+    group.join()
+    threading.Timer(2.5, served.set, ("unique id", "sent")).start()
+    assert group._connect(lambda: group._store.get("unique id")) == b"sent"  # NCCL's first operation waits like this.
 
 
 def test_a_sender_gives_up_a_broadcast_that_nobody_ends():
