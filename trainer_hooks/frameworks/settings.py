@@ -75,6 +75,8 @@ class Settings:
     checkpoint_identity = ""
     dashboard_samples_dir = ""
     gpus_to_grow = 0
+    #: Whether --num-rollout was given besides --num-epoch, which the frameworks then ignore.
+    ignores_epochs = False
     #: Our functions that each train actor calls, as in `init_hooks.py`.
     init_hooks: tuple[str, ...] = ()
     #: What the user has given for each role, as in `checkpoints/load_options.py`.

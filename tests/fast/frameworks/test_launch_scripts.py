@@ -1,22 +1,52 @@
 """The job that a Python launch script submits."""
 
 import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks.frameworks.launcher.launch import submit_by_shell
+from trainer_hooks.frameworks.launcher.launch import launch, submit_by_shell
+
+
+@pytest.fixture
+def run_script(tmp_path, monkeypatch):
+    """Run a launch script whose `commands` all fail with one status."""
+    monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.miles"])
+
+    def run(text, returned):
+        def exec_command(command):
+            raise subprocess.CalledProcessError(returned, ["bash", "-c", command])
+
+        commands = SimpleNamespace(exec_command=exec_command, __name__="commands")
+        commands.execute_train = lambda: commands.exec_command("ray job submit -- python3 train.py")
+        monkeypatch.setitem(sys.modules, "commands", commands)
+        (tmp_path / "run.py").write_text(f"import subprocess, commands\n{text}\n")
+        framework = SimpleNamespace(
+            name="miles", submit=lambda own: submit_by_shell(commands, "exec_command", "miles", own)
+        )
+        launch(framework, [str(tmp_path / "run.py")])
+        return commands
+
+    return run
 
 
 @pytest.mark.parametrize(("returned", "status"), [(2, 2), (-9, 137)])
-def test_a_failed_job_ends_the_script_with_its_status_and_no_traceback(returned, status):
-    def exec_command(command):
-        raise subprocess.CalledProcessError(returned, command)
-
-    commands = SimpleNamespace(exec_command=exec_command, __name__="commands")
-    submit_by_shell(commands, "exec_command", "miles", "")
+def test_a_failed_job_ends_the_script_with_its_status_and_no_traceback(run_script, returned, status):
     with pytest.raises(SystemExit) as ended:
-        commands.exec_command("ray job submit -- python3 train.py")
+        run_script("commands.execute_train()", returned)
     assert ended.value.code == status
-    with pytest.raises(subprocess.CalledProcessError):  # A script may handle the failure of its other commands.
-        commands.exec_command("mkdir models")
+
+
+def test_another_command_that_fails_keeps_its_traceback(run_script):
+    with pytest.raises(subprocess.CalledProcessError):
+        run_script("commands.exec_command('mkdir models')\ncommands.execute_train()", 2)
+
+
+def test_a_script_can_handle_the_failure_of_its_job(run_script):
+    text = (
+        "try: commands.execute_train()\nexcept subprocess.CalledProcessError as error: commands.seen = error.returncode"
+    )
+    assert run_script(text, 2).seen == 2

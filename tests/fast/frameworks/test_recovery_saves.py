@@ -6,6 +6,7 @@ import os
 import shutil
 from argparse import Namespace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import ray
@@ -14,6 +15,7 @@ from saving_runs import Killed, Script, leftovers, rollouts_in
 from megatron_rollout.config import ConfigError
 from trainer_hooks.frameworks.checkpoints import directories, role_saver
 from trainer_hooks.frameworks.checkpoints.directories import tracked
+from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.launcher import launch
 from trainer_hooks.log import read_events
 
@@ -34,6 +36,17 @@ def test_a_whole_run_leaves_the_frameworks_files(tmp_path, options, recovery, as
     given = dict(save_interval=4, num_rollout=14, save_hf="hf", recovery_save_interval=recovery, async_save=async_save)
     alone, cells = leftovers(tmp_path, 14, **given, **options)
     assert cells == alone and {3, 7, 11, 13} <= set(alone[1])
+
+
+@pytest.mark.parametrize(("given_rollouts", "saved"), [(None, [3, 6, 7, 11, 13]), (14, [3, 7, 11, 13])])
+def test_an_epoch_ends_with_a_save_only_if_the_framework_counts_epochs(tmp_path, monkeypatch, given_rollouts, saved):
+    monkeypatch.setattr(launch, "trainer_cell_problems", lambda args: [])
+    monkeypatch.setattr(launch, "_cell_runs", [])
+    monkeypatch.setattr(launch.importlib, "import_module", mock.Mock())
+    args = Script(tmp_path, save_interval=4, num_epoch=2, num_rollout=given_rollouts).parse()
+    launch.use_trainer_cells(mock.Mock(), args)
+    args.num_rollout = 14
+    assert [rollout for rollout in range(14) if script_saves_after(args, rollout)] == saved
 
 
 def test_a_save_for_recovery_replaces_only_its_own_kind_and_each_deletion_is_logged(tmp_path):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from argparse import Namespace
 from enum import StrEnum
 
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.settings import Settings, option
 
 
 class Kept(StrEnum):
@@ -25,7 +25,8 @@ def script_saves_after(args: Namespace, rollout: int) -> bool:
     if not (interval := option(args, "save_interval")):
         return False
     rollouts = option(args, "num_rollout")
-    per_epoch = rollouts and rollouts // (option(args, "num_epoch") or 1)
+    epochs = None if Settings(args).ignores_epochs else option(args, "num_epoch")
+    per_epoch = rollouts and rollouts // (epochs or 1)
     return any(period and (rollout + 1) % period == 0 for period in (interval, rollouts, per_epoch))
 
 

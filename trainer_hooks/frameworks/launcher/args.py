@@ -68,7 +68,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     wait = "Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and servers"
     add("--restart-gpu-wait", natural, wait, 120)
     add("--cell-start-timeout", positive, "Seconds that a cell or server may take to start", 3600.0)
-    silent = "Seconds for which a save may write nothing before another cell takes it over"
+    silent = "Seconds for which a save may write nothing before its cell is killed; the last cell gets 600 at least"
     add("--cell-save-timeout", positive, f"{silent} (default: follows the earlier saves, up to 3600)")
     hung = "Seconds without progress after which a working cell or a server's command counts as hung"
     add("--cell-progress-timeout", positive, f"{hung} (default: follows what the run has measured, up to 1200)")

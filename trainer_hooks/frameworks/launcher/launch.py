@@ -66,6 +66,7 @@ logger = logging.getLogger(__name__)
 
 type _AddArguments = Callable[[argparse.ArgumentParser], argparse.ArgumentParser]
 
+_SUBMIT = "ray job submit"
 #: The options of this process's run with trainer cells, once the script has parsed them.
 _cell_runs: list[argparse.Namespace] = []
 
@@ -131,7 +132,7 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
                 framework.submit(shlex.join(sys.argv[end + 1 :]))
             del sys.argv[end:]
         # The script would bypass the launcher and run SGLang.
-        elif "--" in argv or ("ray job submit" in source and framework.arguments not in source):
+        elif "--" in argv or (_SUBMIT in source and framework.arguments not in source):
             hint = f"where it starts train.py, write -m trainer_hooks.{framework.name} train.py and our options"
             raise SystemExit(f"{Path(argv[0]).name} does not call execute_train; {hint}")
         else:
@@ -142,6 +143,9 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
         # A program that calls `launch` itself gets the exception instead of being ended or run again.
         if isinstance(error, ConfigError) and _is_command(framework):
             raise SystemExit(reject(error)) from None
+        if isinstance(error, subprocess.CalledProcessError) and _SUBMIT in str(error.cmd) and _is_command(framework):
+            # A traceback would bury the job's own error.
+            raise SystemExit(error.returncode if error.returncode > 0 else 128 - error.returncode) from None
         if _cell_runs and _is_command(framework):
             if isinstance(error, MoreGpus):
                 grow()
@@ -251,6 +255,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     Settings(args).dashboard_samples_dir = os.path.abspath(f"{args.output_dir}/samples")
     Settings(args).load_options = dict(given_load_options(sys.argv[1:], args))
     Settings(args).position_directory = option(args, "save") or ""
+    Settings(args).ignores_epochs = bool(option(args, "num_rollout") and option(args, "num_epoch"))
     _cell_runs.append(copy.copy(args))
     try:
         with needed_directory("--output-dir", args.output_dir):
@@ -300,15 +305,11 @@ def submit_by_shell(command_utils: ModuleType, name: str, framework: str, option
     @wrapper_of(command_utils, name)
     def exec_command(original: Original, command: str, *given: object, **named: object) -> Any:
         """Make launch scripts submit our launcher."""
-        if "ray job submit" in command:
+        if _SUBMIT in command:
             job, python, script = command.partition(" -- python3 ")
             if not python:
                 raise ConfigError([f"this {framework} does not submit `python3 SCRIPT`; see docs/compatibility.md"])
             command = f"{job}{python}-m trainer_hooks.{framework} {script} {options}"
-            try:
-                return original(command, *given, **named)
-            except subprocess.CalledProcessError as failed:  # A traceback would bury the job's own error.
-                raise SystemExit(failed.returncode if failed.returncode > 0 else 128 - failed.returncode) from None
         return original(command, *given, **named)
 
 
