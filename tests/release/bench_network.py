@@ -39,8 +39,6 @@ BOUNDS = {"silent_host_s": 120.0, "cut_pair_s": 600.0}
 _SUPPORT = network.ROOT / "tests/hosts/support"
 _IN_MILES = "silent-in-generation/miles-sglang/network", "silent-in-update/miles-sglang/network"
 _PROXY = "proxy/colocated/network"
-#: Miles' SGLang cannot begin an update twice, so this run restarts from a checkpoint.
-_RESTARTS = _IN_MILES[1]
 #: A port of the second host on which nothing listens.
 _CLOSED_PORT = "http://10.209.0.2:9"
 _DEADLINE_S = 1200.0
@@ -77,6 +75,7 @@ def miles_stack(python: str, root: Path) -> Iterator[tuple[Stack, list[str]]]:
     answer = subprocess.check_output([python, "-c", ask], env=os.environ | {"PYTHONPATH": paths}, text=True)
     name, variables, modules, options = json.loads(answer.splitlines()[-1])
     libraries = ["trainer_hooks.chaos.testbed.job", "ray", "wandb", "megatron.core", "megatron.training"]
+    # Miles' SGLang cannot begin an update twice.
     stack = Stack(python, {"PYTHONPATH": paths}, [network.ROOT, root], restarts_in_update=True)
     with (
         with_forks(stack, {python: modules}, variables, name) as stack,
@@ -139,11 +138,10 @@ def planned(options: argparse.Namespace, directory: Path, held: ExitStack) -> li
 
 
 def figures(trials: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the worst cases. A run that restarts from a checkpoint has its own."""
+    """Return the worst cases."""
     seconds = {name: trial["seconds"] for name, trial in trials.items()}
     found = {
-        "silent_host_s": [s for name, s in seconds.items() if name.startswith("silent") and name != _RESTARTS],
-        "silent_host_with_restart_s": [s for name, s in seconds.items() if name == _RESTARTS],
+        "silent_host_s": [s for name, s in seconds.items() if name.startswith("silent")],
         "cut_pair_s": [s for name, s in seconds.items() if name.startswith("cell")],
         "deaths_in_a_cut_of_20_s": [0 for name in seconds if name.startswith("short-cut")],  # Otherwise it fails.
     }

@@ -256,8 +256,10 @@ class NetworkRun:
         began = self._begin()
         self._network.cut(one, [other])
         self._advance()
-        seconds = self._survived(began, deaths=1)
-        self._expect(f"the deaths of the side {side_that_leaves}", len(self._deaths(side_that_leaves)), 1)
+        seconds = self._survived(began)
+        # The cut lasts, so a replacement on the same host may fail too.
+        left_out = {(death["side"], death["cell"]) for death in self._new("cell_dead")}
+        self._expect("the sides of those that are left out", [side for side, _ in left_out], [side_that_leaves])
         self._network.mend(one)
         return seconds
 
