@@ -41,7 +41,7 @@ def test_two_rounds_with_two_servers_of_each_engine_behind_the_router(dense, tmp
         monkeypatch.setenv(name, value)
     options = f"""{tmp_path}/0.pt --hf-checkpoint {dense}/hf --rollout-python {PLAIN_PYTHON} --rollout-num-gpus 2
         --rollout-kv-cache-gb 0.01 --sglang-context-length {CONTEXT} --repeats 2 --report {tmp_path}/report.json
-        --rollout-stop 1 2 3 --rollout-stop-token-ids 4 5 6 7 --over-sampling-batch-size 6"""
+        --rollout-stop 1 2 3 --rollout-stop-token-ids 4 5 6 7 --over-sampling-batch-size 6 --no-rollout-drafts"""
     # Our server rejects SGLang's --dtype float32, so only SGLang gets its options for the CPU.
     assert main([*options.split(), "--no-sglang", "--variant", " ".join(["sglang", *sglang_servers.OPTIONS])]) == 0
     report = json.loads((tmp_path / "report.json").read_text())
@@ -49,7 +49,7 @@ def test_two_rounds_with_two_servers_of_each_engine_behind_the_router(dense, tmp
     ours, sglang = report["engines"].values()
     assert ("backend" in sglang["server"], ours["server"]["backend"]) == (False, "megatron")
     assert sglang["logprob_diff"] < 1e-5 and ours["logprob_diff"] < 1e-5
-    # Both engines do the same work: no answer ends early, whatever its stop strings and tokens are.
+    # Without drafts, both engines do the same work: no answer ends early, whatever its stop strings and tokens are.
     work = [
         (one["tokens"], one["continuations"], len(one["seconds_by_rollout"]))
         for one in ours["rounds"] + sglang["rounds"]
