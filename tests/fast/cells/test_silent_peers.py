@@ -2,8 +2,10 @@
 
 import asyncio
 import threading
+from argparse import Namespace
 from importlib.util import find_spec
 from types import SimpleNamespace
+from unittest import mock
 
 import httpx
 import pytest
@@ -19,6 +21,7 @@ from trainer_hooks.cells.supervision.fleet import RestartPolicy
 from trainer_hooks.cells.supervision.health import CellTimeouts, Phase
 from trainer_hooks.cells.supervision.pace import Pace
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
+from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
 from trainer_hooks.frameworks.servers import router
 
@@ -41,6 +44,19 @@ def test_a_receiver_waits_for_a_late_sender_whose_store_answers(monkeypatch):
     group.join()
     threading.Timer(2.5, served.set, ("unique id", "sent")).start()
     assert group._connect(lambda: group._store.get("unique id")) == b"sent"  # NCCL's first operation waits like this.
+
+
+@pytest.mark.parametrize(("has_trainer", "has_server"), [(False, False), (True, False), (False, True)])
+def test_requests_wait_for_a_server_only_while_something_has_the_weights(has_trainer, has_server):
+    pool = ServerPool(Namespace(colocate=True, rollout_manager_timeout=600.0), mock.Mock(), None, mock.Mock())
+    pool.control = control = mock.Mock()
+    control.report.return_value = SimpleNamespace(entries=[], incomplete=True, needs_trainer=False)
+    control.roster.return_value = [SimpleNamespace(handle=None), SimpleNamespace(handle="up" if has_server else None)]
+    pool.watch(mock.Mock(), lambda: not has_trainer)
+    wait_for(lambda: control.report.call_count > 1)
+    pool.close()
+    pool.threads.join(60)
+    assert control.end_rescue.called == (not has_trainer and not has_server)
 
 
 def test_a_sender_gives_up_a_broadcast_that_nobody_ends():

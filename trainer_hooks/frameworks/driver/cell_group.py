@@ -152,8 +152,11 @@ class FrameworkCells:
         """Start no more replacements once no cell is left to heal them. The launcher restarts the whole run."""
         if cell.cause is not None and cell.cause.kind in (DeathKind.CUT_OFF, DeathKind.HANG):
             self._suspects_a_node = True
-        if not self.cells.those(State.READY, State.EMPTY):  # An empty cell may already have received the state.
+        if self._is_state_lost():
             self.cells.close()
+
+    def _is_state_lost(self) -> bool:
+        return not self.cells.those(State.READY, State.EMPTY)  # An empty cell may already have received the state.
 
     def _hardware(self) -> Hardware:
         group, bundles, gpus = self._pg

@@ -87,9 +87,12 @@ class ServerPool:
         """Return all servers, including the dead ones."""
         return self.control.roster()
 
-    def watch(self, rescue: Callable[[], None]) -> None:
-        """Follow the supervisor in the background until `close`, and call `rescue` when only a trainer has the weights."""
-        self.threads.start("server-pool", self._watch, rescue)
+    def watch(self, rescue: Callable[[], None], is_trainer_lost: Callable[[], bool] = lambda: False) -> None:
+        """Follow the supervisor in the background until `close`, and call `rescue` when only a trainer has the weights.
+
+        If no trainer has them either, requests stop waiting for a server, so that the run can restart.
+        """
+        self.threads.start("server-pool", self._watch, rescue, is_trainer_lost)
         self.threads.start("manager-watch", self.manager_watch.run, self._closed)
 
     def close(self) -> None:
@@ -97,13 +100,15 @@ class ServerPool:
         with self._logging:
             self._closed.set()
 
-    def _watch(self, rescue: Callable[[], None]) -> None:
+    def _watch(self, rescue: Callable[[], None], is_trainer_lost: Callable[[], bool]) -> None:
         rescuer = threading.Thread()
         while not self._closed.wait(_POLL_S):
             try:
                 report = self.log_events()
                 if report.incomplete:
                     self._follow_hardware(force=False)
+                    if is_trainer_lost() and all(server.handle is None for server in self.engines()):
+                        self.control.end_rescue("all rollout servers and all trainer cells have died")
             except NoLiveEngines:
                 continue  # The manager has died, which the training script notices at its next call.
             except Exception:

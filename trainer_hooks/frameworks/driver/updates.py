@@ -42,7 +42,7 @@ class UpdatingCells(FrameworkCells):
         with self.run.trainers, self.run.timed("update"):
             if self.run.pool is None:
                 self.run.pool = self._pool
-                self._pool.watch(self._rescue)
+                self._pool.watch(self._rescue, self._is_state_lost)
             self._update.send(self.next_rollout)
             self._has_trained = False
             self.run.begin(self.next_rollout)
