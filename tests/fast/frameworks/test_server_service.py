@@ -154,8 +154,11 @@ def test_a_rescue_that_fails_ends_the_wait(start):
         reply = pool.submit(manager.generate, 0)
         wait_for(manager._service.begin_rescue)
         manager._service.end_rescue("no trainer cell is left")
-        with pytest.raises(NoLiveEngines, match="no trainer cell is left"):
+        with pytest.raises(NoLiveEngines, match="no trainer cell is left") as lost:
             reply.result(60)
+    assert lost.value.__cause__ is None, (
+        "the request has gone to the router, which takes seconds for each of 60 retries"
+    )
     update(manager)
     assert manager._service.failure == "", "the script may have gone on, and a later update has succeeded"
 

@@ -316,8 +316,8 @@ class ServerService:
             deadline = time.monotonic() + self._limit_s
             while supervisor and self._holds(supervisor) and time.monotonic() < deadline:
                 await asyncio.sleep(_ROUND_S)
-            if supervisor and supervisor.broken_weights:  # The router would retry each attempt for seconds.
-                raise NoLiveEngines(supervisor.broken_weights)
+            if supervisor and (failure := supervisor.broken_weights or self._rescue_failure):
+                raise NoLiveEngines(failure)  # The router would retry each attempt for seconds.
 
         hold_requests(served, lambda url: url in self.dead_urls)
 
