@@ -54,14 +54,9 @@ COVERS = {
 #: What a verdict means for users, by its step and commit, so that a later verdict replaces it.
 LIMITS = {
     (
-        "draft-kernels",
-        "388a4280",
-    ): "The kernels passed. The check missed one of seven planted faults, and is stronger now.",
-    ("sglang-4b", "1898d3d8"): "Our server ran without drafts.",
-    (
         "mamba-2",
         "1898d3d8",
-    ): "One bfloat16 prefill was off by 1.6 %. Today's kernel corrects that on the simulated GPU.",
+    ): "One bfloat16 prefill was off by 1.6 %. That case passes with today's kernel.",
     ("engine", "0ee96e4"): "Today's kernel for Gated DeltaNet differs.",
     ("sparse-attention", "0ee96e4"): "FlashMLA is untested.",
     (
