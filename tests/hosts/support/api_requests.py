@@ -152,7 +152,7 @@ def chats():
         "parts of a result": {"messages": [user, begun, message("tool", "a", "b") | {"tool_call_id": "1"}]},
         "hidden call": {"messages": [user, calling, message("tool", "a") | {"tool_call_id": "1"}]},
         "no messages": {"messages": []},
-        "no sampling fields": {"temperature": None, "seed": 1},
+        "no sampling fields": {"temperature": None, "seed": 1, "ignore_eos": True},  # SGLang ignores the seed.
         "logprobs": {"logprobs": True, "top_logprobs": 2},
         "n": {"n": 2},
         "streamed": {"stream": True, "stream_options": {"include_usage": True}},
