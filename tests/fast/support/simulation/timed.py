@@ -14,7 +14,7 @@ from unittest import mock
 
 from ray.exceptions import ActorDiedError
 
-from simulation import kernel, patching, ranks, servers
+from simulation import cluster, kernel, patching, ranks, servers
 from simulation.defaults import readme_options
 from simulation.plan import Plan
 from simulation.world import World
@@ -24,7 +24,7 @@ from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver import manager_watch, pool
 from trainer_hooks.frameworks.servers import service
-from trainer_hooks.frameworks.stored_batch import STORED
+from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
 
 MICRO_BATCH_S = 30.0
 MICRO_BATCHES = 40
@@ -156,7 +156,11 @@ class TimedWorld(World):
                 *(self.sample(rollout) for _ in range(self.plan.samples_per_step)), strict=True
             )
             columns = dict(tokens=[range(length) for length in lengths], rollout_ids=list(range(len(lengths))))
-            self._batches[rollout] = {**columns, "response_lengths": list(lengths), STORED: None}
+            self._batches[rollout] = {
+                **columns,
+                "response_lengths": list(lengths),
+                STORED: StoredSamples([], [], [], cluster.put(None)),
+            }
         return self._batches[rollout]
 
     def await_manager(self, error):

@@ -28,7 +28,7 @@ from trainer_hooks.frameworks.checkpoints import restart, resume
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
 from trainer_hooks.frameworks.driver import run
 from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
-from trainer_hooks.frameworks.stored_batch import STORED
+from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
 
 #: How long after the last fault the run must have trained a rollout at its full size, and the same if a node stays broken.
 RECOVERY_S = 2500.0
@@ -338,7 +338,11 @@ class World:
             rng = random.Random(rollout)
             lengths = [rng.randint(50, 150) for _ in range(self.plan.steps * self.plan.samples_per_step)]
             columns = dict(tokens=[range(length) for length in lengths], rollout_ids=list(range(len(lengths))))
-            self._batches[rollout] = {**columns, "response_lengths": lengths, STORED: None}
+            self._batches[rollout] = {
+                **columns,
+                "response_lengths": lengths,
+                STORED: StoredSamples([], [], [], cluster.put(None)),
+            }
         return self._batches[rollout]
 
     def _enter(self, phase):
