@@ -174,8 +174,10 @@ class Rules:
         if isinstance(error, NoLiveEngines):
             excuses = ("used up their restarts", "has had GPUs", "came back within", "NoLiveCells")
             is_rejected = "accept" in str(error) and self.explains_rejection()
+            is_state_lost = not any(state.holds_state for state in world.cell_states.values())
+            is_needed = is_rejected or (is_state_lost and "all trainer cells have died" in str(error))
             self._violate_if(
-                not (is_rejected or any(excuse in str(error) for excuse in excuses)), f"a needless restart: {error}"
+                not (is_needed or any(excuse in str(error) for excuse in excuses)), f"a needless restart: {error}"
             )
 
     # Hardware is excluded only on evidence.
