@@ -19,7 +19,7 @@ from trainer_hooks.cells.connectivity import probe_limit_s
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.errors import rank_of
 from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line, is_interrupted
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.pool import ServerPool
@@ -292,6 +292,8 @@ class WeightUpdate:
             checksums, failed = self._sender.send(self.version, assigned, reconnect)
         finally:
             self._sending = {}
+        # A cell whose connection to the driver has broken goes on sending.
+        self._sending = {cell: own for cell, own in assigned.items() if is_interrupted(failed.get(cell.index))}
         self._has_lost_a_sender = not all(cell.alive for cell in assigned)
         self._connections.update(dict.fromkeys(failed))
         for cell, own in assigned.items():
