@@ -138,7 +138,7 @@ def planned(options: argparse.Namespace, directory: Path, held: ExitStack) -> li
 
 
 def figures(trials: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the worst cases."""
+    """Return the longest time until the next rollout for each kind of fault, and the deaths in a short cut."""
     seconds = {name: trial["seconds"] for name, trial in trials.items()}
     found = {
         "silent_host_s": [s for name, s in seconds.items() if name.startswith("silent")],

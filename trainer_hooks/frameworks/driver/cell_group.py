@@ -149,7 +149,7 @@ class FrameworkCells:
             return list(dict.fromkeys(chain(*self._one("skip_problems"))))
 
     def _note_down(self, cell: Cell) -> None:
-        """Start no more replacements once no cell is left to heal them. The launcher restarts the whole run."""
+        """Note a node that may be unreachable, and start no more replacements once no cell is left to heal them."""
         if cell.cause is not None and cell.cause.kind in (DeathKind.CUT_OFF, DeathKind.HANG):
             self._suspects_a_node = True
         if self._is_state_lost():
