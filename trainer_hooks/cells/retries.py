@@ -153,6 +153,8 @@ class Retries:
     def _stays_with(self, cell: int) -> bool:
         """Return whether a cell has also failed after the rotation, unless its shares explain all of that."""
         failures = self._failures_of(cell)
+        if self._failed_elsewhere(cell, failures[-1].outcome):  # Failures of another kind say nothing about this one.
+            failures = [one for one in failures if one.outcome is failures[-1].outcome]
         has_rotated = len({one.share for one in failures}) > 1 or len(self._members) == 1
         if len(failures) <= _REPEATED or not has_rotated:
             return False

@@ -89,6 +89,14 @@ def test_two_kinds_of_failure_on_one_share_are_not_one_error():
     assert retries.decide({0: Outcome.NOT_FINITE, 1: Outcome.FINISHED}) == Decision(replace=[0], proved=[0])
 
 
+def test_a_cell_that_has_met_two_bad_shares_of_different_kinds_is_not_replaced():
+    retries = Retries()
+    retries.begin(1, [0, 1])
+    assert retries.decide({0: Outcome.FINISHED, 1: Outcome.NOT_FINITE}) == Decision()
+    decision, _, _ = attempts(2, Outcome.RAISED, bad_shares=[0], retries=retries)
+    assert decision == Decision(bad_shares=[1])
+
+
 def test_a_replacement_that_fails_is_taken_out_at_once_and_stays_out():
     retries = Retries()
     retries.note_replacement(1)

@@ -94,7 +94,11 @@ class RecoveryRules:
             stay.failures += 1
             stay.in_a_row += 1
         if self.plan.options["colocate"] and self._stays[owner] and self._stays[owner][-1].in_a_row > 1:
-            self._try_s = max(self._try_s, kernel.now() - self._started_at[owner])
+            try_s = kernel.now() - self._started_at[owner]
+            # The limit of a start is still growing towards what starts now take, so the next try is due after this one.
+            if self.plan.cause == "slow_starts" and try_s > 1.5 * self._try_s:
+                self.world.calm_at = max(self.world.calm_at, kernel.now())
+            self._try_s = max(self._try_s, try_s)
         if self.plan.cause in FOLLOWING and self.plan.cause != "cell_cannot_start":
             self._fault_ends = kernel.now()
 
