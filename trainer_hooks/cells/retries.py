@@ -64,13 +64,11 @@ class Retries:
     Attributes:
         rotation: By how many cells the shares have moved.
         left_out: The cells that have failed again after they were replaced. They stay out of this batch.
-        unreliable: The cells whose gradients were not finite, although those of a retry were.
     """
 
     def __init__(self) -> None:
         self.rotation = 0
         self.left_out: set[int] = set()
-        self.unreliable: set[int] = set()
         self._replaced: set[int] = set()
         self._quorum_id: int | None = None
         self._members: list[int] = []
@@ -97,19 +95,20 @@ class Retries:
             return []
         return [cell for cell in not_finite if not self._failed_elsewhere(cell, Outcome.NOT_FINITE)]
 
-    def note_commit(self, not_finite: Collection[int]) -> None:
-        """Record that a step was committed, and which cells had non-finite gradients in that attempt."""
+    def note_commit(self, not_finite: Collection[int]) -> set[int]:
+        """Record that a step was committed, and which cells had non-finite gradients in that attempt.
+
+        Return the unreliable cells, whose gradients were not finite although those of this retry were.
+        """
         earlier = {one.cell for one in self._tries if one.outcome is Outcome.NOT_FINITE}
-        if not not_finite and len(earlier) < len(self._members):
-            self.unreliable |= earlier
         self._tries = []
+        return earlier if not not_finite and len(earlier) < len(self._members) else set()
 
     def note_replacement(self, cell: int) -> None:
         """Record that a cell was killed for an error of its own."""
         if cell in self._replaced:
             self.left_out.add(cell)
         self._replaced.add(cell)
-        self.unreliable.discard(cell)
 
     def decide(self, outcomes: Mapping[int, Outcome]) -> Decision:
         """Record a discarded attempt that all members have survived, and return what to do."""

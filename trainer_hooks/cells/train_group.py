@@ -125,6 +125,8 @@ class TrainGroup(Membership):
         #: Since when a batch could have used a replacement that has not come up yet.
         self._missed_since: float | None = None
         self._retries = Retries()
+        #: The cells to replace after this batch. Their replacements are other objects.
+        self._unreliable: set[Cell] = set()
         self._attempts = 0
         self._turn = 0  # The number of questions for votes in this attempt.
         self._link_failures = 0
@@ -172,6 +174,7 @@ class TrainGroup(Membership):
             return answers
         finally:
             self._retries = Retries()
+            self._unreliable = set()
 
     def _train(self, steps: Sequence[Step], data: Any, work: Work) -> dict[int, list[Any]]:
         left = list(steps)
@@ -234,7 +237,7 @@ class TrainGroup(Membership):
         if not self.replaces:
             return
         for cell in self.members:
-            if cell.index in self._retries.unreliable and not self.needed_for(cell.index):
+            if cell in self._unreliable and not self.needed_for(cell.index):
                 self.mark_dead(cell, DeathCause(DeathKind.NON_FINITE, "those of the retry were finite"))
 
     def stays_out(self, index: int) -> bool:
@@ -273,7 +276,8 @@ class TrainGroup(Membership):
             if cause := self.arbiter.decide(attempt, causes):
                 self._ask(members, False, None)
                 return taken, {}, _Discard(cause, votes, causes, samples)
-            self._retries.note_commit(_not_finite(votes))
+            unreliable = self._retries.note_commit(_not_finite(votes))
+            self._unreliable.update(cell for cell in members if cell.index in unreliable)
             gradient = next((vote.gradient for vote in votes[members[0]] if vote.gradient is not None), None)
             following = steps[taken + 1] if taken + 1 < len(steps) else None
             done = attempt

@@ -119,8 +119,8 @@ def test_nan_that_does_not_repeat_makes_a_cell_unreliable_and_proves_nothing():
     retries.begin(1, [0, 1])
     for _ in range(10):
         assert retries.decide({0: Outcome.NOT_FINITE, 1: Outcome.FINISHED}) == Decision()
-        retries.note_commit([])
-    assert retries.unreliable == {0} and retries.rotation == 0
+        assert retries.note_commit([]) == {0}
+    assert retries.rotation == 0
 
 
 def test_nan_that_the_trainer_tolerates_is_doubted_only_until_it_follows_its_share():
@@ -131,5 +131,4 @@ def test_nan_that_the_trainer_tolerates_is_doubted_only_until_it_follows_its_sha
         assert retries.doubts([0]) == [0]
         retries.decide({0: Outcome.NOT_FINITE, 1: Outcome.FINISHED})
     assert retries.doubts([1]) == [] and retries.doubts([0]) == [0]
-    retries.note_commit([1])
-    assert retries.unreliable == set()
+    assert retries.note_commit([1]) == set()
