@@ -16,6 +16,7 @@ from ray.exceptions import RayTaskError
 from simulation.lasting import CASES, COMMON, simulate_case
 from simulation.patching import simulated
 from simulation.plan import draw
+from simulation.planted import BUGS
 from simulation.recovery_rules import LISTED_FIRST
 from simulation.world import simulate
 
@@ -105,6 +106,11 @@ def test_a_fault_blames_only_its_cause_and_the_run_returns_to_full_size(name):
     kinds = "restarts", "gpus_excluded", "death by exit", "death by exception", "death by node_lost"
     expected = dict.fromkeys(kinds, 0) | EXPECTED.get(name, {})
     assert outcome.violation == "" and {kind: outcome.counts[kind] for kind in expected} == expected
+
+
+def test_every_bug_can_still_be_planted():
+    source = Path(__file__).parents[3] / "trainer_hooks"
+    assert [name for name, (path, right, *_) in BUGS.items() if (source / path).read_text().count(right) != 1] == []
 
 
 @pytest.mark.slow
