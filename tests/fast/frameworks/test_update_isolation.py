@@ -97,11 +97,21 @@ def test_the_run_restarts_if_no_live_server_can_be_updated():
         hosts.update.send(0)
 
 
-def test_only_the_cell_that_sends_to_a_dead_server_is_interrupted():
+@pytest.mark.parametrize("replacement", [None, MagicMock()], ids=["dead", "replaced"])
+def test_only_the_cell_that_sends_to_a_dead_server_is_interrupted_until_its_try_ends(replacement):
     hosts = Hosts(cells="AB", servers="CD", cuts="")
     for cell in hosts.cells.live:
         cell.actors = [MagicMock()]
-    hosts.send = lambda *_: hosts.pool.on_death(1) or ({}, {})
+
+    def send(*_):
+        hosts.pool.on_outage()
+        hosts.handles[1] = replacement
+        hosts.pool.on_outage()
+        hosts.pool.on_outage()
+        return {}, {}
+
+    hosts.send = send
     hosts.update.send(0)
-    hosts.pool.on_death(0)
-    assert [cell.actors[0].abort_update.remote.call_count for cell in hosts.cells.live] == [0, 1]
+    hosts.handles[0] = None
+    hosts.pool.on_outage()
+    assert [cell.actors[0].abort_update.remote.call_count for cell in hosts.cells.live] == [0, 2]

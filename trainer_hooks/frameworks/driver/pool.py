@@ -8,7 +8,7 @@ import threading
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, cast
+from typing import Any
 
 import ray
 from ray.actor import ActorHandle
@@ -43,7 +43,7 @@ class ServerPool:
 
     Attributes:
         given_up: The numbers of the servers that have used up their restarts.
-        on_death: Called with the number of each server whose death is logged. It must not block.
+        on_outage: Called at every poll of `watch` at which a server is out of service.
         threads: Those of `watch`. They end after `close`, once a rescue has finished or its cells are gone.
     """
 
@@ -65,7 +65,7 @@ class ServerPool:
         self._fetching = threading.Lock()
         self._placing = threading.Lock()
         self.given_up: set[object] = set()
-        self.on_death: Callable[[int], None] = lambda number: None
+        self.on_outage: Callable[[], None] = lambda: None
         self._places: dict[int, list[Slot] | None] = {}
         #: The GPUs of each server's last start that is known, and the fields that name it in the log.
         self._last: dict[int, tuple[Sequence[Slot], dict[str, Any]]] = {}
@@ -106,6 +106,7 @@ class ServerPool:
             try:
                 report = self.log_events()
                 if report.incomplete:
+                    self.on_outage()
                     self._follow_hardware(force=False)
                     if is_trainer_lost() and all(server.handle is None for server in self.engines()):
                         self.control.end_rescue("all rollout servers and all trainer cells have died")
@@ -137,7 +138,6 @@ class ServerPool:
                 self._received += 1
                 if kind == "cell_dead":
                     self._deaths += 1
-                    self.on_death(cast(int, fields["cell"]))
                 elif kind == "cell_given_up":
                     self.given_up.add(fields["cell"])
                 elif kind == "cell_restarted":

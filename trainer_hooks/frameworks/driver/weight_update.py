@@ -160,21 +160,29 @@ class WeightUpdate:
         #: Whether the current update was repeated because a failure seemed to have passed.
         self._has_had_grace = False
         self._has_lost_a_sender = False
-        self._was_interrupted = False
-        pool.on_death = self._release_sender
+        self._interrupted: set[Cell] = set()
+        pool.on_outage = self._release_senders
         if sender.can_retry and not args.rollout_external:
             cells.pace.interrupt_update = self._interrupt
 
-    def _release_sender(self, dead: int) -> None:
-        """Interrupt the cell that sends to a dead server. If its node has gone silent, no connection tells the cell."""
-        for cell, own in self._sending.items():
-            if cell.alive and any(one.number == dead and one.handle is not None for one in own):
-                self._interrupt(cell, f"rollout server {dead} is dead")
+    def _release_senders(self) -> None:
+        """Interrupt the cells that send to a dead server. If its node has gone silent, no connection tells them.
+
+        This is repeated until their try ends, because a rank that has not begun the update ignores it.
+        """
+        if not (sending := self._sending):
+            return
+        live = {one.handle._actor_id.hex() for one in self._pool.engines() if one.handle is not None}
+        for cell, own in sending.items():
+            dead = [one.number for one in own if one.handle is not None and one.handle._actor_id.hex() not in live]
+            if dead and cell.alive and self._sending is sending:
+                self._interrupt(cell, f"rollout server {dead[0]} is dead")
 
     def _interrupt(self, cell: Cell, why: str) -> None:
         """Make a cell give up its try. The next one stops those of its servers that do not answer."""
-        logger.warning("The weight update of trainer cell %d is interrupted: %s.", cell.index, why)
-        self._was_interrupted = True
+        if cell not in self._interrupted:
+            logger.warning("The weight update of trainer cell %d is interrupted: %s.", cell.index, why)
+        self._interrupted.add(cell)
         for actor in cell.actors:
             actor.abort_update.remote(why)
 
@@ -273,7 +281,7 @@ class WeightUpdate:
     def _disconnect(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
         """Destroy both ends of their process groups, whose names are reused, and stop the servers that do not answer."""
         limit_s = self._args.cross_cell_timeout
-        if not self._was_interrupted:  # Otherwise the servers have already waited that long.
+        if not self._interrupted:  # Otherwise the servers have already waited that long.
             limit_s += LEAVE_BROADCAST_S
         if self._has_lost_a_sender and not (wants_megatron(self._args) or self._args.rollout_external):
             limit_s = probe_limit_s(self._args.cross_cell_timeout)  # SGLang never gives up a broadcast.
@@ -286,7 +294,7 @@ class WeightUpdate:
         return error
 
     def _send(self, assigned: Assignment, reconnect: bool) -> dict[int, Exception]:
-        self._was_interrupted = False
+        self._interrupted = set()
         self._sending = assigned
         try:
             checksums, failed = self._sender.send(self.version, assigned, reconnect)

@@ -113,7 +113,7 @@ BUGS = {
     ),
     "a cell is not told that its server has died": (
         "frameworks/driver/weight_update.py",
-        "pool.on_death = self._release_sender",
+        "pool.on_outage = self._release_senders",
         "pass",
         "server_goes_silent",
     ),
