@@ -129,11 +129,11 @@ BUGS = {
         '"stopped"',
         "server_starts_fail",
     ),
-    "the shares stay rotated after a batch": (
+    "the failed attempts at a batch count in the next one": (
         "cells/train_group.py",
         "        finally:\n            self._retries = Retries()",
         "        finally:\n            self._retries.left_out.clear()",
-        "raises",
+        "occupied",
     ),
 }
 
