@@ -159,7 +159,7 @@ class Relocation:
                 logger.warning("%s cell %d has lost its GPUs, and takes %s.", *owner, _name(spare))
 
     def _fit_idle(self, table: SlotTable, like: Sequence[Slot]) -> None:
-        """Make idle places of this size from larger or smaller ones, for a cell that would otherwise have none."""
+        """Regroup the run's idle GPUs into a set as large as `like`, for a cell that has lost a node or a GPU."""
         _divide_idle(table, like)
         usable = [slots for slots in table.idle if self.ledger.is_free(place_of(slots)) and not has_lost_node(slots)]
         if all(len(slots) != len(like) for slots in usable) and (parts := _parts_of_one_place(usable, like)):
@@ -217,7 +217,7 @@ def _swap(table: SlotTable, indices: Sequence[int], spare: Sequence[Slot]) -> No
 
 
 def _divide_idle(table: SlotTable, like: Sequence[Slot]) -> None:
-    """Cut the larger idle places into parts of this size."""
+    """Split each larger set of idle GPUs into sets as large as `like`, unless those would span more nodes."""
     size = len(like)
     nodes = len({slot.address for slot in like})
     for slots in [slots for slots in table.idle if len(slots) > size and len(slots) % size == 0]:
@@ -228,7 +228,10 @@ def _divide_idle(table: SlotTable, like: Sequence[Slot]) -> None:
 
 
 def _parts_of_one_place(idle: Sequence[list[Slot]], like: Sequence[Slot]) -> list[list[Slot]]:
-    """Return smaller places of one placement group that together have as many consecutive GPUs, on no more nodes."""
+    """Return small sets of idle GPUs that together can replace the GPUs `like`, or [].
+
+    They must lie in one Ray placement group, be consecutive on each node, and span no more nodes than `like`.
+    """
     small = [slots for slots in idle if len(slots) < len(like) and slots[0].gpu is not None]
     small.sort(key=lambda slots: (str(slots[0].group.id), slots[0].node, slots[0].gpu))
     nodes = len({slot.address for slot in like})
