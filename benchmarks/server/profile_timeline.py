@@ -54,14 +54,16 @@ def summary(events: list[dict[str, Any]]) -> dict[str, Any]:
 
 async def timeline(name: str, workload: str, directory: Path) -> dict[str, Any]:
     command = f"{sys.executable} -m megatron_rollout.serve"
-    async with serving("ours", command, _checkpoint(name, directory), PLANS[name], 1.0) as server:
-        timed, _ = await server.measure(WORKLOADS[workload], "timed")
-        await server.http.call("/start_profile", {"output_dir": str(directory), "activities": ["GPU"]})
-        profiled, _ = await server.measure(WORKLOADS[workload], "profiled")
-        await server.http.call("/stop_profile", {})
-    (trace,) = directory.glob("rollout-*.json")
-    seconds = {"seconds": timed["seconds"], "profiled_seconds": profiled["seconds"]}
-    return seconds | summary(json.loads(trace.read_text())["traceEvents"])
+    # A server writes traces only below its working directory, which is ours.
+    with tempfile.TemporaryDirectory(prefix="traces-", dir=Path.cwd()) as traces:
+        async with serving("ours", command, _checkpoint(name, directory), PLANS[name], 1.0) as server:
+            timed, _ = await server.measure(WORKLOADS[workload], "timed")
+            await server.http.call("/start_profile", {"output_dir": traces, "activities": ["GPU"]})
+            profiled, _ = await server.measure(WORKLOADS[workload], "profiled")
+            await server.http.call("/stop_profile", {})
+        (trace,) = Path(traces).glob("rollout-*.json")
+        events = json.loads(trace.read_text())["traceEvents"]
+    return {"seconds": timed["seconds"], "profiled_seconds": profiled["seconds"]} | summary(events)
 
 
 def main() -> None:
