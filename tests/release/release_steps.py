@@ -100,7 +100,10 @@ def _python(*commands: str) -> str:
 
 
 _SLIME = '--host-root "$SLIME_ROOT" --host-python "$ENVS/slime/bin/python"'
-_SGLANG = '--sglang-python "env SGLANG_USE_CPU_ENGINE=1 TORCHDYNAMO_DISABLE=1 $ENVS/slime/bin/python"'
+_PYTHONS = (
+    '--sglang-python "env SGLANG_USE_CPU_ENGINE=1 TORCHDYNAMO_DISABLE=1 $ENVS/slime/bin/python" '
+    '--slime-python "$ENVS/slime/bin/python"'
+)
 _CHAOS = f'{_RUN} python -m trainer_hooks.chaos --seed "$SEED" --keep "$OUT"'
 _TO_FILE = '--output "$OUT/result.json"'
 _NETWORK_TRIALS = "'silent-in-update/separate/*' 'restart-*/separate/*'"
@@ -147,7 +150,7 @@ _IN_ROTATION = (
 )
 _SCRIPTS = (
     # These are the quick forms of the benchmarks that also run on a GPU.
-    Step("benchmarks-gpu", 30, _python(f'benchmarks/run_gpu.py --quick --without-tests {_SGLANG} --output "$OUT"')),
+    Step("benchmarks-gpu", 30, _python(f'benchmarks/run_gpu.py --quick --without-tests {_PYTHONS} --output "$OUT"')),
     Step(
         "benchmarks-server",
         20,
