@@ -16,7 +16,8 @@ from megatron_rollout.types import SamplingParams
 def test_requests_equal_the_torch_path_run_alone(world, tmp_path, family):
     checkpoint = str(make_model(family, tmp_path))
     reference = gpu_like_engine(checkpoint, 16, attention_backend="torch", async_scheduling=False)
-    engine = gpu_like_engine(checkpoint, 9, max_tokens=100, kv_cache_management_mode="offload")
+    pool = dict(max_requests=4, snapshots=1) if reference.architecture.recurrent else {}  # It must fill up.
+    engine = gpu_like_engine(checkpoint, 9, max_tokens=100, kv_cache_management_mode="offload", **pool)
     of_states = watch_states(engine) if engine.architecture.recurrent else None
     seen = live(engine, reference, seed=0, tolerance=2e-4)
     assert of_states is None or of_states["arrival at a full pool"]
