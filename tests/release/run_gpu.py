@@ -103,7 +103,7 @@ STEPS = (
         660,
         _beside_sglang("tiny-cpu", "--quick --workloads short few --also drafts"),
     ),
-    # With a `math` of 1.1 and a `worst` of 0.95, `drafts_by_default` may include experts, and recurrent layers.
+    # With a `math` of 1.1 and a `worst` of 0.95, `drafts_by_default` may include models of the shape's kind.
     *(
         Step(f"drafts-{shape}", f"{_SPEED} math worst --shape {shape} --output {{out}}/speculation.json", 480, quick)
         for shape, quick in (("30b-a3b", f"{_SPEED} math worst --quick"), ("qwen3.5-4b", ""))

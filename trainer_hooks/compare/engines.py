@@ -39,7 +39,7 @@ class Engine:
         flags: Those of each server, except its place.
         concurrency: How many episodes run at once, or None for all.
         script_options: What a launch script needs in order to get this engine.
-        ngram_drafts: Whether it is ours and drafts without an option of SGLang, as it does for dense models by default.
+        ngram_drafts: Whether it is ours and drafts without an option of SGLang, as it does for most models by default.
     """
 
     name: str

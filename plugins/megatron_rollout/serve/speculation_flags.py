@@ -37,7 +37,7 @@ def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
     add(
         BY_DEFAULT,
         None,
-        "Draft as servers of slime and Miles do: with Gumbel noise, and for dense models with n-grams.",
+        "Draft as servers of slime and Miles do: with Gumbel noise, and with n-grams unless layers are recurrent.",
     )
 
 
@@ -68,8 +68,8 @@ def _most_drafts(args: argparse.Namespace) -> int | None:
 
 
 def drafts_by_default(architecture: Architecture) -> bool:
-    """Return whether a model gets n-gram drafts unasked. They cost more with experts or recurrent layers."""
-    return architecture.experts is None and architecture.recurrent is None
+    """Return whether a model gets n-gram drafts unasked. With recurrent layers, they gain about what they cost."""
+    return architecture.recurrent is None
 
 
 def with_draft_defaults(engine: EngineConfig, args: argparse.Namespace, architecture: Architecture) -> EngineConfig:

@@ -48,9 +48,10 @@ def with_head(tmp_path_factory):
         ("qwen3", "--deterministic", PLAIN),
         ("qwen3", "--no-rollout-drafts", PLAIN),
         ("qwen3", "--rollout-drafts --no-rollout-drafts", PLAIN),
-        ("qwen3_moe", "", PLAIN),
-        ("qwen3_moe", "--rollout-drafts", NGRAM),
+        ("qwen3_moe", "", NGRAM),
+        ("qwen3_moe", "--no-rollout-drafts", PLAIN),
         ("qwen3_5_text", "", PLAIN),
+        ("qwen3_5_text", "--rollout-drafts", NGRAM),
     ],
 )
 def test_the_default_applies_in_silence_and_the_framework_logs_what_drafts(
