@@ -64,6 +64,8 @@ _FROZEN_MILES = """tests/hosts/test_recorded_names.py tests/hosts/test_recorded_
     tests/hosts/miles_only/test_miles_options.py tests/hosts/miles_only/test_miles_controller.py \
     tests/hosts/miles_only/test_miles_cells.py -k 'not test_miles_cells or (weight_updates and apart)'"""
 _INSTALL = "tests/fast/tooling/test_install.py"
+#: The log of a long step names a failed test at once.
+_PROGRESS = "-v --durations 10"
 
 
 @dataclass(frozen=True)
@@ -87,12 +89,12 @@ def _in_parts(name: str, environment: str, *parts: str) -> list[Step]:
 
 
 def _slow(tests: str) -> str:
-    return f'RANDOM_MIX_SEED="$SEED" {_RUN} pytest {tests} -n 2 --dist loadfile -m slow'
+    return f'RANDOM_MIX_SEED="$SEED" {_RUN} pytest {tests} -n 2 --dist loadfile -m slow {_PROGRESS}'
 
 
 def _simulated_gpu(initials: str) -> str:
     tests = f"$(find tests/gpu -name 'test_[{initials}]*.py' | sort)"
-    return f'{_RUN} tests/simulated_gpu/run pytest {tests} -n 2 -m "not real_gpu"'
+    return f'{_RUN} tests/simulated_gpu/run pytest {tests} -n 2 -m "not real_gpu" {_PROGRESS}'
 
 
 def _python(*commands: str) -> str:
