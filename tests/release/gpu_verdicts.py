@@ -93,10 +93,11 @@ def section() -> Iterator[str]:
     verdicts = read()
     yield "\n| What ran | Verdict | Commit | Note |\n| --- | --- | --- | --- |"
     for name, found in verdicts.items():
-        verdict = found["status"].capitalize()
+        verdict, covers = found["status"].capitalize(), COVERS.get(name) or found.get("covers")
         if found["status"] not in _PASSES:
-            verdict = f"**{verdict}**"
-        covers = COVERS.get(name) or found.get("covers") or f"The benchmark `{name}`"
+            verdict, covers = f"**{verdict}**", covers or f"The benchmark `{name}`"
+        if not covers:  # What this benchmark has found is in Performance.
+            continue
         limit = LIMITS.get((name, found["commit"]), "")
         device = "" if found["device"] == _USUAL_DEVICE else f" on {found['device']}"
         yield f"| {covers} | {verdict}{device} | `{found['commit']}` | {limit} |"
