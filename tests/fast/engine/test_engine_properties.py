@@ -36,7 +36,9 @@ EVENTS = {"stop", "length", "abort", "prefix hit", "preemption", "retract", "upd
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("seeds", [(0, 1, 5), pytest.param(range(6, 26), marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "seeds", [(0, 1, 5), *(pytest.param(range(first, first + 10), marks=pytest.mark.slow) for first in (6, 16))]
+)
 @pytest.mark.parametrize(
     ("family", "options"),
     [

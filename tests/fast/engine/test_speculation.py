@@ -23,7 +23,9 @@ def _lives(rank, world, checkpoint, seeds, options, shared):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 21), marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "seeds", [range(3), *(pytest.param(range(first, first + 9), marks=pytest.mark.slow) for first in (3, 12))]
+)
 @pytest.mark.parametrize(
     ("family", "options"),
     [
