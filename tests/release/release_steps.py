@@ -53,7 +53,19 @@ ENVIRONMENTS = {
 }
 
 #: The folders of tests/fast whose slow tests are a step of their own, so that an interruption or a fix repeats less.
-_SLOW = ("cells", "engine", "simulated_gpu", "trainer")
+_SLOW = [
+    "cells",
+    "chaos",
+    "compat",
+    "engine",
+    "http_api",
+    "model",
+    "refit",
+    "serve",
+    "simulated_gpu",
+    "tooling",
+    "trainer",
+]
 #: CI skips these tests on a machine without Chromium, namespaces, nftables or IPv6.
 _NEED_THE_MACHINE = """tests/fast/observability/test_dashboard.py tests/fast/distributed/test_addresses.py \
     tests/fast/distributed/test_ports.py tests/fast/trainer/test_full_disk.py tests/fast/chaos/test_hosts.py \
