@@ -13,6 +13,8 @@ from megatron_rollout.types import GenerationRequest, SamplingParams
 
 pytestmark = [pytest.mark.gpus(4), pytest.mark.timeout(600)]
 CASES = [("mla", 2), ("mla", 4), ("plain", 2), ("plain", 4)]
+NGRAM = dict(speculative_algorithm="ngram", sampling_noise="gumbel")
+DRAFTS = {None: {}, "mtp": dict(speculative_algorithm="mtp"), "default": NGRAM | dict(draft_defaults=tuple(NGRAM))}
 
 
 def _checkpoint(model, directory):
@@ -36,9 +38,10 @@ def test_four_ranks_equal_one(tmp_path, model, groups):
 def _generate(rank, world, checkpoint, groups, drafts):
     """Add a request every third step, and sleep once. The first and the last requests run beside idle groups."""
     sizes = dict(block_size_tokens=64, max_tokens=128, max_requests=8, num_cuda_graphs=4)
-    options = dict(dtype="bfloat16", kv_cache_management_mode="offload", speculative_algorithm=drafts, **sizes)
+    options = dict(dtype="bfloat16", kv_cache_management_mode="offload", **DRAFTS[drafts], **sizes)
     rollout = build_rank(checkpoint, tp=world, attention_dp=groups, releasable_weights=True, **options)
     engine, prompts, outputs = rollout.engine, random_prompts(13), []
+    assert bool(engine.config.draft_tokens) == bool(drafts)
     passes = watch_passes(engine) if groups > 1 else []
     for step in range(200):
         if step % 3 == 0 and prompts:
@@ -61,7 +64,9 @@ def _typical_error(outputs, reference):
     return statistics.median(abs(found - exact) for found, exact in pairs)
 
 
-@pytest.mark.parametrize(("model", "groups", "drafts"), [*((*case, None) for case in CASES), ("mla", 2, "mtp")])
+@pytest.mark.parametrize(
+    ("model", "groups", "drafts"), [*((*case, None) for case in CASES), ("mla", 2, "mtp"), ("plain", 2, "default")]
+)
 def test_graphs_are_as_accurate_as_without_groups(tmp_path, model, groups, drafts):
     checkpoint = _checkpoint(model, tmp_path)
     with rank_pool(4) as pool:
