@@ -161,7 +161,8 @@ def test_a_sound_server_passes(tmp_path, family, flags):
     else:
         checkpoint = make_model(family, tmp_path / "model")
     status, levels, verdict = doctor(checkpoint, flags, tmp_path)
-    assert (status, len(levels), set(levels.values())) == (0, 14 + ("drafts" in flags) + ("lora" in flags), {"ok"})
+    assert (status, len(levels), set(levels.values())) == (0, 15 + ("lora" in flags), {"ok"})
+    assert "drafts" in levels
     assert re.fullmatch(r"PASSED. Tokens per second by batch size: 1: \d+, 4: \d+.", verdict)
 
 
