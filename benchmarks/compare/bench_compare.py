@@ -10,7 +10,7 @@ The exit status is 1, and `wrong` says why, unless these known answers are found
 - The equal servers have no `winner`. As with any 95 % interval, chance breaks this in up to one run of twenty.
 - `slowed_ratio` is near 0.5, and its interval lies below 1.
 - `changed_is_reported`, and the other servers' logprobs are the recorded ones.
-- The replay has the recorded time, and no continuations.
+- The replay has the recorded time, and no continuations. Other work on the cores changes that time, so run this alone.
 - `cached_tokens_by_turn` is `recorded_cached_tokens_by_turn`. slime keeps the cache between these rollouts, so the later
   ones have found one more block of the system prompt in their first turn.
 
