@@ -60,7 +60,10 @@ _QUESTION = (
 
 
 def record(model: Path, directory: Path) -> list[Path]:
-    """Run the recipe in slime with one server and no trainer, unless `directory` has its dumps already."""
+    """Run the recipe in slime with one server and no trainer, unless `directory` has its dumps already.
+
+    Like those of the replay, that server has no drafts, which can leave one more block in the cache.
+    """
     dumps = [directory / "dumps" / f"{rollout}.pt" for rollout in range(_ROLLOUTS)]
     if all(dump.exists() for dump in dumps):
         return dumps
@@ -76,7 +79,7 @@ def record(model: Path, directory: Path) -> list[Path]:
             print(json.dumps({"prompt": question, "answer": str(number + 10)}), file=file)
     slime = Slime.find(None, None)
     options = f"""--num-rollout {_ROLLOUTS} --debug-rollout-only --rollout-num-gpus 1 {" ".join(_CACHE)}
-        --rollout-python {slime.write_rollout_python(directory)}
+        --rollout-python {slime.write_rollout_python(directory)} --no-rollout-drafts
         --prompt-data {directory}/prompts.jsonl --apply-chat-template --rollout-max-response-len 72
         --rollout-batch-size {_PROMPTS} --n-samples-per-prompt {_SAMPLES} --global-batch-size {_PROMPTS * _SAMPLES}
         --custom-generate-function-path tool_agent.generate --custom-rm-path tool_agent.reward
