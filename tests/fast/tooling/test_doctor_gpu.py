@@ -34,7 +34,7 @@ FAULTS = {
     ),
     "positions overflow in a kernel": (
         ("kernels/kv_append.py", "tl.load(POSITIONS + token) * HALF", "tl.load(POSITIONS + token) % 128 * HALF"),
-        "",
+        "--no-rollout-drafts",
         "prefix hit",
         "No check fails with --rollout-attention-backend torch.",
     ),
