@@ -99,6 +99,7 @@ class Walk(Script):
         self.unasked.discard((trainer.args.save, rollout))
         if weights_in(trainer.args.save, rollout) == trainer.weights:  # A save for recovery becomes the script's.
             self.counts["adopted"] += 1
+            self.note_script_checkpoint((trainer.args.save, rollout), list(trainer.weights))
 
     def before_write(self, trainer, rollout):
         assert not self.in_cells or weights_in(trainer.args.save, rollout) is None, "a mix would count as complete"
