@@ -62,7 +62,7 @@ _QUESTION = (
 def record(model: Path, directory: Path) -> list[Path]:
     """Run the recipe in slime with one server and no trainer, unless `directory` has its dumps already.
 
-    Like those of the replay, that server has no drafts, which can leave one more block in the cache.
+    Speculative decoding is off, as on the servers that replay the run. It could leave one more block in the prefix cache.
     """
     dumps = [directory / "dumps" / f"{rollout}.pt" for rollout in range(_ROLLOUTS)]
     if all(dump.exists() for dump in dumps):

@@ -68,7 +68,10 @@ def _most_drafts(args: argparse.Namespace) -> int | None:
 
 
 def drafts_by_default(architecture: Architecture) -> bool:
-    """Return whether a model gets n-gram drafts unasked. With recurrent layers, they gain about what they cost."""
+    """Return whether n-gram speculative decoding is a model's default.
+
+    It is not with Gated DeltaNet or Mamba-2 layers, where verifying the drafts takes most of the time that they save.
+    """
     return architecture.recurrent is None
 
 
