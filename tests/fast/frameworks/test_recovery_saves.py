@@ -72,6 +72,20 @@ def test_a_save_on_request_makes_a_checkpoint_for_recovery_the_scripts(tmp_path,
     assert (rollouts_in(tmp_path / "save"), script.exports) == ([1, 4], [1])
 
 
+def test_a_save_on_request_stays_if_the_job_is_killed_while_it_waits_for_the_write(tmp_path):
+    def kill_when_complete(name):
+        if name == "complete":
+            raise Killed
+
+    script = Script(tmp_path, save_interval=100, recovery_save_interval=1, async_save=True)
+    script.requested = {0}
+    with mock.patch.object(script, "point", kill_when_complete), pytest.raises(Killed):
+        script.run_in_cells(1)
+    script.options["async_save"] = False
+    script.run_in_cells(2)
+    assert rollouts_in(tmp_path / "save") == [0, 2]
+
+
 def test_a_rollout_that_is_saved_again_to_be_kept_stays(tmp_path):
     script = Script(tmp_path, save_interval=100, recovery_save_interval=1, async_save=True)
     script.run_in_cells(2)  # The write of rollout 1 is cut off.

@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+import re
 from collections import Counter
 from pathlib import Path
 
@@ -147,13 +148,27 @@ class Walk(Script):
             self.run_in_cells(self.rng.randint(2, 6), more)
         except (Killed, KeyError, ray.exceptions.ActorDiedError):
             assert self.fault is None, "that was not the injected error"
-        except ConfigError:  # One role has a checkpoint, and the other has none yet.
-            assert not self.points
+        except ConfigError as error:
+            if remedy := re.search(r"to roll back this run, pass --load (\S+?)(_critic)?\. ", str(error)):
+                return self.launch_with_load(remedy[1], more, interrupts)
+            assert not self.points  # One role has a checkpoint, and the other has none yet.
             self.move(new_run=True)
         if not self.has_loaded:
             assert before == ({path: path.read_bytes() for path in self.root.glob("save*/*.txt")}, self.on_disk())
         interval = self.options["save_interval"]
         assert all(one in self.requested or is_periodic(one, interval, None, None) for one in self.exports)
+
+    def launch_with_load(self, directory, more, interrupts):
+        """A rollback may be refused only if the framework alone would load other weights than this run's."""
+        given = self.options["load"]
+        assert any(
+            weights_in(given + "_critic" * (role == "critic"), self.wanted) != self.complete[role, self.wanted]
+            for role in self.roles
+        )
+        assert directory != given, "the remedy does not help"
+        self.options["load"] = directory
+        self.launch(more, interrupts)
+        self.options["load"] = given
 
     def roll_back(self):
         """Half of the rollbacks are interrupted."""

@@ -147,8 +147,8 @@ def _check_other_directory(
         raise Unfitting(f"--load {load}, which is new and has another run's checkpoint; pass the earlier one to resume")
     if "ckpt_step" in new and rollout in finish_times(load):
         raise Unfitting(
-            f"--ckpt-step {rollout}, which is new and names another run's checkpoint in --load {load}; to roll back "
-            f"this run, pass --load {home}"
+            f"--ckpt-step {rollout}, which is new and names another run's checkpoint or a discarded one in --load "
+            f"{load}; to roll back this run, pass --load {home}"
         )
 
 

@@ -110,14 +110,15 @@ class RoleSaver:
         rollout, it becomes the script's.
         """
         directory = self._args.save
-        if self._pending is not None and self._pending.rollout_id == rollout_id:
-            self.complete_pending()
         is_new = rollout_id != self._last_rollout
         if directory and (is_new or not for_recovery):
             kept = how_long_kept(self._args, rollout_id, for_recovery=for_recovery)
             self._cells.log.append("checkpoint_began", role=self._cells.role, rollout_id=rollout_id, kept=kept.value)
             self._pruner.note_save(self._cells.role, directory, rollout_id, Begun(self._identity, kept))
         self._await_log()
+        # The log must say how long the checkpoint stays before this wait, in which the job may be killed.
+        if self._pending is not None and self._pending.rollout_id == rollout_id:
+            self.complete_pending()
         if directory and is_new:
             self._warn_if_shared(directory)
             checkpoint_dirs.mark_incomplete(directory, rollout_id)  # The run may have been here before a restart.
