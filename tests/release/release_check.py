@@ -139,7 +139,7 @@ def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) 
         if time.monotonic() > end:
             return
         print(f"{progress} {step.name}: at most {step.minutes} min, log in {release.work}/{step.name}.log", flush=True)
-        if (found := release.run(step, verdicts.seeds_after(before))) is None:
+        if (found := release.run(step, verdicts.seeds_after(step, before))) is None:
             continue
         status = found["status"]
         if status not in FAILURES and is_repeat and before and before["status"] in FAILURES:

@@ -101,7 +101,9 @@ def _in_parts(name: str, environment: str, *parts: str) -> list[Step]:
 
 
 def _slow(tests: str) -> str:
-    return f'RANDOM_MIX_SEED="$SEED" {_RUN} pytest {tests} -n 2 --dist loadfile -m slow {_PROGRESS}'
+    """Only the random mix reads a seed. After a failure, a step that has one runs twice."""
+    seed = 'RANDOM_MIX_SEED="$SEED" ' if tests == "tests/fast/http_api" else ""
+    return f"{seed}{_RUN} pytest {tests} -n 2 --dist loadfile -m slow {_PROGRESS}"
 
 
 def _simulated_gpu(initials: str) -> str:

@@ -74,10 +74,12 @@ def oldest_first(steps: Sequence[Step], record: Mapping[str, Verdict]) -> list[S
     return sorted(steps, key=lambda step: record[step.name]["time"] if step.name in record else "")
 
 
-def seeds_after(before: Verdict | None) -> list[int]:
+def seeds_after(step: Step, before: Verdict | None) -> list[int]:
     """Return the seeds to run, in order. One that has failed comes first, so that a new seed cannot hide its fault."""
-    failed = [before["seed"]] if before and "seed" in before and before["status"] in FAILURES else []
-    return [*failed, random.randrange(1_000_000)]
+    seeds = [random.randrange(1_000_000)]
+    if "$SEED" in step.command and before and "seed" in before and before["status"] in FAILURES:
+        seeds.insert(0, before["seed"])
+    return seeds
 
 
 def now() -> str:

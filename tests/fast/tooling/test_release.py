@@ -186,6 +186,15 @@ def test_a_failed_seed_is_repeated_first_until_it_passes(release, tmp_path):
     assert repeated == [failed] * 3 and record(tmp_path)["unit"]["seed"] == new
 
 
+def test_a_step_that_no_longer_takes_a_seed_runs_once_after_a_failure(release, tmp_path):
+    release("--only", "long-a", behavior="false")
+    failed = record(tmp_path)["long-a"] | {"seed": 1}
+    (tmp_path / "repository/benchmarks/results/release.json").write_text(json.dumps({"long-a": failed}))
+    commit(tmp_path / "repository", "a fix")
+    release("--only", "long-a", "--again")
+    assert (tmp_path / "order").read_text().split() == ["a", "a"]
+
+
 def test_the_check_expects_the_commits_that_the_launchers_call_tested():
     for framework in release_steps.CHECKOUTS.values():
         places = f"trainer_hooks/{framework.package}.py", f"tests/clients/test_{framework.package}.py"
