@@ -86,6 +86,18 @@ def test_a_save_on_request_stays_if_the_job_is_killed_while_it_waits_for_the_wri
     assert rollouts_in(tmp_path / "save") == [0, 2]
 
 
+def test_a_checkpoint_that_the_run_has_discarded_in_load_does_not_refuse_its_requeue(tmp_path):
+    script = Script(tmp_path, save_interval=1, use_critic=True)
+    script.run_in_cells(1)
+    script.options |= dict(save=f"{tmp_path}/second", load=f"{tmp_path}/second")
+    with mock.patch.object(script, "before_script_save", side_effect=[None, Killed]), pytest.raises(Killed):
+        script.run_in_cells(1)  # Only the actor saves rollout 1.
+    script.options["save"] = f"{tmp_path}/third"
+    script.run_in_cells(0)
+    script.run_in_cells(1)
+    assert [rollouts_in(tmp_path / name) for name in ("save", "second", "third")] == [[0], [1], [1]]
+
+
 def test_a_rollout_that_is_saved_again_to_be_kept_stays(tmp_path):
     script = Script(tmp_path, save_interval=100, recovery_save_interval=1, async_save=True)
     script.run_in_cells(2)  # The write of rollout 1 is cut off.

@@ -234,8 +234,16 @@ class History:
 
     def saves_in_place(self, args: Namespace) -> bool:
         """Return whether the run has saved in a role's --load, in this launch's --save or an earlier one's."""
-        places = option(args, "save"), *itertools.chain(*self._directories.values())
-        return any(is_same_directory(args.load, place) for place in places) and bool(self.saved(args.load))
+        is_save = is_same_directory(args.load, option(args, "save")) or self._was_save(args.load)
+        return is_save and bool(self.saved(args.load))
+
+    def was_last_to_save_in(self, directory: str) -> bool:
+        """Return whether `directory` was a --save of this run, and its latest checkpoint is this run's, even a void one."""
+        latest = tracked(directory)
+        return latest is not None and self._was_save(directory) and self._has_begun(directory, latest)
+
+    def _was_save(self, directory: str | None) -> bool:
+        return any(is_same_directory(directory, place) for place in itertools.chain(*self._directories.values()))
 
     def _began_with(self, directory: str, rollout: int) -> bool:
         """Return whether a role began with this checkpoint, as far as the log and the checkpoint can tell."""
