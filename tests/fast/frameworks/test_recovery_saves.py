@@ -98,6 +98,23 @@ def test_a_checkpoint_that_the_run_has_discarded_in_load_does_not_refuse_its_req
     assert [rollouts_in(tmp_path / name) for name in ("save", "second", "third")] == [[0], [1], [1]]
 
 
+@pytest.mark.parametrize("moves", [False, True])
+def test_a_run_returns_to_its_origin_if_only_the_critic_has_saved_beside_it(tmp_path, moves):
+    def kill_when_complete(name):
+        if name == "complete":
+            raise Killed
+
+    script = Script(tmp_path, save_interval=2, recovery_save_interval=1, use_critic=True)
+    script.run_alone(2)
+    with mock.patch.object(script, "point", kill_when_complete), pytest.raises(Killed):
+        script.run_in_cells(1)
+    if moves:
+        script.options["save"] = f"{tmp_path}/second"
+    for _ in range(2):
+        script.run_in_cells(0)
+        assert [trainer.loaded for trainer in script.trainers.values()] == [1, 1]
+
+
 def test_a_rollout_that_is_saved_again_to_be_kept_stays(tmp_path):
     script = Script(tmp_path, save_interval=100, recovery_save_interval=1, async_save=True)
     script.run_in_cells(2)  # The write of rollout 1 is cut off.

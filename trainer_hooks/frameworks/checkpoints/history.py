@@ -225,25 +225,27 @@ class History:
         loaded = loaded_rollout(args)
         if loaded is None:
             return set()
-        if not self.accepted:
+        in_place = self.saves_in_place(args)  # The run has then moved the tracker.
+        if self.accepted:
+            origin = min(self.accepted) - 1
+        elif in_place and self._has_begun(args.load, loaded):  # All of its training is void.
+            origin = max((rollout for rollout, _ in self._origins.values() if rollout is not None), default=-1)
+        else:
             return {loaded}
-        origin = min(self.accepted) - 1
-        # A run that saves in place has since moved the tracker.
-        is_there = origin in (finish_times(args.load) if self.saves_in_place(args) else [loaded])
+        is_there = origin in (finish_times(args.load) if in_place else [loaded])
         return {origin} if is_there and self._began_with(args.load, origin) else set()
 
-    def saves_in_place(self, args: Namespace) -> bool:
-        """Return whether the run has saved in a role's --load, in this launch's --save or an earlier one's."""
-        is_save = is_same_directory(args.load, option(args, "save")) or self._was_save(args.load)
-        return is_save and bool(self.saved(args.load))
+    def saves_in_place(self, args: Namespace, load: str | None = None) -> bool:
+        """Return whether the run has saved in a role's --load (or `load`), in this launch's --save or an earlier one's.
 
-    def was_last_to_save_in(self, directory: str) -> bool:
-        """Return whether `directory` was a --save of this run, and its latest checkpoint is this run's, even a void one."""
+        That also holds if it cannot resume from what it has saved there, because the tracker file may still name it.
+        """
+        directory = load or args.load
+        places = option(args, "save"), *itertools.chain(*self._directories.values())
+        if not any(is_same_directory(directory, place) for place in places):
+            return False
         latest = tracked(directory)
-        return latest is not None and self._was_save(directory) and self._has_begun(directory, latest)
-
-    def _was_save(self, directory: str | None) -> bool:
-        return any(is_same_directory(directory, place) for place in itertools.chain(*self._directories.values()))
+        return bool(self.saved(directory)) or (latest is not None and self._has_begun(directory, latest))
 
     def _began_with(self, directory: str, rollout: int) -> bool:
         """Return whether a role began with this checkpoint, as far as the log and the checkpoint can tell."""

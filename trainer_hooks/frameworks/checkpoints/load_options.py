@@ -143,7 +143,7 @@ def _check_other_directory(
     """Raise Unfitting if a role's `new` options select a checkpoint in `load`, while its own are in `home`."""
     if tracked(load) is None or history.started_from(role):  # What the run began with may have been moved there.
         return
-    if "load" in new and not history.was_last_to_save_in(load):
+    if "load" in new and not history.saves_in_place(role, load):
         raise Unfitting(f"--load {load}, which is new and has another run's checkpoint; pass the earlier one to resume")
     if "ckpt_step" in new and rollout in finish_times(load):
         raise Unfitting(
