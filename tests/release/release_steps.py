@@ -101,7 +101,7 @@ def _in_parts(name: str, environment: str, *parts: str) -> list[Step]:
 
 
 def _slow(tests: str) -> str:
-    """Only the random mix reads a seed. After a failure, a step that has one runs twice."""
+    """Pass a seed only to test_random_mix.py, which reads it. A failed step with a seed is repeated with two seeds."""
     seed = 'RANDOM_MIX_SEED="$SEED" ' if tests == "tests/fast/http_api" else ""
     return f"{seed}{_RUN} pytest {tests} -n 2 --dist loadfile -m slow {_PROGRESS}"
 

@@ -72,11 +72,12 @@ def test_a_save_on_request_makes_a_checkpoint_for_recovery_the_scripts(tmp_path,
     assert (rollouts_in(tmp_path / "save"), script.exports) == ([1, 4], [1])
 
 
-def test_a_save_on_request_stays_if_the_job_is_killed_while_it_waits_for_the_write(tmp_path):
-    def kill_when_complete(name):
-        if name == "complete":
-            raise Killed
+def kill_when_complete(name):
+    if name == "complete":
+        raise Killed
 
+
+def test_a_save_on_request_stays_if_the_job_is_killed_while_it_waits_for_the_write(tmp_path):
     script = Script(tmp_path, save_interval=100, recovery_save_interval=1, async_save=True)
     script.requested = {0}
     with mock.patch.object(script, "point", kill_when_complete), pytest.raises(Killed):
@@ -100,10 +101,6 @@ def test_a_checkpoint_that_the_run_has_discarded_in_load_does_not_refuse_its_req
 
 @pytest.mark.parametrize("moves", [False, True])
 def test_a_run_returns_to_its_origin_if_only_the_critic_has_saved_beside_it(tmp_path, moves):
-    def kill_when_complete(name):
-        if name == "complete":
-            raise Killed
-
     script = Script(tmp_path, save_interval=2, recovery_save_interval=1, use_critic=True)
     script.run_alone(2)
     with mock.patch.object(script, "point", kill_when_complete), pytest.raises(Killed):

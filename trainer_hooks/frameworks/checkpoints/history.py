@@ -236,9 +236,9 @@ class History:
         return {origin} if is_there and self._began_with(args.load, origin) else set()
 
     def saves_in_place(self, args: Namespace, load: str | None = None) -> bool:
-        """Return whether the run has saved in a role's --load (or `load`), in this launch's --save or an earlier one's.
+        """Return whether `load`, by default the role's --load, is or was a --save that holds a checkpoint of this run.
 
-        That also holds if it cannot resume from what it has saved there, because the tracker file may still name it.
+        One that the run cannot resume from counts too, if latest_checkpointed_iteration.txt still names it.
         """
         directory = load or args.load
         places = option(args, "save"), *itertools.chain(*self._directories.values())
