@@ -21,13 +21,18 @@ from value_model_support import (
     DYNAMIC_PADDED,
     PACKED,
     PADDED,
+    many_values,
     measure,
     relative,
 )
 
-#: The mean and maximum absolute error of values, and the relative error of the gradient. Each packing rounds in a different
-#: order. In bfloat16 that changes values of up to 0.24 by 0.003, while bfloat16 itself changes them by 0.007.
-TOLERANCES = {"float32": (1e-5, 1e-5, 1e-4), "bfloat16": (1e-3, 5e-3, 5e-2)}
+#: The maximum absolute error of values, and the relative error of the gradient. Each packing rounds in a different order. In
+#: bfloat16 that changes values of up to 0.24 by 0.003, while bfloat16 itself changes them by 0.007.
+TOLERANCES = {"float32": (1e-5, 1e-4), "bfloat16": (5e-3, 5e-2)}
+#: How much further from float32 a layout's bfloat16 values may be on average than those of one rank. TP also rounds each
+#: rank's partial sums. On the CPU, TP 2 has a ratio of 0.98 to 1.08 with 12 random models.
+MAX_ERROR_RATIO = 1.15
+ONE_BATCH = {"micro_batch_size": 12}
 LAYOUTS = [
     pytest.param({}, marks=pytest.mark.gpus(1), id="one rank"),
     pytest.param({"tp": 2, "sequence_parallel": True}, marks=pytest.mark.gpus(2), id="TP2+SP"),
@@ -68,16 +73,27 @@ def test_gradients_match_a_single_rank(
 ) -> None:
     cuts = [PACKED, DYNAMIC] if "cp" in layout else [PACKED, PADDED, DYNAMIC, DYNAMIC_PADDED]
     ranks = layout.get("tp", 1) * layout.get("pp", 1) * layout.get("cp", 1)
-    average, most, gradient = TOLERANCES[dtype]
-    cell(pools, ranks)  # Starts while the single rank computes.
-    ((alone,),) = cell(pools, 1).run(measure, checkpoint, {"dtype": dtype}, [{"micro_batch_size": 12}], role, 1.0)
-    for results in cell(pools, ranks).run(measure, checkpoint, layout | {"dtype": dtype}, cuts, role, 1.0):
-        for cut, found in zip(cuts, results, strict=True):
-            assert found["loss"] == pytest.approx(alone["loss"], rel=gradient), cut
-            assert relative(found["gradient"], alone["gradient"]) <= gradient, cut
+    value_tolerance, gradient_tolerance = TOLERANCES[dtype]
+    pool, single = cell(pools, ranks), cell(pools, 1)  # The first starts while the single rank computes.
+    ((alone,),) = single.run(measure, checkpoint, {"dtype": dtype}, [ONE_BATCH], role, 1.0)
+    if (role, dtype) == ("critic", "bfloat16"):
+        ((exact,),) = single.run(many_values, checkpoint, {"dtype": "float32"}, [ONE_BATCH])
+        ((rounded,),) = single.run(many_values, checkpoint, {"dtype": dtype}, [ONE_BATCH])
+        by_rank = pool.run(many_values, checkpoint, layout | {"dtype": dtype}, cuts)
+        baseline = float((rounded - exact).abs().mean())
+        error = max(float((values - exact).abs().mean()) for by_cut in by_rank for values in by_cut)
+        print(
+            f"Mean distance from float32: {baseline:.3e} on one rank, and {error:.3e} with {layout}. "
+            f"The ratio is {error / baseline:.3f}, and its limit is {MAX_ERROR_RATIO}."
+        )
+        assert error <= MAX_ERROR_RATIO * baseline
+    for results in pool.run(measure, checkpoint, layout | {"dtype": dtype}, cuts, role, 1.0):
+        for cut, result in zip(cuts, results, strict=True):
+            assert result["loss"] == pytest.approx(alone["loss"], rel=gradient_tolerance), cut
+            assert relative(result["gradient"], alone["gradient"]) <= gradient_tolerance, cut
             if role == "critic":
-                apart = torch.cat([(a - b).abs() for a, b in zip(found["values"], alone["values"], strict=True)])
-                assert float(apart.mean()) <= average and float(apart.max()) <= most, cut
+                apart = torch.cat(result["values"]) - torch.cat(alone["values"])
+                assert float(apart.abs().max()) <= value_tolerance, cut
 
 
 @pytest.mark.real_gpu("speed", "learning takes too many steps")

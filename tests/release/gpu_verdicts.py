@@ -64,7 +64,10 @@ LIMITS = {
         "0ee96e4",
     ): "Logprobs are equal to the bit with servers of one rank. TP 2 timed out, and may hang.",
     ("runs", "0ee96e4"): "Only the check of free memory failed, on a GPU that other processes also used.",
-    ("training", "0ee96e4"): "The bfloat16 critic with TP 2 differs from one rank by 1.06e-3, against a limit of 1e-3.",
+    (
+        "training",
+        "0ee96e4",
+    ): "The bfloat16 critic with TP 2 missed a limit that was below its rounding error. The test now compares with float32.",
 }
 
 

@@ -111,3 +111,17 @@ def measure(
             result["values"] = trainer.values(batch())
         results.append(result)
     return results
+
+
+def many_values(rank: int, world: int, checkpoint: str, layout: dict[str, Any], cuts: list[dict[str, Any]]) -> Any:
+    """Return the critic's values under each batching scheme, for enough tokens to measure their mean rounding error."""
+    from dataclasses import replace
+
+    import torch
+
+    trainer = build(checkpoint, **layout)
+    spec, results = trainer.spec, []
+    for cut in cuts:
+        trainer.spec = replace(spec, **cut)
+        results.append(torch.cat(trainer.values(batch(96))))
+    return results
