@@ -52,7 +52,7 @@ class EngineConfig:
         one_shot_all_reduce: Deprecated. It has no effect, since all-reduces always use NCCL.
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
         draft_defaults: The fields that nobody has asked for, and which only the default for drafts has set. The engine
-            resets them if the drafts' kernels fail their check, or if memory is short.
+            resets them if the GPU has too little memory left for drafts.
     """
 
     max_sequence_length: int = option(4096, count, exact=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import sys
 import tempfile
@@ -14,7 +13,6 @@ import httpx
 import torch
 
 from megatron_rollout import __version__, device
-from megatron_rollout.engine.speculation.start_check import DROPPED, LACKS_MEMORY
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
@@ -41,8 +39,8 @@ def examine(
     print(f"Starting a server with {shlex.join(flags)}; its log is {log}", file=sys.stderr)
     try:
         with start(flags, log) as server:
-            if dropped := re.search(f"{DROPPED}.*", log.read_text(errors="replace")):
-                yield Finding(WARNING if LACKS_MEMORY in dropped[0] else ERROR, "default drafts", dropped[0])
+            if reason := server.call("/server_info")["drafts_off_reason"]:
+                yield Finding(WARNING, "default drafts", f"speculative decoding is off, because {reason}")
                 spec = replace(spec, engine=spec.engine.without_draft_defaults())
             comparison = Comparison(server, spec, architecture, lora="--enable-lora" in flags)
             precision = str(comparison.precision).removeprefix("torch.")

@@ -78,7 +78,7 @@ def _server_facts(frontend: Frontend) -> dict[str, Any]:
     from megatron_rollout import device  # Imported late so that this module loads without torch.
 
     status, spec = frontend.client.status(), frontend.client.spec
-    speculation = {"avg_spec_accept_length": status.drafts.tokens_per_step} if spec.engine.draft_tokens else {}
+    speculation = {"avg_spec_accept_length": status.drafts.tokens_per_step} if status.max_draft_tokens else {}
     return {
         "model_path": spec.hf_checkpoint,
         "tokenizer_path": spec.tokenizer_path or spec.hf_checkpoint,
@@ -103,6 +103,8 @@ def _server_facts(frontend: Frontend) -> dict[str, Any]:
         "context_length": spec.engine.max_sequence_length,
         "max_total_num_tokens": status.kv_capacity_tokens,
         "max_running_requests": spec.engine.max_requests * spec.attention_dp,
+        "max_draft_tokens": status.max_draft_tokens,
+        "drafts_off_reason": status.drafts_off_reason or None,
         "cell": frontend.client.cell,
         "status": status.state,
         "internal_states": [{**_load(frontend), **speculation, "world_size": spec.tp * spec.pp}],

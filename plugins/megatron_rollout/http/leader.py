@@ -43,6 +43,8 @@ class EngineStatus:
         adapter: The name of the loaded LoRA adapter.
         stepped_at: The `time.monotonic()` of the last engine step.
         counters: All that the engine counts. `generated_tokens`, `drafts` and `prefill` are parts of it.
+        max_draft_tokens: The most draft tokens per step of the running engine, or 0 without speculative decoding.
+        drafts_off_reason: Why the engine has dropped its default drafts, or "".
     """
 
     state: str
@@ -60,6 +62,8 @@ class EngineStatus:
     stepped_at: float = -math.inf
     prefill: PrefillCounts = PrefillCounts()
     counters: Counters = field(default_factory=Counters)
+    max_draft_tokens: int = 0
+    drafts_off_reason: str = ""
 
     @property
     def kv_usage(self) -> float:
@@ -172,6 +176,8 @@ class LeaderClient:
             stepped_at=self._loop.stepped_at,
             prefill=counters.prefill,
             counters=counters,
+            max_draft_tokens=engine.config.draft_tokens,
+            drafts_off_reason=engine.drafts_off_reason,
         )
 
     def _state(self) -> tuple[str, str]:

@@ -44,10 +44,6 @@ class _Scrape(NamedTuple):
     def held(self) -> int:
         return min(self.status.counters.held_requests, self.status.waiting_requests)  # An abort may have ended them.
 
-    @property
-    def draft_tokens(self) -> int:
-        return self.frontend.client.spec.engine.draft_tokens
-
 
 #: A series' name, its description and how to read it. It is a counter if its name ends in "_total", and else a gauge.
 _Series = tuple[str, str, Callable[[_Scrape], float]]
@@ -81,8 +77,8 @@ _SGLANGS: list[_Series] = [
 _DRAFTS: list[_Series] = [
     ("accept_length", "Tokens per decode step, over all finished samples", lambda s: s.status.drafts.tokens_per_step),
     ("accept_rate", "Share of draft tokens accepted, over all finished samples", lambda s: s.status.drafts.accept_rate),
-    ("num_steps", "Most draft tokens per step", lambda s: s.draft_tokens),
-    ("num_draft_tokens", "Most verified tokens per step", lambda s: s.draft_tokens + 1),
+    ("num_steps", "Most draft tokens per step", lambda s: s.status.max_draft_tokens),
+    ("num_draft_tokens", "Most verified tokens per step", lambda s: s.status.max_draft_tokens + 1),
     ("verify_calls_total", "Decode steps of finished samples", lambda s: s.status.drafts.steps),
 ]
 #: The tables by the prefix of their names.
@@ -151,7 +147,7 @@ class Metrics(Collector):
         self._measure_throughput(status.counters.sampled_tokens)
         scrape = _Scrape(status, self._frontend, self._throughput, self._cached_tokens / max(1, self._prompt_tokens))
         for prefix, table in _TABLES.items():
-            if table is _DRAFTS and not scrape.draft_tokens:
+            if table is _DRAFTS and not status.max_draft_tokens:
                 continue
             for name, text, read in table:
                 family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from unittest import mock
 
 import httpx
 import pytest
@@ -38,6 +39,31 @@ def test_flags_are_translated_or_ignored_with_a_warning(with_head, caplog, flags
     engine = _spec(with_head, flags).engine
     assert (engine.speculative_algorithm, engine.draft_tokens) == (algorithm, drafts)
     assert warning in caplog.text if warning else "no effect" not in caplog.text
+
+
+def _report(rank, world, spec, reason):
+    use_layout()
+    from megatron_rollout.rank.rollout_rank import RolloutRank
+
+    with mock.patch("megatron_rollout.engine.engine.reason_to_drop_drafts", return_value=reason):
+        loop = start_loop(RolloutRank(spec))
+    server = serve(build_app(LeaderClient(loop), FrontendSettings()), bind_socket("127.0.0.1"))
+    try:
+        with httpx.Client(base_url=server.url, timeout=60, trust_env=False) as http:
+            return http.get("/server_info").json(), http.get("/metrics").text
+    finally:
+        server.stop(60)
+        end(loop)
+
+
+@pytest.mark.parametrize("reason", ["", "no memory"])
+def test_a_server_reports_drafts_only_if_its_engine_has_kept_them(one_rank, tmp_path, reason):
+    spec = _spec(make_checkpoint(tmp_path, characters="abc"), "by-default")
+    ((info, metrics),) = one_rank.run(_report, spec, reason)
+    assert (info["max_draft_tokens"], info["drafts_off_reason"]) == ((0, reason) if reason else (3, None))
+    assert (
+        ("sglang:spec_num_steps" in metrics) == ("avg_spec_accept_length" in info["internal_states"][0]) == (not reason)
+    )
 
 
 def _serve(rank, world, spec):

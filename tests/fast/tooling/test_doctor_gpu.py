@@ -85,13 +85,15 @@ log, *flags = sys.argv[1:]
 print([one.subject for one in gpu.examine(flags, *gpu._settings(flags), pathlib.Path(log), {}) if one.level != "ok"])
 """
 STRAY = "engine/runner.py", "torch.cuda.mem_get_info()[0]", "torch.cuda.mem_get_info(0)[0]"
+NO_MEMORY = "engine/speculation/start_check.py", "torch.cuda.mem_get_info()[0]", "0"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "flags", "failing"),
     [
-        pytest.param(CI_FAULTS["one random number"].change, "", "draws", id="counter"),
+        pytest.param(CI_FAULTS["one random number"].change, "", "start", id="counter"),
+        pytest.param(NO_MEMORY, "", "default drafts", id="memory"),
         pytest.param(CI_FAULTS["top-p without the temperature"].change, "", "draws", id="nucleus"),
         # This batch merges two parts at a time. In a larger one, the long request would hardly get a third part.
         pytest.param(

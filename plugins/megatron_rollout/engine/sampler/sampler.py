@@ -11,6 +11,7 @@ a failed row: NaN if the logits are not finite, and -inf if its mask allows no t
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Callable
 from itertools import batched
@@ -27,6 +28,8 @@ from megatron_rollout.engine.sampler.penalties import Penalties
 from megatron_rollout.engine.sampler.pieces import Needs, Piece, divide
 from megatron_rollout.types import SamplingParams
 
+#: If this environment variable is 0, torch's operators also sample on a GPU.
+KERNELS_VARIABLE = "MEGATRON_ROLLOUT_SAMPLING_KERNELS"
 # These are the constants of splitmix64 as signed int64.
 _MIX = (-7046029254386353131, -4658895280553007687, -7723592293110705685)
 _MASK = (1 << 64) - 1
@@ -131,7 +134,7 @@ class RequestSampler:
         self.raw_logprobs = raw_logprobs
         self.invariant = invariant
         self.device = device
-        self.fused = device.type == "cuda"
+        self.fused = device.type == "cuda" and os.environ.get(KERNELS_VARIABLE) != "0"
         #: Whether the kernels bound Gumbel noise before they draw it. Only engines with drafts turn this on.
         self.bound_noise = False
         types = (torch.long, torch.bool, torch.long, torch.long, torch.float, torch.float)

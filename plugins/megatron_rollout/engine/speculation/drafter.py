@@ -13,10 +13,12 @@ from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import CudaGraphs
 from megatron_rollout.engine.sample import Sample
 
+DRAFT_KERNELS_VARIABLE = "MEGATRON_ROLLOUT_DRAFT_KERNELS"
+
 
 def uses_draft_kernels() -> bool:
-    """Return whether drafts have their own Triton kernels, as on a GPU unless MEGATRON_ROLLOUT_DRAFT_KERNELS is 0."""
-    return on_gpu() and os.environ.get("MEGATRON_ROLLOUT_DRAFT_KERNELS") != "0"
+    """Return whether drafts have their own Triton kernels, as on a GPU unless `DRAFT_KERNELS_VARIABLE` is 0."""
+    return on_gpu() and os.environ.get(DRAFT_KERNELS_VARIABLE) != "0"
 
 
 @dataclass

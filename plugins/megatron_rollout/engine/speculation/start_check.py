@@ -1,7 +1,7 @@
-"""Decides at an engine's start whether it keeps drafts that nobody has asked for.
+"""Checks at an engine's start on a GPU: that default drafts fit into memory, and that the sampling kernels are right.
 
-A wrong sampler would be silent, because it would still report the right logprobs of its tokens. So the kernels that choose
-and accept tokens must first equal torch on this GPU.
+A wrong sampler would be silent, because it would still report the right logprobs of its tokens. So every engine compares the
+kernels that choose and accept its tokens with torch, and refuses to start if they differ.
 """
 
 from __future__ import annotations
@@ -14,73 +14,122 @@ from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.distributed.parallel import engine_groups
+from megatron_rollout.engine.runner import ModelRunner
 from megatron_rollout.engine.sampler.memory import sampling_bytes
-from megatron_rollout.engine.sampler.sampler import RequestSampler
+from megatron_rollout.engine.sampler.sampler import KERNELS_VARIABLE, RequestSampler, gumbel_noise, uniform
+from megatron_rollout.engine.speculation.drafter import DRAFT_KERNELS_VARIABLE
 from megatron_rollout.engine.speculation.runner import SpeculativeRunner
 from megatron_rollout.types import SamplingParams
 
 logger = logging.getLogger(__name__)
 
-#: The beginning of the warning, and its one reason that is no fault. `doctor --gpu` looks for them.
 DROPPED = "This server runs as with --no-rollout-drafts"
 LACKS_MEMORY = "the GPU has too little memory left for drafts; lower --mem-fraction-static"
+_WRONG_KERNELS = (
+    "the {} kernels differ from torch on this GPU, so samples would be wrong; set {}=0 in the environment of every rank "
+    "to run without those kernels, and please report this"
+)
 _ROWS = 128
+#: The reference handles so many rows at a time, to need little memory.
+_ROWS_AT_ONCE = 8
 _TEMPERATURES = (1.0, 0.7, 0.0, 1.5)
+#: How far rounding may move a noisy logit or a cumulative probability. Float32 itself is at least ten times as precise.
+_ROUNDING = 2e-4
+
+
+def reason_to_drop_drafts(runner: ModelRunner) -> str:
+    """Return and log why a warmed-up runner cannot keep its default n-gram drafts, or "". Collective over the cell.
+
+    Drafts that the user has asked for stay in any case.
+    """
+    if not (on_gpu() and "speculative_algorithm" in runner.config.draft_defaults):
+        return ""
+    torch.cuda.empty_cache()
+    needed_bytes = sampling_bytes(runner.sampler.vocab_size, runner.config)
+    lacks_memory = torch.tensor([torch.cuda.mem_get_info()[0] < needed_bytes], dtype=torch.int32)
+    groups = [group for group in engine_groups(runner.groups, runner.architecture.attention_dp) if group.size() > 1]
+    for group in groups:
+        dist.all_reduce(lacks_memory, dist.ReduceOp.MAX, group=group)
+    if lacks_memory and not any(group.rank() for group in groups):
+        logger.warning("%s, because %s.", DROPPED, LACKS_MEMORY)
+    return LACKS_MEMORY if lacks_memory else ""
 
 
 @torch.inference_mode()
-def keeps_draft_defaults(runner: SpeculativeRunner) -> bool:
-    """Return whether a runner that has warmed up may keep its `draft_defaults`, or warn once. Collective over the cell."""
-    if not (runner.config.draft_defaults and on_gpu()):
-        return True
-    problems = {
-        "its sampling kernels differ from torch on this GPU; please report that": not _samples_like_torch(runner),
-        "its verification kernels differ from torch on this GPU; please report that": not _verifies_like_torch(runner),
-        LACKS_MEMORY: _lacks_memory(runner),
-    }
-    found = torch.tensor(list(problems.values()), dtype=torch.int32)
-    groups = [group for group in engine_groups(runner.groups, runner.architecture.attention_dp) if group.size() > 1]
-    for group in groups:
-        dist.all_reduce(found, dist.ReduceOp.MAX, group=group)
-    if found.any() and not any(group.rank() for group in groups):
-        logger.warning("%s, because %s.", DROPPED, list(problems)[int(found.argmax())])
-    return not found.any()
+def require_sound_kernels(runner: ModelRunner) -> None:
+    """Raise RuntimeError unless the kernels with which a warmed-up runner samples and verifies agree with torch."""
+    if not on_gpu():
+        return
+    sampler, dtype = runner.sampler, runner.model.config.params_dtype
+    drafts = isinstance(runner, SpeculativeRunner)
+
+    def samples_correctly(bound_noise: bool) -> bool:
+        return samples_like_torch(sampler.vocab_size, dtype, sampler.gumbel, bound_noise=bound_noise, drafts=drafts)
+
+    if sampler.fused and not samples_correctly(sampler.bound_noise):
+        # Without the draft kernels, the ordinary sampling kernels take over, and those may have the same fault.
+        ordinary_kernels_work = sampler.bound_noise and samples_correctly(False)
+        variable = DRAFT_KERNELS_VARIABLE if ordinary_kernels_work else KERNELS_VARIABLE
+        raise RuntimeError(_WRONG_KERNELS.format("sampling", variable))
+    if isinstance(runner, SpeculativeRunner) and not _verifies_like_torch(runner):
+        raise RuntimeError(_WRONG_KERNELS.format("draft verification", DRAFT_KERNELS_VARIABLE))
 
 
-def _samples_like_torch(runner: SpeculativeRunner) -> bool:
-    """Draw from flat rows, from an almost empty one, and from rows with a few favorites, whose noise has loose bounds."""
-    vocab, rng = runner.sampler.vocab_size, torch.Generator().manual_seed(0)
-    logits = torch.randn(_ROWS, vocab, generator=rng)
-    favorites = torch.randint(vocab, (_ROWS, 4), generator=rng)
-    logits[_ROWS // 8 :].scatter_(1, favorites[_ROWS // 8 :], 30 + torch.randn(favorites.shape, generator=rng))
-    logits[-1, :-2] = -torch.inf
-    logits = logits.to(device(), runner.model.config.params_dtype)
-    kernels, plain = (_draws(runner, logits, fused=fused) for fused in (True, False))
-    return all(map(torch.equal, kernels, plain))
-
-
-def _draws(runner: SpeculativeRunner, logits: Tensor, *, fused: bool) -> list[Tensor]:
-    """Return the tokens of a step without drafts and of one with drafts, and the counters of random numbers after both."""
-    sampler = RequestSampler(runner.sampler.vocab_size, device(), gumbel=runner.sampler.gumbel)
-    sampler.fused = fused
-    sampler.bound_noise = runner.sampler.bound_noise
+def samples_like_torch(vocab_size: int, dtype: torch.dtype, gumbel: bool, *, bound_noise: bool, drafts: bool) -> bool:
+    """Return whether the kernels draw the right tokens and advance the generators. `drafts` adds a verifying step."""
+    logits = _test_logits(vocab_size).to(dtype).to(device())
+    sampler = RequestSampler(vocab_size, device(), gumbel=gumbel)
+    sampler.bound_noise = bound_noise
     for slot in range(_ROWS):
         sampler.register(slot, SamplingParams(temperature=_TEMPERATURES[slot % 4]), seed=slot - 3, drawn=slot)
-    tokens, _ = sampler.sample(logits, list(reversed(range(_ROWS))))
     slots = torch.arange(_ROWS, device=device())
-    later, _ = sampler.draw(logits, slots, ahead=slots % 3)
-    return [tokens, later, sampler.generators[-1]]
+    tokens, _ = sampler.sample(logits, list(reversed(range(_ROWS))))
+    checks = [_are_right_draws(sampler, logits, tokens, slots.flip(0), positions=slots.flip(0))]
+    if drafts:
+        tokens, _ = sampler.draw(logits, slots, ahead=slots % 3)
+        checks.append(_are_right_draws(sampler, logits, tokens, slots, positions=slots + 1 + slots % 3))
+    *_, counters = sampler.generators
+    return all(checks) and torch.equal(counters[:_ROWS], slots + 1)
+
+
+def _test_logits(vocab_size: int) -> Tensor:
+    """Return flat rows, an almost empty row, and rows with a few favorites, whose noise has loose bounds."""
+    rng = torch.Generator().manual_seed(0)
+    logits = torch.randn(_ROWS, vocab_size, generator=rng)
+    favorites = torch.randint(vocab_size, (_ROWS, 4), generator=rng)
+    logits[_ROWS // 8 :].scatter_(1, favorites[_ROWS // 8 :], 30 + torch.randn(favorites.shape, generator=rng))
+    logits[-1, :-2] = -torch.inf
+    return logits
+
+
+def _are_right_draws(sampler: RequestSampler, logits: Tensor, tokens: Tensor, slots: Tensor, positions: Tensor) -> bool:
+    """Return whether each row's token is the one that its request should draw at that position, up to rounding.
+
+    The kernels sum in another order than torch, so equal tokens cannot be required.
+    """
+    if not ((tokens >= 0) & (tokens < sampler.vocab_size)).all():
+        return False
+    temperatures, greedy, seeds, _ = (table[slots] for table in sampler.generators)
+    token_ids = torch.arange(sampler.vocab_size, device=device())
+    right = []
+    for start in range(0, _ROWS, _ROWS_AT_ONCE):
+        rows = slice(start, start + _ROWS_AT_ONCE)
+        scaled, chosen = logits[rows].float() / temperatures[rows, None], tokens[rows, None]
+        if sampler.gumbel:
+            sampled_right = _is_largest(scaled + gumbel_noise(seeds[rows], positions[rows], len(token_ids)), chosen)
+        else:
+            probabilities, target = scaled.softmax(-1), uniform(seeds[rows], positions[rows])
+            mass_before, mass = (probabilities * (token_ids < chosen)).sum(-1), probabilities.gather(1, chosen)[:, 0]
+            sampled_right = (mass > 0) & (mass_before - _ROUNDING < target) & (target < mass_before + mass + _ROUNDING)
+        right.append(torch.where(greedy[rows], _is_largest(scaled, chosen), sampled_right))
+    return bool(torch.cat(right).all())
+
+
+def _is_largest(scores: Tensor, chosen: Tensor) -> Tensor:
+    return scores.gather(1, chosen)[:, 0] >= scores.amax(-1) - _ROUNDING
 
 
 def _verifies_like_torch(runner: SpeculativeRunner) -> bool:
     if not runner.fused or runner.config.max_verified_tokens < 2:
         return True
     return all(map(torch.equal, runner.verify_fixed_step(fused=True), runner.verify_fixed_step(fused=False)))
-
-
-def _lacks_memory(runner: SpeculativeRunner) -> bool:
-    """Return whether n-gram drafts leave too little for sampling. Drafts that were asked for stay in any case."""
-    if "speculative_algorithm" not in runner.config.draft_defaults:
-        return False
-    torch.cuda.empty_cache()
-    return torch.cuda.mem_get_info()[0] < sampling_bytes(runner.sampler.vocab_size, runner.config)
