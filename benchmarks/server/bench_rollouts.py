@@ -7,6 +7,10 @@ Both servers get the same --mem-fraction-static and are warmed up. Ours is the o
 tuned as a script would tune it: it gets CUDA graphs for the largest batch, and runs once with each of --policies, of which
 the better counts for each workload. For an FP8 model, run compile_deep_gemm.py first.
 
+With Gated DeltaNet layers, SGLang also runs with its ReplaySSM kernels, under the first policy, and the best of all runs
+counts. Their plain decoding excludes the cache strategy `extra_buffer`, so `replayssm` gives up the prefix cache, and
+`replayssm_cached` the overlap scheduler. If SGLang cannot start with one of these --variants, its run holds the error.
+
 The weights are random, so our drafts are useless, and `ratio` is their worst case. Each of --also runs our server once more:
 
 | Name | Server | Figure |
@@ -36,7 +40,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median_low
 from typing import Any
@@ -47,7 +51,7 @@ from benchmarks.result_file import commit, machine, write_json
 from benchmarks.server.rollout_workloads import WARMUPS, WORKLOADS, Answer, Workload, measure
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.compare.client import Client
-from trainer_hooks.compare.servers import Process, free_ports
+from trainer_hooks.compare.servers import Process, ServerError, free_ports
 
 Figures = dict[str, Any]
 _RESULTS = RESULTS / "rollouts-h200.json"
@@ -74,6 +78,8 @@ class Plan:
     repeats: int = 1
     #: SGLang's shape, if it divides the model among its ranks in another way.
     sglang_shape: str | None = None
+    #: By name, other flags that SGLang also tries in place of `sglang_flags`.
+    sglang_variants: dict[str, str] = field(default_factory=dict)
 
 
 PLANS = {
@@ -92,8 +98,19 @@ PLANS = {
         memory=0.6,
         sglang_flags="--mamba-radix-cache-strategy extra_buffer --max-mamba-cache-size 1280",
         repeats=3,
+        # SGLang needs one state per request without the prefix cache, and three with `no_buffer`.
+        sglang_variants={
+            "replayssm": "--enable-linear-replayssm --disable-radix-cache --max-mamba-cache-size 512",
+            "replayssm_cached": "--enable-linear-replayssm --mamba-radix-cache-strategy no_buffer "
+            "--disable-overlap-schedule --max-mamba-cache-size 768",
+        },
     ),
-    "qwen3.5-4b-mtp": Plan(("math", "few"), memory=0.6, sglang_flags="--mamba-radix-cache-strategy extra_buffer"),
+    "qwen3.5-4b-mtp": Plan(
+        ("math", "few"),
+        memory=0.6,
+        sglang_flags="--mamba-radix-cache-strategy extra_buffer",
+        sglang_variants={"replayssm": "--mamba-radix-cache-strategy extra_buffer --enable-linear-replayssm-spec"},
+    ),
     # SGLang needs five states per request here too.
     "nemotron-3-nano": Plan(("short", "document"), memory=0.88, sglang_flags="--max-mamba-cache-size 1280"),
     "nemotron-3-super-rank-of-8": Plan(("short", "document"), memory=0.7, sglang_flags="--max-mamba-cache-size 1280"),
@@ -223,6 +240,18 @@ def _simulated(command: str, chances: list[float]) -> str:
     return command.replace(_SERVER, f"-m benchmarks.drafts.simulated_acceptance {','.join(map(str, chances))}")
 
 
+def _sglang_servers(args: argparse.Namespace, name: str, plan: Plan) -> dict[str, tuple[str, Plan]]:
+    """Return the command and the plan of each run of SGLang."""
+    command = f"env SGLANG_SIMULATE_ACC_LEN=2 {args.sglang} {_MTP}" if name.endswith("-mtp") else args.sglang
+    plan = _only(plan, WORKLOADS.keys() - _CLIFFS)
+    servers = {f"sglang_{policy}": (f"{command} --schedule-policy {policy}", plan) for policy in args.policies}
+    for variant, flags in plan.sglang_variants.items():
+        if variant in args.variants:
+            with_policy = f"{command} --schedule-policy {args.policies[0]}"
+            servers[f"sglang_{variant}"] = with_policy, replace(plan, sglang_flags=flags)
+    return servers
+
+
 def _our_servers(args: argparse.Namespace, name: str, plan: Plan) -> dict[str, tuple[str, Plan]]:
     """Return the command and the plan of each run of our server."""
     if name.endswith("-mtp"):  # This is what the default would add. Its check of the kernels would notice the coin.
@@ -250,6 +279,8 @@ def main() -> int:
     parser.add_argument(
         "--policies", nargs="+", choices=_POLICIES, default=_POLICIES, help="SGLang's --schedule-policy"
     )
+    variants = sorted({variant for plan in PLANS.values() for variant in plan.sglang_variants})
+    parser.add_argument("--variants", nargs="*", choices=variants, default=variants, help="SGLang's further runs")
     parser.add_argument("--also", nargs="+", choices=("plain", "drafts", "fp8_cache"), default=[])
     parser.add_argument("--weights-dir", type=Path, help="keep and reuse the weights here, for example in /dev/shm")
     parser.add_argument("--skip-logprobs", action="store_true", help="do not compare with the training forward")
@@ -264,7 +295,6 @@ def main() -> int:
     result: Figures = {"ratio": {}, "logprob_diff": {}, "runs": runs, "commit": commit()}
     if "-rank-of-" in name:
         result["method"] = "one rank's shapes, without communication"
-    sglang = f"env SGLANG_SIMULATE_ACC_LEN=2 {args.sglang} {_MTP}" if name.endswith("-mtp") else args.sglang
 
     def save() -> None:
         if output and args.ours and (args.sglang or args.also):
@@ -281,10 +311,16 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="bench-rollouts-") as temporary:
         directory = args.weights_dir or Path(temporary)
         model = _checkpoint(name, directory)
-        for policy in args.policies if args.sglang else ():
-            label, theirs = f"sglang_{policy}", _checkpoint(plan.sglang_shape or name, directory)
-            command, its_plan = f"{sglang} --schedule-policy {policy}", _only(plan, WORKLOADS.keys() - _CLIFFS)
-            runs[label], some = asyncio.run(run_server(label, command, theirs, its_plan, scale))
+        for label, (command, its_plan) in _sglang_servers(args, name, plan).items() if args.sglang else ():
+            theirs = _checkpoint(plan.sglang_shape or name, directory)
+            try:
+                runs[label], some = asyncio.run(run_server(label, command, theirs, its_plan, scale))
+            except ServerError as error:
+                if label.removeprefix("sglang_") not in plan.sglang_variants:
+                    raise
+                runs[label] = {"error": str(error)}  # Not every release of SGLang has these flags.
+                print(label, runs[label], flush=True)
+                continue
             if theirs == model:
                 answers.setdefault("sglang", some)
         for label, (command, its_plan) in _our_servers(args, name, plan).items() if args.ours else ():

@@ -19,6 +19,8 @@ HARMLESS = (
     "enable-lean-attention", "flashinfer-", "fp4-gemm-", "fp8-gemm-", "grammar-backend", "kt-", "linear-attn-", "mamba-",
     "mm-attention-backend", "no-enable-decoder-swa-bounded-replay", "nsa-", "prefill-attention-backend",
     "sampling-backend", "triton-attention-",
+    # ReplaySSM, which writes recurrent states less often
+    "enable-gdn-replayssm-spec", "enable-linear-replayssm", "linear-replayssm-",
     # Scheduling and speculative decoding
     "enable-dynamic-chunking", "enable-mixed-chunk",
     "enable-multi-layer-eagle", "enable-prefill-delayer", "enable-single-batch-overlap", "enable-two-batch-overlap",

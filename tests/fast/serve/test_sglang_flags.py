@@ -12,7 +12,8 @@ from megatron_rollout.serve.ignored_flags import DIFFERENCES
 from megatron_rollout.serve.supervisor import Rank, _checked_spec
 
 TUNING = """disable-cuda-graph-padding cuda-graph-max-bs-decode max-loaded-loras lora-eviction-policy
-    flashinfer-allreduce-fusion-backend decode-attention-backend enable-torch-compile enable-mixed-chunk hicache-ratio"""
+    flashinfer-allreduce-fusion-backend decode-attention-backend enable-torch-compile enable-mixed-chunk hicache-ratio
+    enable-linear-replayssm enable-linear-replayssm-spec enable-gdn-replayssm-spec linear-replayssm-cache-len"""
 SEMANTIC = "quantization enable-watermark preferred-sampling-params disaggregation-mode lora-paths ssl-keyfile"
 
 

@@ -123,6 +123,28 @@ def test_a_comparison_that_is_interrupted_keeps_its_ratios_so_far(tmp_path, monk
     assert json.loads(output.read_text())["ratio"] == {"moonlight": {"short": 1.3}, "qwen3-4b": {"short": 1.2}}
 
 
+def test_sglang_also_runs_with_replayssm_and_its_best_run_counts(tmp_path, monkeypatch):
+    async def run_server(label, command, model, plan, scale, measured=None):
+        replays = "--enable-linear-replayssm" in plan.sglang_flags
+        assert not (replays and "extra_buffer" in plan.sglang_flags)
+        if label == "sglang_replayssm_cached":
+            raise bench_rollouts.ServerError("it has exited")
+        short, document = (120, 120) if measured else (150, 50) if replays else (100, 100)
+        figures = {"short": {"tokens_per_s": short}, "document": {"tokens_per_s": document}}
+        if measured:
+            measured(figures)
+        return figures, []
+
+    output = tmp_path / "rollouts.json"
+    monkeypatch.setattr(bench_rollouts, "run_server", run_server)
+    monkeypatch.setattr(bench_rollouts, "_checkpoint", lambda shape, directory: directory)
+    monkeypatch.setattr(sys, "argv", f"bench --model qwen3.5-4b --sglang S --skip-logprobs --output {output}".split())
+    assert bench_rollouts.main() == 0
+    result = json.loads(output.read_text())
+    assert result["ratio"] == {"qwen3.5-4b": {"short": 0.8, "document": 1.2}}
+    assert result["runs"]["qwen3.5-4b"]["sglang_replayssm_cached"] == {"error": "it has exited"}
+
+
 @pytest.mark.parametrize("model", bench_rollouts.PLANS)
 def test_the_engine_accepts_the_config_of_each_compared_model(model, tmp_path):
     layers = read_architecture(shapes.write_config(model, tmp_path)).num_layers
