@@ -5,8 +5,7 @@ from __future__ import annotations
 import gc
 import random
 import tempfile
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +20,14 @@ from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParam
 LOADS = {14: 2460, 256: 750}
 #: The drafts per step of an engine with --rollout-drafts. A plain engine has neither drafts nor Gumbel noise.
 DRAFTS = {"idle": 0, "one_draft": 1, "three_drafts": 3}
+#: For each engine, its own settings, and the drafts per step by the name of each case.
+Engines = Sequence[tuple[dict[str, Any], dict[str, int]]]
+_ENGINES: Engines = [({}, {"plain": 0}), ({"speculative_algorithm": "ngram", "sampling_noise": "gumbel"}, DRAFTS)]
 
 
-def decoding_engines(shape: str, loads: dict[int, int], **settings: Any) -> Iterator[tuple[str, int, Any]]:
+def decoding_engines(
+    shape: str, loads: dict[int, int], engines: Engines = _ENGINES, **settings: Any
+) -> Iterator[tuple[str, int, Any]]:
     """Yield the name of each case, its number of requests, and an engine whose next hundred steps are of that kind."""
     device.setup_process()
     from megatron_rollout.distributed.parallel import init_megatron, init_world
@@ -31,9 +35,9 @@ def decoding_engines(shape: str, loads: dict[int, int], **settings: Any) -> Iter
 
     init_world(torch.distributed.HashStore(), rank=0, world_size=1)
     init_megatron()
-    plain = EngineConfig.for_device(device.device().type, max_sequence_length=max(loads.values()) + 512, **settings)
-    drafting = replace(plain, speculative_algorithm="ngram", sampling_noise="gumbel")
-    for config, cases in ((plain, {"plain": 0}), (drafting, DRAFTS)):
+    settings["max_sequence_length"] = max(loads.values()) + 512
+    for engine_settings, cases in engines:
+        config = EngineConfig.for_device(device.device().type, **settings, **engine_settings)
         with tempfile.TemporaryDirectory() as directory:
             rank = RolloutRank(RolloutSpec(str(write_config(shape, Path(directory))), config, load_weights=False))
         rank.do_randomize_weights(0)

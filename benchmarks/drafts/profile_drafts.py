@@ -26,9 +26,9 @@ from megatron_rollout import device
 _TIMED_STEPS, _PROFILED_STEPS = 30, 10
 
 
-def step_ms(engine: Any) -> float:
+def step_ms(engine: Any, steps: int = _TIMED_STEPS) -> float:
     times = []
-    for _ in range(_TIMED_STEPS):
+    for _ in range(steps):
         start = time.perf_counter()
         engine.step()
         times.append(time.perf_counter() - start)
