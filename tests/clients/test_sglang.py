@@ -44,7 +44,8 @@ def test_the_launcher_starts_our_server_which_takes_sglangs_requests(sglang, sur
     with serve(sglang, "-m", "sglang.launch_server", *flags, **{VARIABLE: sys.executable}) as (process, url):
         assert b"megatron_rollout.serve" in Path(f"/proc/{process.pid}/cmdline").read_bytes()
         with httpx.Client(base_url=url, trust_env=False, timeout=60) as http:
-            assert http.get("/server_info").json()["backend"] == "megatron"
+            info = http.get("/server_info").json()
+            assert info["backend"] == "megatron" and info["max_draft_tokens"] > 0
             failed = {}
             for route, body in surface["requests"].items():
                 if route.startswith("/"):

@@ -7,11 +7,16 @@ standard library, and fails with `SystemExit`.
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import sys
 
 #: Names the Python interpreter of the servers' environment.
 VARIABLE = "MEGATRON_ROLLOUT_PYTHON"
+#: Holds further flags for the server, since a framework passes only those that SGLang knows.
+FLAGS_VARIABLE = "MEGATRON_ROLLOUT_FLAGS"
+#: This is `speculation_flags.BY_DEFAULT`, whose module needs more than the standard library.
+_SPECULATIVE_BY_DEFAULT = "--speculative-by-default"
 
 
 def replace_server() -> None:
@@ -19,12 +24,12 @@ def replace_server() -> None:
     if not (python := os.environ.get(VARIABLE)):
         return
     try:
-        _exec_server(python, _server_flags())
+        _exec_server(python, [*_sglang_flags(), _SPECULATIVE_BY_DEFAULT, *_further_flags()])
     except Exception as error:
         sys.exit(f"error: {VARIABLE}={python}: {error}")
 
 
-def _server_flags() -> list[str]:
+def _sglang_flags() -> list[str]:
     main = getattr(sys.modules["__main__"], "__spec__", None)
     if main is not None and main.name == "sglang.launch_server":
         return sys.argv[1:]
@@ -35,6 +40,15 @@ def _server_flags() -> list[str]:
         "this program starts SGLang from Python, and only `python -m sglang.launch_server` and `sglang serve` can be "
         "replaced; unset the variable, and see docs/install.md#without-a-launcher"
     )
+
+
+def _further_flags() -> list[str]:
+    """Return the words of `FLAGS_VARIABLE`. They come last, so they override the framework's flags."""
+    text = os.environ.get(FLAGS_VARIABLE, "")
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        sys.exit(f"error: {FLAGS_VARIABLE}={text!r} cannot be split into words ({error}); quote it as for a shell")
 
 
 def _exec_server(python: str, flags: list[str]) -> None:

@@ -17,7 +17,8 @@ from megatron_rollout.model.architecture import Architecture
 
 logger = logging.getLogger(__name__)
 
-#: The launchers give this flag to every server. One of an earlier release ignores it with a warning, because of its prefix.
+#: The launchers and the SGLang plugin give this flag to every server. A server of an earlier release ignores it with a
+#: warning, because of its prefix.
 BY_DEFAULT = "--speculative-by-default"
 
 _ALGORITHMS = {"EAGLE": "mtp", "NEXTN": "mtp", "MTP": "mtp", "NGRAM": "ngram"}

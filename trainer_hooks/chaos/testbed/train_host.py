@@ -50,7 +50,8 @@ def main() -> None:
         return
     with contextlib.ExitStack() as stack:
         if args.servers:
-            flags = ["--enable-return-routed-experts"] if "--use-rollout-routing-replay" in more else []
+            flags = ["--speculative-by-default"]  # These are the flags of the manual's recipe.
+            flags += ["--enable-return-routed-experts"] if "--use-rollout-routing-replay" in more else []
             urls = stack.enter_context(servers(args.rollout_python, job / "hf", *flags))
             more += ["--rollout-external-engine-addrs", *urls]
         else:
