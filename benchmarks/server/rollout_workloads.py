@@ -53,6 +53,9 @@ WORKLOADS = {
     "medium": Workload(32, 8, 200, 800, 1536),
     "gsm": Workload(64, 8, 120, 260, 1024),
     "few": Workload(2, 8, 300, 1500, 3000),
+    "brief": Workload(2, 8, 300, 500, 800),
+    "code": Workload(12, 8, 900, 700, 1400),
+    "chat": Workload(16, 8, 600, 150, 500, turns=4, tool_tokens=60),
     "swe": Workload(4, 4, 9000, 180, 600, turns=8, tool_tokens=800),
 }
 #: Together these reach large and small batches, full prefill steps, prefix hits and mixed steps.

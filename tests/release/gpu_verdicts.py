@@ -53,20 +53,20 @@ COVERS = {
 }
 #: What a verdict means for users, by its step and commit, so that a later verdict replaces it.
 LIMITS = {
-    (
-        "mamba-2",
-        "1898d3d8",
-    ): "One bfloat16 prefill was off by 1.6 %. That case passes with today's kernel.",
-    ("engine", "0ee96e4"): "Today's kernel for Gated DeltaNet differs.",
+    ("mamba-2", "348bd976"): "Two of 14 tests passed, and the others did not finish in five minutes.",
+    ("engine", "348bd976"): "One test of the kernels did not finish in five minutes. The others passed.",
     ("sparse-attention", "0ee96e4"): "FlashMLA is untested.",
+    ("true-on-policy", "348bd976"): "Logprobs are equal to the bit, also with a TP 2 server.",
     (
-        "true-on-policy",
-        "0ee96e4",
-    ): "Logprobs are equal to the bit with servers of one rank. TP 2 timed out, and may hang.",
-    ("runs", "0ee96e4"): "Only the check of free memory failed, on a GPU that other processes also used.",
+        "runs",
+        "348bd976",
+    ): "Three tests of updates did not finish. The check of free memory passed only when it ran alone.",
+    ("ppo", "348bd976"): "Three tests of training did not finish, among them PPO's. The all-reduce passed.",
+    ("draft-kernels", "196b40a8"): "The check has been rewritten since.",
+    ("real-text", "348bd976"): "An earlier form of the script ran.",
     (
         "training",
-        "0ee96e4",
+        "348bd976",
     ): "The bfloat16 critic with TP 2 missed a limit that was below its rounding error. The test now compares with float32.",
 }
 
