@@ -88,8 +88,7 @@ def test_the_recording_is_replayed_with_its_own_settings_and_logprobs(trial):
     output = trial.step(3)
     report = json.loads((trial.scratch / "compare.json").read_text())
     assert report["verdict"] in output and list(report["engines"]) == ["sglang", "megatron"]
-    # The mismatches depend on the times, and the tiny model ends its answers at random.
-    assert [text for text in report["warnings"] if "only to continue answers" not in text] == report["mismatches"]
+    assert report["warnings"] == report["mismatches"]  # Those depend on the machine's load.
     assert report["recording"]["rollout_s"] > 0 and "The recorded run had:" in output
     for entry in report["engines"].values():
         assert entry["logprob_diff"] < 1e-5

@@ -39,6 +39,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2
     for problem in report.problems:
         print(f"PROBLEM  {problem}")
+    if not (report.finished or options.unfinished) and report.counts.get("run_started"):
+        print("note: the run has not finished. If it is still running or was killed, audit it with --unfinished")
     if report.counts.get("inexact"):
         print("note: the run went on with fewer cells or other shares, so its bits do not repeat")
     if torn:

@@ -18,10 +18,14 @@ from trainer_hooks.log import Event
 
 @dataclass
 class AuditReport:
-    """The violated rules, one message each, and counts of events, committed samples, shrinks and heals."""
+    """The violated rules, one message each, and counts of events, committed samples, shrinks and heals.
+
+    `finished` says whether the log ends with `run_finished`.
+    """
 
     problems: list[str]
     counts: dict[str, int]
+    finished: bool = True
 
     @property
     def clean(self) -> bool:
@@ -44,7 +48,9 @@ def audit(
     problems: list[str] = []
     kinds = (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, AheadRules, CheckpointRules, FaultRules)
     groups = [rules(counts) for rules in kinds]
+    finished = False
     for event in events:
+        finished = event.kind == "run_finished"
         counts[event.kind] += 1
         for rules in groups:
             problems += [f"{event}: {problem}" for problem in rules.see(event)]
@@ -53,4 +59,4 @@ def audit(
     for name, expected in (("shrinks", shrinks), ("heals", heals)):
         if expected not in (None, counts[name]):
             problems.append(f"expected {expected} {name}, the log holds {counts[name]}")
-    return AuditReport(problems, dict(sorted(counts.items())))
+    return AuditReport(problems, dict(sorted(counts.items())), finished)

@@ -33,6 +33,7 @@ from trainer_hooks.compare.planning import comparison_of
 from trainer_hooks.compare.report import gpus_here, report_of, shared_text, summary
 from trainer_hooks.compare.rounds import Comparison
 from trainer_hooks.failures import needed_directory, reject, reject_usage
+from trainer_hooks.frameworks.launcher.versions import interpreter_problems
 from trainer_hooks.frameworks.rollouts.run_settings import Options, by_name, is_passed_on
 
 _TOP_P = Number(float, "in (0, 1]", lambda x: 0 < x <= 1)
@@ -166,7 +167,8 @@ def _parse(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Options, lis
     dumps = find_dumps(args.dumps)
     if args.report.is_dir() or args.report.resolve() in [dump.resolve() for dump in dumps]:
         raise ValueError(f"--report {args.report}: is a directory or a dump; name a new file")
-    dumps = dumps[: max(args.repeats, args.rollouts_per_start or ROLLOUTS_PER_START)]
+    raise_if(interpreter_problems(args.rollout_python))
+    dumps = dumps[: _useful_dumps(args)]
     saved = [None if args.no_recorded_settings else read_settings(dump) for dump in dumps]
     if saved[0]:
         options = saved[0].options
@@ -181,6 +183,14 @@ def _parse(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Options, lis
         if ignored := [name for name in others if not is_passed_on(name)]:
             print(f"The replay does not follow these options: {' '.join(ignored)}", file=sys.stderr)
     return args, others, saved
+
+
+def _useful_dumps(args: argparse.Namespace) -> int:
+    """Return how many dumps to read. A started server remembers no prompt of an earlier round, but a running one does."""
+    if not args.url:
+        return int(max(args.repeats, args.rollouts_per_start or ROLLOUTS_PER_START))
+    rollouts = args.rollouts_per_start or (ROLLOUTS_PER_START if args.variant else 1)
+    return int(args.repeats * rollouts + 1)  # The rollout that reveals speculative decoding does not count.
 
 
 def _as_words(options: Options) -> Iterator[str]:

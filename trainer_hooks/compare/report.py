@@ -27,8 +27,6 @@ _SERVER_FACTS = ("backend", "version", "plugin_version", "dtype", "tp_size", "pp
 #: A logprob difference is beyond rounding if it exceeds both this multiple of the engines' own and this value.
 _ROUNDING_FACTOR = 3.0
 _LEAST_DIFFERENCE = 1e-3
-#: Continuations get a warning if they prefill more than this share of the generated tokens.
-_MANY_CONTINUATIONS = 0.1
 _ABSOLUTE_PATH = re.compile(r"""(?<=[\s"'=])/[^\s"'\\]+""")
 
 
@@ -178,17 +176,12 @@ def _warnings(comparison: Comparison, doubted: Mapping[str, float]) -> Iterator[
         )
     has_running = any(engine.url for engine in comparison.engines)
     if comparison.has_repeated_groups and has_running and not comparison.forces_lengths:
-        yield "running servers got the same prompts in several rounds, which flatters drafts; give one dump per round"
+        yield (
+            "running servers got the same prompts in several rounds, which flatters speculative decoding; "
+            f"give {comparison.needed_dumps} dumps"
+        )
     if names := list(comparison.settings.not_followed):
         yield f"the replay does not follow {', '.join(names)}, so its load may differ from the run's"
-    for engine in comparison.engines:
-        replays = _replays(comparison, engine)
-        share = sum(one.continuation_tokens for one in replays) / sum(one.tokens for one in replays)
-        if share > _MANY_CONTINUATIONS:
-            yield (
-                f"{engine.name} prefilled {share:.0%} as many tokens as it generated only to continue answers that "
-                "ended before the recorded length, which no run does"
-            )
 
 
 def _advice(verdict: Verdict, baseline: Engine) -> str:
@@ -202,7 +195,7 @@ def _advice(verdict: Verdict, baseline: Engine) -> str:
 
 
 def summary(report: Mapping[str, Any]) -> str:
-    """Return the table, the warnings, the verdict and the advice."""
+    """Return the table, the method, the warnings, the verdict and the advice."""
     rows = [("engine", "rollout", "tokens/s", "speed ratio (95 % interval)", "cached", "logprob diff")]
     for name, entry in report["engines"].items():
         ratio = f"{entry['ratio']:.2f}"
@@ -218,7 +211,18 @@ def summary(report: Mapping[str, Any]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     warnings = [f"warning: {line}" for line in report["warnings"]]
-    return "\n".join([*table, "", *warnings, report["verdict"], *_whole_rollouts(report), report["advice"]])
+    conclusion = [report["verdict"], *_whole_rollouts(report), report["advice"]]
+    return "\n".join([*table, *_continued_answers(report), "", *warnings, *conclusion])
+
+
+def _continued_answers(report: Mapping[str, Any]) -> Iterator[str]:
+    """Yield how the replay has reached the recorded lengths, if that took prefills which a run does not have."""
+    rounds = [entry for engine in report["engines"].values() for entry in engine["rounds"]]
+    if prefilled := sum(entry["continuation_prefill_tokens"] for entry in rounds):
+        yield (
+            "Method: answers that ended early were continued to their recorded lengths. The times include those "
+            f"prefills, of {prefilled / sum(entry['tokens'] for entry in rounds):.2f} tokens per generated token."
+        )
 
 
 def _whole_rollouts(report: Mapping[str, Any]) -> Iterator[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -115,6 +116,11 @@ class Comparison:
     @property
     def has_repeated_groups(self) -> bool:
         return self._first_group > len(self._load.groups)
+
+    @property
+    def needed_dumps(self) -> int:
+        """How many dumps of the first one's size would have given every rollout so far its own prompts."""
+        return math.ceil(self._first_group / len(self.recording.groups))
 
     async def run(self) -> None:
         """Raises ValueError if the recording or the budget does not fit the engines, and ServerError if one fails."""

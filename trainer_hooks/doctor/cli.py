@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.doctor import checks
 from trainer_hooks.doctor.probe import PREFIX
+from trainer_hooks.frameworks.launcher.versions import interpreter_problems
 
 _FRAMEWORKS = ("slime", "miles")
 _TIMEOUT_S = 600.0
@@ -35,8 +36,8 @@ def _command(python: str | None, module: str, *arguments: str) -> tuple[list[str
 
 def run_probe(python: str | None, *arguments: str) -> checks.Facts:
     """Run a probe in this environment or in that of `python`."""
-    if python and os.path.isdir(python):
-        return {"error": f"--rollout-python {python} is a directory; give its interpreter, {python}/bin/python"}
+    if problems := interpreter_problems(python):
+        return {"error": problems[0]}
     command, environment = _command(python, "probe", *arguments)
     try:
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_TIMEOUT_S)

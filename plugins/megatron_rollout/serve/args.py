@@ -32,7 +32,7 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.serve import attention_dp
 from megatron_rollout.serve.costly_flags import flag_costs
-from megatron_rollout.serve.ignored_flags import DIFFERENCES, HARMLESS, OTHER_NAMES
+from megatron_rollout.serve.ignored_flags import DIFFERENCES, HARMLESS, NO_WARNINGS, OTHER_NAMES, PARSED
 from megatron_rollout.serve.memory import can_shard, describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.rank_process import START_S
 from megatron_rollout.serve.sglang_variables import Variables, read_variables
@@ -125,6 +125,7 @@ def parser() -> argparse.ArgumentParser:
     add("--watchdog-timeout", float, "Seconds in one step after which the server prints stacks and exits.", WATCHDOG_S)
     add("--dist-timeout", float, "Seconds that ranks wait for each other in a collective, at least 60.", START_S)
     add("--end-with-parent", None, "Exit when the parent process exits.")
+    add(NO_WARNINGS, None, "Do not warn about the flags of SGLang that the server ignores.")
     add("--faults-from-stdin", None, argparse.SUPPRESS)
     return made
 
@@ -133,7 +134,9 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the command line. Raise ConfigError listing all unsupported flags and model features."""
     args, rest = parser().parse_known_args(argv)
     names = [word.partition("=")[0].removeprefix("--").replace("_", "-") for word in rest if word.startswith("--")]
-    problems = [f"--{line}" for line in option_problems(dict.fromkeys(names) | {"chat-template": args.chat_template})]
+    names += [name for name in PARSED if getattr(args, name.replace("-", "_"))]
+    options = dict.fromkeys(names) | {"chat-template": args.chat_template}
+    problems = [f"--{line}" for line in option_problems(options, warn=not args.log_no_ignored_flags)]
     if not 0 <= (args.mem_fraction_static or 0) <= 1:
         problems.append(f"--mem-fraction-static {args.mem_fraction_static:g}: must be between 0 and 1")
     if args.dp_size != 1 and not args.enable_dp_attention:
@@ -144,14 +147,6 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     _settle_timeouts(args)
     args.rollout_drafts &= not args.no_rollout_drafts
     args.disable_cuda_graph |= args.cuda_graph_backend_decode == "disabled"
-    if args.cuda_graph_backend_prefill == "disabled" or args.disable_piecewise_cuda_graph:
-        # SGLang's own graphs do not work with its memory saver. Ours do.
-        flag = "disable-piecewise-cuda-graph" if args.disable_piecewise_cuda_graph else "cuda-graph-backend-prefill"
-        logger.warning(
-            "%s has no effect on Megatron rollouts: only --disable-prefill-cuda-graph drops those graphs", flag
-        )
-    if args.enable_torch_symm_mem:
-        logger.warning("enable-torch-symm-mem has no effect on Megatron rollouts: all-reduces use NCCL")
     args.variables = read_variables(os.environ, true_on_policy=args.true_on_policy)
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")
@@ -207,17 +202,19 @@ def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None
         logger.warning("TP %d x PP %d %s: the server has TP %d x PP %d", *asked, why, *found)
 
 
-def option_problems(options: Mapping[str, Any]) -> list[str]:
+def option_problems(options: Mapping[str, Any], *, warn: bool = True) -> list[str]:
     """Return one message per unsupported SGLang flag.
 
     Args:
         options: Maps flag names without leading dashes to their values, or to None to check only the name.
+        warn: Log a warning for each ignored flag. Pass False for flags that the user has not set.
     """
     known, found = parser()._option_string_actions, []
     for name, value in options.items():
-        if name.startswith(HARMLESS) and f"--{name}" not in known:
+        if name in PARSED or (name.startswith(HARMLESS) and f"--{name}" not in known):
             differs = next((f": {text}" for start, text in DIFFERENCES.items() if re.match(start, name)), "")
-            logger.warning("%s has no effect on Megatron rollouts%s", name, differs)
+            if warn:
+                logger.warning("%s has no effect on Megatron rollouts%s", name, differs)
         elif (ours := known.get(f"--{name}")) is None:
             found.append(f"{name}: Megatron rollouts do not support this flag; {_remedy(name, known)}")
         elif ours.choices and value is not None and value not in ours.choices:

@@ -53,6 +53,11 @@ HARMLESS = (
     "bucket-", "crash-dump-folder", "decode-log-interval", "enable-metrics", "enable-mfu-metrics", "enable-nan-detection",
     "enable-request-time-stats-logging", "extra-metric-labels", "log-", "uvicorn-access-log-",
 )  # fmt: skip
+#: Ignored flags that the server's parser defines all the same.
+PARSED = ("cuda-graph-backend-prefill", "disable-piecewise-cuda-graph", "enable-torch-symm-mem")
+#: The launchers pass this flag, since they have warned about the user's flags and the rest are the framework's.
+#: A server of an earlier release accepts it because of its prefix.
+NO_WARNINGS = "--log-no-ignored-flags"
 
 #: What differs from SGLang, by patterns of the start of a name.
 RESULT = {
@@ -74,7 +79,9 @@ SURVIVAL = {
     "crash-dump-folder": "a failing server prints its cause, and saves no requests",
     "enable-nan-detection": "a sample with NaN logits always fails, and the server exits if fixed prompts fail too",
     "nccl-port": "the ranks meet at --dist-init-addr, or on a free local port",
-    "enable-p2p-check|disable-custom-all-reduce": "all-reduces use NCCL",
+    "enable-p2p-check|disable-custom-all-reduce|enable-torch-symm-mem": "all-reduces use NCCL",
+    # SGLang's own prefill graphs do not work with its memory saver. Ours do.
+    "cuda-graph-backend-prefill|disable-piecewise-cuda-graph": "only --disable-prefill-cuda-graph drops those graphs",
     "cuda-graph-config|cuda-graph-bs|cuda-graph-max-bs|debug-cuda-graph|disable-draft-cuda-graph": (
         "graphs cover every batch up to --max-running-requests; lower that, or use --disable-cuda-graph"
     ),

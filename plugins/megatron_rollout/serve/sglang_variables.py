@@ -71,6 +71,8 @@ SPEED = (
     "AUTO_NUMA_", "BACKUP_PORT_", "CACHE_DIR", "CRASH_ON_NUMA_", "GRPC_", "IS_", "KILLPG_", "LOAD_SNAPSHOT_", "NUMA_",
     "ONE_VISIBLE_", "PATCH_TOKENIZER", "PLATFORM", "PLUGINS", "PREFETCH_", "RAY_", "REQUEST_STATE_", "ROLE_", "RUST_",
     "SET_CPU_", "UVICORN_",
+    # Spares SGLang the search for its own address. This server makes no such search.
+    "HOST_IP",
     # Logs, profiles and tests
     "DEBUG_", "DETECT_", "DUMPER_", "EXPOSE_", "LOG_", "MEM_PROFILE_", "OTLP_", "PHASE_CHECKER_", "PROFILE_", "RECORD_",
     "TEMP_UTILS_", "TENSOR_DUMP_", "TEST_", "TORCH_PROFILER_",

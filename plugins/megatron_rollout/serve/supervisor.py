@@ -138,7 +138,11 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
     store, http = (host.strip("[]"), int(port)), None
     if args.node_rank == 0:
         if not args.api_key and not is_loopback(args.host):
-            logger.warning("--host %s without --api-key: whoever reaches this server can use and change it", args.host)
+            logger.warning(
+                "--host %s without --api-key: whoever reaches this server can use and change it. "
+                "In slime or Miles, --rollout-http-token auto sets a key.",
+                args.host,
+            )
         http, meeting = HeldPort(args.host, args.port), HeldPort(*store)  # Held until this process exits.
         store = meeting.host, meeting.port
         if args.gated_launch_port:

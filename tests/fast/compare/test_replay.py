@@ -27,11 +27,13 @@ def compare(tmp_path, monkeypatch, capsys):
     """Return a function that compares the servers `a` and `b`, and returns the status, the output and the report."""
     monkeypatch.chdir(tmp_path)
 
-    def compare(a, b, *options, samples=None):
-        torch.save({"samples": samples or StandIn().record()}, "0.pt")
+    def compare(a, b, *options, samples=None, more_dumps=0):
+        dumps = [f"{number}.pt" for number in range(1 + more_dumps)]
+        for dump in dumps:
+            torch.save({"samples": samples or StandIn().record()}, dump)
         with contextlib.ExitStack() as stack:
             urls = [f"--url={name}={stack.enter_context(one.serving()).url}" for name, one in (("a", a), ("b", b))]
-            status = main(["0.pt", *urls, "--repeats", "2", *options])
+            status = main([*dumps, *urls, "--repeats", "2", *options])
         report = tmp_path / "compare.json"
         return status, capsys.readouterr(), json.loads(report.read_text()) if report.exists() else None
 
@@ -110,6 +112,7 @@ def test_running_servers_get_equal_work_on_a_cold_cache_and_are_not_changed(comp
     assert [entry["logprob_diff"] < 1e-6 for entry in report["engines"].values()] == [True, True]
     assert report["warnings"] == [] and [one["continuations"] for one in rounds] == [0] * 4
     assert output.out.splitlines()[-2:] == [report["verdict"], report["advice"]]
+    assert "Method:" not in output.out
     shared = json.dumps(report)
     assert not any(text in shared for text in ("SECRET", "127.0.0.1", samples[0]["response"][:8]))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["0.pt", "compare.json"]
@@ -137,13 +140,22 @@ def test_if_one_running_server_drafts_no_timed_answer_goes_past_its_end(compare)
     b = StandIn()  # It has its turn first, and must have it again.
     status, _, report = compare(a, b, "--flush-cache", samples=samples)
     assert status == 0 and not report["forced_lengths"] and report["groups_by_round"] == [3, 3]
-    assert any(line.startswith("running servers got the same prompts") for line in report["warnings"])
+    (warning,) = report["warnings"]
+    assert warning.startswith("running servers got the same prompts") and warning.endswith("give 3 dumps")
     for server in (a, b):
         flushes = [number for number, call in enumerate(server.calls) if call["route"] == "/flush_cache"]
         timed = [call["body"] for call in server.calls[flushes[-2] :] if call["route"] == "/generate"]
         assert len(flushes) == 3 and not any(body["sampling_params"].get("ignore_eos") for body in timed)
     rounds = [one for entry in report["engines"].values() for one in entry["rounds"]]
     assert {one["tokens"] for one in rounds} == {sum(sum(sample["loss_mask"]) for sample in samples)}
+
+
+def test_continued_answers_are_stated_once_as_the_method_and_cause_no_warning(compare):
+    status, output, report = compare(StandIn(drafts=True), StandIn(), "--flush-cache", more_dumps=2)
+    rounds = [entry for engine in report["engines"].values() for entry in engine["rounds"]]
+    ratio = sum(entry["continuation_prefill_tokens"] for entry in rounds) / sum(entry["tokens"] for entry in rounds)
+    assert status == 0 and report["warnings"] == [] and ratio > 0.1
+    assert output.out.count("Method:") == 1 and f"{ratio:.2f} tokens per generated token" in output.out
 
 
 def test_each_episode_has_a_routing_key_of_its_own(compare):

@@ -22,6 +22,7 @@ from trainer_hooks.frameworks.launcher import launch as host_launch
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments, trainer_cell_problems
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, install, launch
 from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
+from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime import v0_4
 
 
@@ -94,7 +95,7 @@ def test_one_flag_turns_off_drafts(checkpoints, given, expected):
     assert (engine.speculative_algorithm, engine.sampling_noise) == expected
 
 
-def test_unsupported_server_options_are_rejected_together(checkpoints, caplog):
+def test_unsupported_server_options_are_rejected_together(checkpoints):
     sglang = "--quantization fp8 --dp-size 2 --context-length 9999 --cuda-graph-max-bs 8"
     sglang += " --mem-fraction-static 80 --chat-template chatml"
     with pytest.raises(ConfigError) as refused:
@@ -102,9 +103,20 @@ def test_unsupported_server_options_are_rejected_together(checkpoints, caplog):
     problems = str(refused.value)
     assert all(word in problems for word in ("--quantization: ", "--dp-size 2: ", "--context-length 9999"))
     assert "--mem-fraction-static 80: " in problems and "--chat-template chatml: " in problems
-    assert "cuda-graph-max-bs" not in problems and "cuda-graph-max-bs has no effect" in caplog.text
+    assert "cuda-graph-max-bs" not in problems
     with pytest.raises(ValueError, match="starts no sglang.launch_server but vllm serve"):
         replace_sglang(lambda: "vllm serve", ["python"])
+
+
+@pytest.mark.parametrize("framework", [slime, miles])
+def test_only_the_users_ignored_flags_get_a_warning_and_only_once(framework, checkpoints, monkeypatch, caplog):
+    monkeypatch.setattr(sys, "argv", ["train.py", "--sglang-page-size", "64", "--sglang-enable-torch-symm-mem"])
+    args = host_args(checkpoints["qwen3"], sglang_page_size=64, sglang_enable_torch_symm_mem=True)
+    Settings(args).derived_sglang_options = {"cuda_graph_backend_prefill": "disabled", "lora_backend": "triton"}
+    assert framework.problems(args) == []
+    derived = "--nccl-port 2 --skip-server-warmup --enable-metrics --cuda-graph-backend-prefill disabled"
+    started(checkpoints["qwen3"], sglang=f"--page-size 64 --enable-torch-symm-mem {derived}")
+    assert [message.split()[0] for message in caplog.messages] == ["page-size", "enable-torch-symm-mem"]
 
 
 def test_sglang_tuning_flags_are_accepted(checkpoints, caplog):
@@ -267,6 +279,26 @@ def test_launcher_replaces_the_manager_only_for_our_backend(fake_host, monkeypat
     assert upstream.__ray_actor_class__ in fake_host.Manager.__ray_actor_class__.__mro__
 
 
+@pytest.mark.parametrize(
+    ("family", "options", "lines"), [("qwen3", [], 1), ("qwen3", ["--no-rollout-drafts"], 0), ("absent", [], 0)]
+)
+def test_one_line_says_that_speculative_decoding_is_on(
+    family, options, lines, fake_host, checkpoints, monkeypatch, capsys
+):
+    install(make_host())
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron", *options])
+    checkpoint = "/absent" if family == "absent" else str(checkpoints[family])
+    fake_host.parse_args(lambda parser: parser.set_defaults(hf_checkpoint=checkpoint) or parser)
+    assert capsys.readouterr().err.count("Speculative decoding with n-gram drafts is on") == lines
+
+
+def test_a_directory_as_rollout_python_is_rejected_before_anything_starts(fake_host, monkeypatch, tmp_path):
+    install(make_host(use_servers=lambda args: pytest.fail("the servers are prepared")))
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron", "--rollout-python", f"{tmp_path}/"])
+    with pytest.raises(ConfigError, match=f"is a directory; give its interpreter, {tmp_path}/bin/python"):
+        fake_host.parse_args()
+
+
 def test_parse_args_may_return_more_than_the_options(fake_host, monkeypatch):
     """slime 0.4.0 also returns a restore plan from `parse_args`."""
     parse, upstream = fake_host.parse_args, fake_host.Manager
@@ -346,7 +378,7 @@ def test_a_script_that_would_start_sglang_by_itself_is_rejected(source, words, t
         launch(make_host(), [str(script), *words, "--rollout-backend", "megatron"])
 
 
-def test_launcher_makes_trainer_cells_only_if_asked_to(fake_host, monkeypatch):
+def test_launcher_makes_trainer_cells_only_if_asked_to(fake_host, monkeypatch, capsys):
     upstream = fake_host.Manager
     used = types.ModuleType("fake_cells")
     used.use_trainer_cells = lambda args: setattr(fake_host, "trains_in_cells", True)
@@ -359,6 +391,7 @@ def test_launcher_makes_trainer_cells_only_if_asked_to(fake_host, monkeypatch):
     monkeypatch.setattr(host_launch, "trainer_cell_problems", lambda args: [])
     assert fake_host.parse_args().output_dir.startswith("runs/fake-")
     assert fake_host.trains_in_cells and fake_host.Manager is upstream
+    assert len(re.findall(r"(?m)megatron-rollout view /\S+/runs/fake-\S+$", capsys.readouterr().err)) == 1
 
 
 def test_launcher_rejects_unknown_and_unsupported_options(fake_host, monkeypatch):

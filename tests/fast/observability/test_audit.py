@@ -278,12 +278,15 @@ def test_a_run_that_began_in_another_log_may_go_back_to_its_checkpoint_again(tmp
     assert audit(read_events(run.write())).problems == []
 
 
-def test_an_unfinished_log_can_be_audited(tmp_path: Path) -> None:
+def test_an_unfinished_log_can_be_audited(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([str(failures(tmp_path / "whole").write())]) == 0
     run = failures(tmp_path / "log")
     del run.events[-4:]
     path = run.write()
     assert main([str(path), "--unfinished"]) == 0
+    assert "--unfinished" not in capsys.readouterr().out
     assert main([str(path)]) == 1
+    assert "audit it with --unfinished" in capsys.readouterr().out
 
 
 def test_checksums_can_be_declared_absent(tmp_path: Path) -> None:

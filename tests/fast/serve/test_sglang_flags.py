@@ -86,6 +86,13 @@ def test_graphs_are_dropped_only_by_flags_that_no_framework_sets_unasked(checkpo
     assert getattr(make_spec(parse(["--model-path", str(checkpoints["qwen3"]), flag])).engine, field) == value
 
 
+@pytest.mark.parametrize("flag", ["cuda-graph-backend-prefill=disabled", "disable-piecewise-cuda-graph", "nccl-port=2"])
+def test_a_standalone_server_warns_about_an_ignored_flag(checkpoints, flag, caplog):
+    parse(["--model-path", str(checkpoints["qwen3"]), f"--{flag}"])
+    (message,) = caplog.messages
+    assert message.startswith(f"{flag.partition('=')[0]} has no effect on Megatron rollouts: ")
+
+
 @pytest.mark.parametrize("value", ["0", "-1", "nan", "inf"])
 def test_an_impossible_timeout_gets_a_warning_and_the_default(checkpoints, value, caplog):
     args = parse(["--model-path", str(checkpoints["qwen3"]), f"--watchdog-timeout={value}", f"--dist-timeout={value}"])

@@ -27,7 +27,8 @@ def test_every_variable_of_sglang_has_a_class(caplog):
 
 
 def test_the_frameworks_own_variables_and_those_of_other_programs_cause_no_warning(caplog):
-    assert read_variables(OF_THE_FRAMEWORKS | {"PATH": "/bin", "SGLANGUAGE": "x"}) == Variables()
+    others = {"PATH": "/bin", "SGLANGUAGE": "x", "SGLANG_HOST_IP": "127.0.0.1"}
+    assert read_variables(OF_THE_FRAMEWORKS | others) == Variables()
     assert caplog.messages == []
 
 

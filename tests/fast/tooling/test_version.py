@@ -142,9 +142,17 @@ def test_servers_of_another_version_are_reported_once_per_node(monkeypatch, warn
 
 
 def test_the_launcher_examines_the_servers_interpreter_before_it_starts_one(tmp_path, warnings):
-    check_version(Namespace(rollout_python=str(tmp_path / "only-on-other-nodes")))
-    assert warnings.messages == []
     run(sys.executable, "-m", "venv", "--without-pip", tmp_path / "env")
+    causes = {
+        "only-on-other-nodes": "No such file or directory",
+        "env/pyvenv.cfg": "Permission denied",
+        "env/bin/python": "ModuleNotFoundError: No module named 'megatron_rollout'",
+    }
+    for path, cause in causes.items():
+        check_version(Namespace(rollout_python=str(tmp_path / path)))
+        (message,) = warnings.messages
+        assert f"{path} does not work on this node ({cause})" in message and "install.py" in message
+        warnings.clear()
     (packages,) = tmp_path.glob("env/lib/python*/site-packages")
     (packages / "megatron_rollout.py").write_text('__version__ = "0.2.0"')
     check_version(Namespace(rollout_python=str(tmp_path / "env/bin/python")))

@@ -189,9 +189,9 @@ def group_problems(args: argparse.Namespace, group: ServerGroupConfig) -> list[s
     return problems
 
 
-def setting_problems(settings: dict[str, object]) -> list[str]:
-    """Validate settings that are named like the fields of SGLang's `ServerArgs`."""
-    return option_problems({name.replace("_", "-"): value for name, value in settings.items() if value})
+def setting_problems(settings: dict[str, object], *, warn: bool = True) -> list[str]:
+    """Validate settings that are named like the fields of SGLang's `ServerArgs`. `warn` is as in `option_problems`."""
+    return option_problems({name.replace("_", "-"): value for name, value in settings.items() if value}, warn=warn)
 
 
 def script_is_asynchronous() -> bool:

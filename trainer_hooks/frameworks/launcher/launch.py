@@ -59,6 +59,7 @@ from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.launcher.versions import check_version
 from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
+from trainer_hooks.frameworks.servers.drafts import announce_speculation
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.zero_advantages import SKIP
 
@@ -209,6 +210,7 @@ def install(framework: Framework) -> None:
                 raise_if(framework.problems(args))
                 check_version(args)
                 check_nccl(args)
+                announce_speculation(args)
                 framework.use_servers(args)
         use_memory_hooks(framework.name, args, is_tested)
         if args.true_on_policy:
@@ -268,6 +270,8 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
         fit_to_cluster(args)
     with _explained(framework):
         importlib.import_module(str(framework.cells)).use_trainer_cells(args)
+    run_directory = shlex.quote(os.path.abspath(args.output_dir))
+    print(f"To open the dashboard of this run: megatron-rollout view {run_directory}", file=sys.stderr)
 
 
 @contextlib.contextmanager

@@ -111,7 +111,7 @@ def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> lis
         found.append(f"--experts-shared-outer-loras: {hint}")
     if (option(args, "sglang_pp_size") or 1) > 1 and not _counts_stages():
         found.append("--sglang-pp-size: this Miles gives an engine GPUs for one stage; leave it out")
-    derived = setting_problems(Settings(args).derived_sglang_options or {})
+    derived = setting_problems(Settings(args).derived_sglang_options or {}, warn=False)
     found += [f"another option lets Miles set --sglang-{line}" for line in derived]
     if option(args, "sglang_config") or option(args, "eval_num_gpus"):
         found += _group_problems(args, served_models)
@@ -171,6 +171,6 @@ def engine_command(launch_command: Callable[..., str], command: Sequence[str], *
         at = words.index("--lora-paths")
         del words[at : at + 2]
     names = [word[2:].partition("=")[0] for word in words if word.startswith("--")]
-    if found := option_problems(dict.fromkeys(names)):
+    if found := option_problems(dict.fromkeys(names), warn=False):
         raise ValueError(f"--rollout-backend megatron: Miles starts its engines with --{'; --'.join(found)}")
     return shlex.join(words)

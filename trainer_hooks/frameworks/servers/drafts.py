@@ -1,7 +1,8 @@
-"""Let slime and Miles log the acceptance of drafts that their scripts have not asked SGLang for."""
+"""Tell the user, and the metrics of slime and Miles, about speculative decoding that the script has not asked for."""
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 
 from megatron_rollout.model.hf_config import read_architecture
@@ -23,8 +24,18 @@ def makes_ngram_drafts(args: Namespace) -> bool:
         return False
 
 
+def announce_speculation(args: Namespace) -> None:
+    """Say that our servers use speculative decoding, if they do although no option of SGLang has asked for it."""
+    if _has_only_our_drafts(args):
+        print("Speculative decoding with n-gram drafts is on. --no-rollout-drafts turns it off.", file=sys.stderr)
+
+
 def log_acceptance(args: Namespace) -> None:
     """Turn on the framework's own `spec_accept_length` and `spec_accept_rate` if the servers draft."""
-    is_untouched = not (option(args, "sglang_speculative_algorithm") or option(args, "rollout_external"))
-    if is_untouched and makes_ngram_drafts(args):
+    if _has_only_our_drafts(args):
         args.sglang_speculative_algorithm = OUR_DRAFTS
+
+
+def _has_only_our_drafts(args: Namespace) -> bool:
+    is_untouched = not (option(args, "sglang_speculative_algorithm") or option(args, "rollout_external"))
+    return is_untouched and makes_ngram_drafts(args)

@@ -26,6 +26,7 @@ from megatron_rollout.flags import server_words
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.patches import patch, require
 from megatron_rollout.serve.exits import NOT_FINITE
+from megatron_rollout.serve.ignored_flags import NO_WARNINGS
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.frameworks.auth import authorize_engine_actor, token_of
 from trainer_hooks.frameworks.launcher.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
@@ -40,6 +41,8 @@ logger = logging.getLogger(__name__)
 _MODULE = "megatron_rollout.serve"
 _POLL_S = 0.05
 _CONNECT_S = 10.0
+#: The exit statuses of `env` for a command that is not executable or does not exist.
+_CANNOT_EXECUTE = (126, 127)
 #: For clients of our own servers, which speak plain HTTP. By default, each client loads all certificates, in about 0.1 s.
 _NO_CERTIFICATES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 #: With any of these options, a server may wake without a full update: it is frozen, or gets only an adapter.
@@ -61,7 +64,7 @@ def server_command(args: Namespace) -> list[str]:
     unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
     command = ["env", *(word for name in unset for word in ("-u", name))]
     command += [f"{TOKEN_VARIABLE}={token}"] if (token := token_of(args)) else []
-    command += [python or sys.executable, "-m", _MODULE, "--end-with-parent", BY_DEFAULT]
+    command += [python or sys.executable, "-m", _MODULE, "--end-with-parent", NO_WARNINGS, BY_DEFAULT]
     command += server_words(ENGINE_FLAGS, args)
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
         command += ["--rollout-pipeline-model-parallel-size", str(stages)]
@@ -230,9 +233,10 @@ class Server:
                 except httpx.TransportError:
                     pass  # It is not listening yet.
                 time.sleep(_POLL_S)
-        raise RuntimeError(
-            f"the rollout server for {url} ended with status {self._process.returncode}; its output says why"
-        )
+        status, cause = self._process.returncode, "its output says why"
+        if status in _CANNOT_EXECUTE:
+            cause = f"--rollout-python cannot be run on {socket.gethostname()}; give DIR/bin/python of install.py DIR"
+        raise RuntimeError(f"the rollout server for {url} ended with status {status}; {cause}")
 
     def arm_fault(self, moment: str, how: str) -> None:
         """Arm a fault at the injection point `moment`, for chaos tests."""
