@@ -50,9 +50,9 @@ KINDS: dict[str, Kind] = {
         "The rollout function has returned after `seconds`. at: when, by its node's clock, because the event may be "
         "logged later. tokens: those that were generated for the samples that it returned. in_background: the function "
         "may also generate between its calls, so `seconds` is only the wait for its samples. tokens_per_step: of those "
-        "samples, if the servers used drafts.",
+        "samples, if the servers used drafts. scores: an evaluation's mean reward, by dataset.",
         {"rollout_id": int, "evaluation": bool, "seconds": float, "at": float},
-        {"tokens": int, "in_background": bool, "tokens_per_step": float},
+        {"tokens": int, "in_background": bool, "tokens_per_step": float, "scores": dict},
     ),
     "phase": Kind(
         "A part of a step in slime or Miles has ended after `seconds`. at: as in `generation_ended`. `generate` also "

@@ -66,6 +66,7 @@ class Settings:
     derived_sglang_options: dict[str, object] | None = None
     #: The script's own values of the paths that we have replaced.
     given_data_source_path = ""
+    given_eval_log_function_path = ""
     given_megatron_init_path = ""
     given_rollout_log_function_path = ""
     given_tis_function_path = ""

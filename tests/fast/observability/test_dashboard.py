@@ -349,7 +349,7 @@ def test_a_call_that_takes_samples_from_a_queue_is_not_shown_as_generation(tmp_p
     assert (
         "tokens/s" not in text
         and "drafts" not in text
-        and "share fetching samples 1 s 10.0% training 9 s 90.0%" in text
+        and "share rollout function 1 s 10.0% training 9 s 90.0%" in text
     )
     assert re.findall(r'<i class="(\w+)"[^>]* width: (\d+)%', page.partition(">server 0<")[2])[0] == (
         "background",
@@ -369,6 +369,68 @@ def test_the_wait_for_a_replacement_is_not_training(tmp_path, monkeypatch):
     calls = [("generate", 0, 4), ("train", 4, 9), ("update", 9, 10)]
     _, text = framework_page(tmp_path, monkeypatch, calls, lambda rollout: events.get(rollout, ()))
     assert "training 4 s 40.0% weight updates 1 s 10.0% waiting for replacements 1 s 10.0% other 0 s" in text
+
+
+def bars_of(page, lane):
+    """Return the kind and the seconds of each bar of an attempt in a lane of the timeline."""
+    row = page.partition(f">{lane}<")[2].partition("</tr>")[0]
+    return re.findall(r'<i class="(train|discarded)" title="[^"]*, ([\d.]+) s"', row)
+
+
+@pytest.mark.e2e
+@needs_chromium
+def test_discarded_attempts_are_drawn_and_count_as_lost_time(tmp_path, monkeypatch):
+    """Cell 1 dies 1 s into rollout 1's step. Cell 0 fails 1 s later, retries for 1 s, and starts over after the heal."""
+    step = dict(role="actor", rollout_id=1, step_index=0, quorum_id=1)
+    cell = dict(side="trainer", cell=1, incarnation=0)
+    events = [
+        (0, "attempt", dict(step, attempt=1, cells=[0, 1])),
+        (1, "cell_dead", dict(cell, cause="exit")),
+        (2, "decision", dict(step, attempt=1, decision="discard", votes=[[1, "died"]])),
+        (2, "attempt", dict(step, attempt=2, cells=[0])),
+        (3, "decision", dict(step, attempt=2, decision="discard", votes=[[0, "starts over"]])),
+        (4.5, "heal", dict(cell, source=0, version=1)),
+    ]
+    page, text = framework_page(tmp_path, monkeypatch, [("train", 0, 10)], lambda rollout: events * (rollout == 1))
+    committed = ("train", "2")
+    assert bars_of(page, "trainer 0") == [committed, ("discarded", "2"), ("discarded", "1"), committed, committed]
+    assert bars_of(page, "trainer 1") == [("discarded", "1")]
+    assert "10 s each; 4.5 s lost to failures" in text
+    assert "training 7.8 s 77.5% discarded attempts 1.5 s 15.0% waiting for replacements 0.75 s 7.5% other 0 s" in text
+
+
+@pytest.mark.e2e
+@needs_chromium
+def test_a_restart_discards_the_open_attempt_and_the_steps_after_its_checkpoint(tmp_path, monkeypatch):
+    """Each rollout has two steps. The driver dies in rollout 2, and returns to the checkpoint of rollout 0."""
+    now = SimpleNamespace(seconds=1_700_000_000)
+    monkeypatch.setattr(log, "time", SimpleNamespace(time=lambda: now.seconds))
+    started = dict(run="demo", trainer_cells=1, rollout_cells=0, generates=False)
+    with log.EventLog(tmp_path / "events.jsonl") as events:
+        events.append("run_started", **started)
+        for rollout in range(3):
+            first, second = (
+                dict(role="actor", rollout_id=rollout, step_index=i, quorum_id=1, attempt=0) for i in (0, 1)
+            )
+            events.append("attempt", **first, cells=[0])
+            now.seconds += 1
+            events.append("attempt", **second, cells=[0])  # The driver logs this before the first step's commit.
+            events.append("committed", **first, samples=[])
+            now.seconds += 2
+            events.append("trained", **second, cell=0, samples=[])
+            if rollout < 2:
+                events.append("committed", **second, samples=[])
+                timed = dict(seconds=0.0, at=now.seconds, scores={"aime": 0.25 + rollout})
+                events.append("generation_ended", rollout_id=rollout, evaluation=True, **timed)
+        events.append("run_started", **started, resumed=True)
+        events.append("restored", checkpoint="iter_0", steps={"actor": [0, 1]}, version=2, lost_rollouts=[1, 2])
+    server = serve(Starlette(routes=view.routes(tmp_path)), bind_socket("127.0.0.1", 0))
+    try:
+        page, text = rendered(server.url, tmp_path / "profile")
+    finally:
+        server.stop()
+    assert bars_of(page, "trainer 0") == [("train", "1"), ("train", "2"), *[("discarded", "1"), ("discarded", "2")] * 2]
+    assert "eval/aime" in text and page.count("<circle") == 1 and ">0.25</b>" in page
 
 
 def test_damaged_log_is_reported_in_one_line(run, tmp_path, capsys):

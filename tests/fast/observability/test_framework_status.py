@@ -9,8 +9,10 @@ import ray
 from trainer_hooks import run_base
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.generation_time import GenerationTimer
+from trainer_hooks.frameworks.rollouts.eval_scores import keep_scores, take_scores
 from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.server_status import ServerStatus
+from trainer_hooks.frameworks.settings import load_function
 from trainer_hooks.log import Event
 from trainer_hooks.log_schema import check
 
@@ -79,3 +81,22 @@ def test_the_tokens_per_step_count_the_accepted_drafts_of_all_samples():
     fields = GenerationTimer(SimpleNamespace(), 0).ended(samples)
     check("generation_ended", fields)
     assert fields["tokens_per_step"] == 1.5
+
+
+def users_hook(rollout_id, args, datasets, metrics):
+    return metrics["replaces_logging"]
+
+
+@pytest.mark.parametrize(("given", "replaces_logging"), [(None, False), (f"{__name__}.users_hook", True)])
+@pytest.mark.parametrize(
+    ("rewards", "fields"),
+    [([1, 0.0, None, True], {"scores": {"aime": 0.5}}), ([], {}), ([float("nan")], {}), ([{"accuracy": 1}], {})],
+)
+def test_evaluation_scores_are_kept_and_the_scripts_hook_still_decides(given, replaces_logging, rewards, fields):
+    args = SimpleNamespace(custom_eval_rollout_log_function_path=given)
+    keep_scores(args)
+    keep_scores(args)  # A restarted manager may get the changed options.
+    hook = load_function(args.custom_eval_rollout_log_function_path)
+    assert hook(3, args, {"aime": {"rewards": rewards}}, {"replaces_logging": True}) is replaces_logging
+    assert take_scores(3) == fields and take_scores(3) == {}
+    check("generation_ended", GenerationTimer(args, 3, evaluation=True).ended() | fields)

@@ -14,6 +14,7 @@ from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.generation_time import GenerationTimer
 from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
+from trainer_hooks.frameworks.rollouts.eval_scores import keep_scores, take_scores
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link
 from trainer_hooks.frameworks.servers.proxy import check_proxy
@@ -67,6 +68,10 @@ class SupervisingManager(WatchingManager):
 
     _restarts_servers = True
 
+    def __init__(self, args: Namespace, *more: object, **named: object) -> None:
+        keep_scores(args)
+        super().__init__(args, *more, **named)
+
     def server_control(self) -> Link:
         """Return the driver's `ServerControl`."""
         return self._service.link()
@@ -115,7 +120,7 @@ class BlockingManager(SupervisingManager):
     def eval(self, rollout_id: int) -> object:
         timer = self._start_timer(rollout_id, evaluation=True)
         result = self._generating(super().eval, rollout_id)  # type: ignore[misc]
-        self._service.log("generation_ended", timer.ended())
+        self._service.log("generation_ended", timer.ended() | take_scores(rollout_id))
         return result
 
     def _generating(self, generate: Callable[[int], object], rollout_id: int) -> object:
@@ -149,7 +154,7 @@ class AsyncManager(SupervisingManager):
             return await evaluation
         timer = self._start_timer(rollout_id, evaluation=True)
         result = await self._generating(evaluation)
-        self._service.log("generation_ended", timer.ended())
+        self._service.log("generation_ended", timer.ended() | take_scores(rollout_id))
         return result
 
     async def _generating(self, generation: Awaitable[object]) -> object:
