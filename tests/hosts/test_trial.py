@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import json
 import re
+import shutil
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,11 +15,13 @@ from types import SimpleNamespace
 import httpx
 import pytest
 from framework_runs import LIMIT_S
+from our_warnings import our_warnings
 from real_run import contents
 from trial_shell import CHECKOUT, shell
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.log import read_events
+from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.report import page
 
 PAGE = (Path(__file__).parents[2] / "docs/trial.md").read_text()
 LAUNCH_SLIME, LAUNCH_MILES, EXPORTS, FUNCTION, *STEPS = re.findall(r"(?s)```bash\n(.*?)```", PAGE)
@@ -44,7 +47,7 @@ def trial(tmp_path_factory):
     """Provide a function that runs a step once and returns its output, and the last answer of the live run's /status."""
     directory = tmp_path_factory.mktemp("trial")
     with shell(directory) as terminal:
-        assert re.findall(r"(\w+)=", EXPORTS) == list(terminal.variables) and len(STEPS) == 5
+        assert re.findall(r"(\w+)=", EXPORTS) == list(terminal.variables) and len(STEPS) == 6
         functions, scripts = prepare(terminal.checkout)
         real = contents(terminal.root), contents(terminal.checkout)
         statuses = {}
@@ -64,13 +67,14 @@ def trial(tmp_path_factory):
             assert (contents(terminal.root), contents(terminal.checkout)) == real, "the step has written elsewhere"
             return log.read_text()
 
-        found = SimpleNamespace(scratch=Path(terminal.variables["TRIAL"]), step=step, status=None)
+        scratch = Path(terminal.variables["TRIAL"])
+        found = SimpleNamespace(scratch=scratch, step=step, status=None, terminal=terminal, scripts=scripts)
         yield found
 
 
-def grepped(output, run, key):
-    """Return the numbers that the page's `grep` has printed for a run."""
-    return [float(text) for text in re.findall(rf"/{run}\.log:\S*{key}': (\S+)", output)]
+def results(output):
+    """Return the results of the checks in a report, in the order of `report.CHECKS`."""
+    return re.findall(r"(?m)^\|[^|]+\| \**(passed|failed|not run)\** \|", output)
 
 
 def test_the_doctor_finds_no_error(trial):
@@ -98,18 +102,14 @@ def test_the_recording_is_replayed_with_its_own_settings_and_logprobs(trial):
 def test_cells_have_the_frameworks_gradient_norms_also_if_one_is_killed(trial):
     trial.step(2)
     output = trial.step(4)
-    plain, cells = (sorted(set(grepped(output, run, "grad_norm"))) for run in ("plain", "cells"))
+    rows = re.findall(r"(?m)^\| actor \d \| (\S+) \| (\S+) \|", output)
+    plain, cells = ([float(norm) for norm in column] for column in zip(*rows, strict=True))
     assert len(plain) == 3 and cells == pytest.approx(plain, rel=1e-4)
-    assert "cell_dead=1 " in output and output.endswith(": clean\n")
+    assert results(output)[3:6] == ["passed"] * 3 and "clean; steps: 3, samples: 24, deaths: 1" in output
 
 
 def test_the_live_run_keeps_its_logprobs_and_shows_its_generation(trial):
-    trial.step(2), trial.step(4)
-    output = trial.step(5)
-    assert output.endswith(": clean\n")
-    (sglang,), (ours,) = (grepped(output, run, "logprob_abs_diff") for run in ("plain", "live"))
-    assert ours < 1e-5
-    assert sglang < 1e-5 or FRAMEWORK == "miles"  # Its trainer starts from other weights than the tiny checkpoint's.
+    trial.step(5)
     rows = [json.loads(line) for line in (trial.scratch / "live/metrics.jsonl").read_text().splitlines()]
     assert len(rows) == 10 and max(row["train/train_rollout_logprob_abs_diff"] for row in rows) < 1e-5
     events = [event for event in read_events(trial.scratch / "live/events.jsonl") if not event.get("evaluation")]
@@ -121,9 +121,16 @@ def test_the_live_run_keeps_its_logprobs_and_shows_its_generation(trial):
     assert trial.status["tokens_per_s"] > 0
 
 
+def test_the_live_run_logs_the_frameworks_own_evaluation_scores(trial):
+    logged = re.findall(r"eval (\d): \{.*'eval/aime': ([\d.]+)", trial.step(5))
+    events = [event for event in read_events(trial.scratch / "live/events.jsonl") if event.get("scores")]
+    scores = {event["rollout_id"]: event["scores"]["aime"] for event in events}
+    assert list(scores) == [3, 7] and scores == pytest.approx({int(rollout): float(score) for rollout, score in logged})
+
+
 def test_every_call_of_the_colocated_training_loop_is_a_phase(trial):
     """The share without a phase depends on the machine's load, so it is only printed."""
-    trial.step(2), trial.step(4), trial.step(5)
+    trial.step(5)
     events = read_events(trial.scratch / "live/events.jsonl")
     timed = [event for event in events if event.kind == "phase" or (event.get("evaluation") and event.get("at"))]
     spans = sorted((one["at"] - one["seconds"], one["at"], one.get("phase", "evaluate")) for one in timed)
@@ -151,3 +158,54 @@ def test_every_call_of_the_colocated_training_loop_is_a_phase(trial):
             *["evaluate"] * is_due,
         ]
         assert [phase for phase, _ in itertools.groupby(outer)] == due
+
+
+def test_the_trial_ends_with_a_report_that_can_be_published(trial):
+    """Which engine wins on the CPU depends on the machine's load, and one round names no winner."""
+    *_, output = (trial.step(number) for number in range(1, 7))
+    assert results(output) == ["passed", "passed", "failed", *["passed"] * 5] and "no winner; rounds: 1" in output
+    assert re.search(rf"- Versions: megatron-rollout \S+, {FRAMEWORK} .* torch 2", output)
+    assert (
+        re.search(r"- Model: model_type \w+, num_hidden_layers", output) and "trainer cells 2, colocated True" in output
+    )
+    sglang, ours = map(float, re.search(r"is (\S+) for SGLang, and (\S+) in the live run", output).groups())
+    assert ours < 1e-5
+    assert sglang < 1e-5 or FRAMEWORK == "miles"  # Its trainer starts from other weights than the tiny checkpoint's.
+    assert not re.search(r"(?<!\w)/\w|127\.0\.0\.1|Qwen3-4B|tree house", output)
+
+
+def test_the_report_shows_a_wrong_gradient_a_dirty_audit_and_a_missing_step(trial, tmp_path):
+    for number in (1, 2, 4, 5):
+        trial.step(number)
+    copy = shutil.copytree(trial.scratch, tmp_path / "trial", ignore=shutil.ignore_patterns("save", "compare.json"))
+    text = (copy / "cells.log").read_text()
+    norm = re.search(r"step 1: .*('train/grad_norm': )([\d.e-]+)", text)
+    (copy / "cells.log").write_text(text.replace(norm[1] + norm[2], f"{norm[1]}{1.05 * float(norm[2])}"))
+    events = read_events(copy / "live/events.jsonl")
+    (copy / "live/events.jsonl").unlink()
+    lost_commit = [event for event in events if event.kind == "committed"][-1]
+    with EventLog(copy / "live/events.jsonl") as log:
+        for event in events:
+            if event is not lost_commit:
+                log.append(event.kind, **event.fields)
+    assert results(page(copy)) == ["passed", "passed", "not run", "failed", "passed", "passed", "failed", "passed"]
+
+
+def test_a_correct_run_with_the_readmes_options_prints_only_advice(trial, tmp_path):
+    """The run has --output-dir where the trial has --scratch-dir. Its only warning is the advice about its saves."""
+    launch, scripts = LAUNCH_MILES.replace("--scratch-dir", "--output-dir"), trial.scripts
+    if FRAMEWORK == "slime":
+        script = scripts[0].with_name("readme.sh")
+        script.write_text(scripts[0].read_text().replace("--scratch-dir", "--output-dir"))
+        launch, scripts = LAUNCH_SLIME.replace("trial.sh", script.name), [script, *scripts]
+    run, log = tmp_path / "run", tmp_path / "output.log"
+    options = "--rollout-backend megatron --rollout-python $ROLLOUT_PYTHON --num-trainer-cells 2"
+    options += f" --load {run}/checkpoints --save {run}/checkpoints --num-rollout 5"
+    with trial.terminal.run(f"{launch}launch {run} {options}", scripts, log) as process:
+        status = process.wait()
+    output = log.read_text()
+    assert status == 0, f"{log} ends with:\n{output[-3000:]}"
+    warnings = our_warnings(output)
+    assert warnings and [line for line in warnings if "If the whole run restarts once a day" not in line] == []
+    assert output.count("Speculative decoding with n-gram drafts is on") == 1
+    assert output.count(f"megatron-rollout view {run}\n") == 1

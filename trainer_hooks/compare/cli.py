@@ -30,9 +30,10 @@ from trainer_hooks.compare.client import ServerError
 from trainer_hooks.compare.dumps import RunSettings, find_dumps, read_settings
 from trainer_hooks.compare.engines import add_server_options, out_of_range
 from trainer_hooks.compare.planning import comparison_of
-from trainer_hooks.compare.report import gpus_here, report_of, shared_text, summary
+from trainer_hooks.compare.report import report_of, shared_text, summary
 from trainer_hooks.compare.rounds import Comparison
 from trainer_hooks.failures import needed_directory, reject, reject_usage
+from trainer_hooks.frameworks.launcher.run_facts import gpus_here
 from trainer_hooks.frameworks.launcher.versions import interpreter_problems
 from trainer_hooks.frameworks.rollouts.run_settings import Options, by_name, is_passed_on
 

@@ -8,7 +8,6 @@ import os
 import platform
 import re
 import shlex
-import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -28,18 +27,6 @@ _SERVER_FACTS = ("backend", "version", "plugin_version", "dtype", "tp_size", "pp
 _ROUNDING_FACTOR = 3.0
 _LEAST_DIFFERENCE = 1e-3
 _ABSOLUTE_PATH = re.compile(r"""(?<=[\s"'=])/[^\s"'\\]+""")
-
-
-def gpus_here() -> list[str]:
-    """Describe each GPU that the servers can use, without taking any of its memory."""
-    query = ["nvidia-smi", "--query-gpu=name,memory.total,driver_version", "--format=csv,noheader"]
-    try:
-        gpus = subprocess.run(query, capture_output=True, text=True, timeout=60, check=True).stdout.splitlines()
-    except (OSError, subprocess.SubprocessError):
-        return []
-    if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
-        return gpus[: len([name for name in visible.split(",") if name.strip() not in ("", "-1")])]
-    return gpus
 
 
 def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:

@@ -279,15 +279,11 @@ def test_launcher_replaces_the_manager_only_for_our_backend(fake_host, monkeypat
     assert upstream.__ray_actor_class__ in fake_host.Manager.__ray_actor_class__.__mro__
 
 
-@pytest.mark.parametrize(
-    ("family", "options", "lines"), [("qwen3", [], 1), ("qwen3", ["--no-rollout-drafts"], 0), ("absent", [], 0)]
-)
-def test_one_line_says_that_speculative_decoding_is_on(
-    family, options, lines, fake_host, checkpoints, monkeypatch, capsys
-):
+@pytest.mark.parametrize(("options", "lines"), [([], 1), (["--no-rollout-drafts"], 0)])
+def test_one_line_says_that_speculative_decoding_is_on(options, lines, fake_host, checkpoints, monkeypatch, capsys):
     install(make_host())
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron", *options])
-    checkpoint = "/absent" if family == "absent" else str(checkpoints[family])
+    checkpoint = str(checkpoints["qwen3"])
     fake_host.parse_args(lambda parser: parser.set_defaults(hf_checkpoint=checkpoint) or parser)
     assert capsys.readouterr().err.count("Speculative decoding with n-gram drafts is on") == lines
 

@@ -54,6 +54,7 @@ from trainer_hooks.frameworks.launcher.args import (
 )
 from trainer_hooks.frameworks.launcher.nccl import check_nccl
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
+from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.launcher.versions import check_version
@@ -226,6 +227,8 @@ def install(framework: Framework) -> None:
         found = framework_version(framework)
         if not any(tested[:12] in found for tested in (framework.tested, *framework.also_tested)):
             logger.warning("this is %s; whole runs are tested with commit %s only", found, framework.tested)
+        if args.scratch_dir:
+            write_run_facts(args, found)
         return parsed
 
 

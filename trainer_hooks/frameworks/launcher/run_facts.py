@@ -1,0 +1,74 @@
+"""Save the versions, GPUs, model sizes and layout of a run with --scratch-dir, which `megatron-rollout report` shows.
+
+The report is meant to be published, so nothing here may hold a path, a host name or a value of a free-text option.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.metadata
+import json
+import os
+import platform
+import subprocess
+from argparse import Namespace
+from pathlib import Path
+
+from megatron_rollout import __version__
+from trainer_hooks.failures import optional_file
+from trainer_hooks.frameworks.settings import option
+
+FACTS_FILE = "run_facts.json"
+_PACKAGES = ("torch", "megatron-core", "transformer-engine", "sglang", "ray")
+_MODEL_KEYS = ("model_type", "num_hidden_layers", "hidden_size", "num_experts", "n_routed_experts", "num_local_experts")
+
+
+def gpus_here() -> list[str]:
+    """Describe each GPU that this process can use, without taking any of its memory."""
+    query = ["nvidia-smi", "--query-gpu=name,memory.total,driver_version", "--format=csv,noheader"]
+    try:
+        gpus = subprocess.run(query, capture_output=True, text=True, timeout=60, check=True).stdout.splitlines()
+    except (OSError, subprocess.SubprocessError):
+        return []
+    if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
+        return gpus[: len([name for name in visible.split(",") if name.strip() not in ("", "-1")])]
+    return gpus
+
+
+def write_run_facts(args: Namespace, framework_version: str) -> None:
+    """Write `FACTS_FILE` into the scratch directory. The run goes on if that fails."""
+    path = Path(args.scratch_dir, FACTS_FILE)
+    with optional_file(path):
+        versions = [f"megatron-rollout {__version__}", framework_version, f"Python {platform.python_version()}"]
+        for package in _PACKAGES:
+            with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+                versions.append(f"{package} {importlib.metadata.version(package)}")
+        facts = {"versions": versions, "gpus": gpus_here(), "model": _model(args), "layout": _layout(args)}
+        path.write_text(json.dumps(facts, indent=1) + "\n")
+
+
+def _model(args: Namespace) -> dict[str, object]:
+    """Return the model's type and sizes. Its name is a part of a path, and may be confidential."""
+    try:
+        config = json.loads(Path(args.hf_checkpoint or "", "config.json").read_text())
+    except (OSError, ValueError):
+        return {}
+    config = config.get("text_config") or config
+    return {key: config[key] for key in _MODEL_KEYS if config.get(key)}
+
+
+def _layout(args: Namespace) -> dict[str, object]:
+    layout = {
+        "trainer nodes": option(args, "actor_num_nodes"),
+        "trainer GPUs per node": option(args, "actor_num_gpus_per_node"),
+        "TP": option(args, "tensor_model_parallel_size"),
+        "PP": option(args, "pipeline_model_parallel_size"),
+        "CP": option(args, "context_parallel_size"),
+        "EP": option(args, "expert_model_parallel_size"),
+        "trainer cells": args.num_trainer_cells,
+        "colocated": bool(option(args, "colocate")),
+        "rollout GPUs": option(args, "rollout_num_gpus"),
+        "GPUs per server": option(args, "rollout_num_gpus_per_engine"),
+        "engine": args.rollout_backend or "sglang",
+    }
+    return {name: value for name, value in layout.items() if value is not None}
