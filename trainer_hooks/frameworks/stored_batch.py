@@ -84,8 +84,13 @@ class StoredSamples:
         """Return the samples as new objects, which only this process's node holds.
 
         Ray fetches an object from any node that has it, and doubles its wait each time that this node does not answer.
+        The copies only save that time, so this returns the originals if the object store has no room for them.
         """
-        batch_wide, *samples = (ray.put(ray.get(one, timeout=timeout_s)) for one in (self.batch_wide, *self.samples))
+        originals = self.batch_wide, *self.samples
+        try:
+            batch_wide, *samples = (ray.put(ray.get(original, timeout=timeout_s)) for original in originals)
+        except (ray.exceptions.ObjectStoreFullError, ray.exceptions.OutOfDiskError):
+            return self
         return replace(self, samples=samples, batch_wide=batch_wide)
 
 

@@ -23,7 +23,7 @@ from torch.distributed import distributed_c10d
 
 from megatron_rollout.device import device, enter_thread, on_gpu, release_cached_memory, synchronize
 from megatron_rollout.patches.process_groups import bind_groups_to_own_gpu, gloo_listens_on
-from megatron_rollout.threads import in_daemon_thread
+from megatron_rollout.threads import Background, in_daemon_thread
 
 #: The tag of the receive that `end_waits` posts and no peer answers.
 _ABORT_TAG = 0x5EF1
@@ -98,7 +98,6 @@ class CrossWorldGroup:
         self._group: Any = None
         self._is_connected = False
         self._probe: Future[Any] | None = None
-        self._probed_at = 0.0
         bind_groups_to_own_gpu()
         self.within()
 
@@ -183,7 +182,9 @@ class CrossWorldGroup:
         """Set the deadline of the following operations to `seconds` from now, by default `timeout_s`."""
         self._limit_s = self.timeout_s if seconds is None else seconds
         self._deadline = time.monotonic() + self._limit_s
-        self._next_probe = time.monotonic() + _PROBE_S
+        # A firewall may have dropped the idle store connection. Its silence counts only while no transfer completes.
+        self._silent_since = time.monotonic()
+        self._next_probe = self._silent_since + _PROBE_S
 
     def _left_s(self) -> float:
         return max(0.001, self._deadline - time.monotonic())
@@ -287,33 +288,12 @@ class CrossWorldGroup:
             self.check()  # An abort also completes the event.
 
     def _connect[T](self, start: Callable[[], T]) -> T:
-        """Start an operation that may have to connect to peers first, without escaping the deadline.
-
-        torch creates an NCCL communicator in its first operation, and that call blocks until every peer makes it too. It
-        cannot be interrupted, so it runs on another thread, which is abandoned if a peer never arrives.
-        """
-        group, inference = self._group, torch.is_inference_mode_enabled()
-        stream = torch.cuda.current_stream() if on_gpu() else None
-        first, self._is_connected = not self._is_connected, True
-
-        def run() -> T:
-            if stream is not None:
-                torch.cuda.set_device(stream.device)
-                torch.cuda.set_stream(stream)
-            if first:
-                release_cached_memory()  # NCCL allocates outside torch's cache.
-            with torch.inference_mode(inference), torch.no_grad():
-                return start()
-
-        started = in_daemon_thread(run)
-        try:
-            while wait([started], _SUPERVISE_S).not_done:
-                self._supervise("connecting to the other ranks")
-        except RuntimeError:
-            # If the peer does arrive later, the operation must not stay on the GPU.
-            started.add_done_callback(lambda _: self._interrupt(group))
-            raise
-        return started.result()
+        """Start an operation that may have to connect to peers first, without escaping the deadline."""
+        if not self._is_connected:
+            self._is_connected = True
+            release_cached_memory()  # NCCL allocates outside torch's cache.
+        supervise = partial(self._supervise, "connecting to the other ranks")
+        return start_abandonable(start, supervise, partial(self._interrupt, self._group))
 
     def _supervise(self, what: str) -> None:
         """Raise if the deadline has passed, the group was aborted, or the process that serves the store has died.
@@ -325,12 +305,48 @@ class CrossWorldGroup:
         if self._probe is not None and self._probe.done():
             probe, self._probe = self._probe, None
             probe.result()
-        if self._probe is not None and time.monotonic() > self._probed_at + self._silence_s:
+        if self._probe is not None and time.monotonic() > self._silent_since + self._silence_s:
             raise TransferTimeout(f"{self}: {what}: its store has not answered for {self._silence_s:g} s")
         if self._probe is None and self._probed_store is not None and time.monotonic() > self._next_probe:
-            self._probed_at = time.monotonic()
-            self._next_probe = self._probed_at + _PROBE_S
+            self._silent_since = time.monotonic()
+            self._next_probe = self._silent_since + _PROBE_S
             self._probe = in_daemon_thread(self._probed_store.num_keys)
+
+
+def start_abandonable[T](start: Callable[[], T], check: Callable[[], None], abort: Callable[[], None]) -> T:
+    """Return the result of `start`, which posts an operation that may have to create its NCCL communicator.
+
+    torch creates a communicator in a group's first operation, and that call blocks until every peer has made it too. No
+    abort reaches it. So `start` runs on another thread, which is abandoned if a peer never arrives.
+
+    Args:
+        check: Called while this waits. It raises a RuntimeError to abandon the operation.
+        abort: Aborts the group. It is called if an abandoned operation starts after all, which would block the GPU.
+    """
+    has_started = threading.Event()
+    started = Background(has_started.set)(_with_caller_state(start))
+    try:
+        while not has_started.wait(_SUPERVISE_S):
+            check()
+    except RuntimeError:
+        started.add_done_callback(lambda _: abort())
+        raise
+    return started.result()
+
+
+def _with_caller_state[T](work: Callable[[], T]) -> Callable[[], T]:
+    """Wrap `work` for another thread, on which it gets this thread's CUDA stream and inference mode."""
+    inference = torch.is_inference_mode_enabled()
+    stream = torch.cuda.current_stream() if on_gpu() else None
+
+    def run() -> T:
+        if stream is not None:
+            torch.cuda.set_device(stream.device)
+            torch.cuda.set_stream(stream)
+        with torch.inference_mode(inference), torch.no_grad():
+            return work()
+
+    return run
 
 
 def _posted(work: Any, tensor: torch.Tensor, target: torch.Tensor | None = None) -> Posted:

@@ -9,6 +9,7 @@ from unittest import mock
 
 import httpx
 import pytest
+import ray
 import torch.distributed as dist
 from dist_utils import wait_for
 
@@ -22,8 +23,10 @@ from trainer_hooks.cells.supervision.health import CellTimeouts, Phase
 from trainer_hooks.cells.supervision.pace import Pace
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.frameworks.driver.pool import ServerPool
-from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
+from trainer_hooks.frameworks.rank import engine_guard
+from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
 from trainer_hooks.frameworks.servers import router
+from trainer_hooks.frameworks.stored_batch import StoredSamples
 
 
 def test_a_receiver_gives_up_when_its_senders_store_is_silent():
@@ -32,6 +35,24 @@ def test_a_receiver_gives_up_when_its_senders_store_is_silent():
     group = CrossWorldGroup(name="test", store=store, timeout_s=60, backend="gloo", silence_s=0.1)
     with pytest.raises(TransferTimeout, match="its store has not answered for 0.1 s"):
         group.wait([lambda limit: never.wait(60)])
+    never.set()
+
+
+def test_a_silent_store_does_not_fail_an_update_whose_buckets_arrive(monkeypatch):
+    """A firewall has dropped the idle store connection. The update takes longer than `silence_s`, but no bucket does."""
+    monkeypatch.setattr(cross_world, "_PROBE_S", 0.01)
+    now, probes, never = [0.0], [], threading.Event()
+    monkeypatch.setattr(cross_world, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    store = SimpleNamespace(num_keys=lambda: probes.append(1) or never.wait(60))
+    group = CrossWorldGroup(name="test", store=store, timeout_s=600, backend="gloo", silence_s=60.0)
+    for _ in range(5):
+        group.within()
+        now[0] += 50.0
+        group._supervise("moving weights")
+    now[0] += 11.0
+    with pytest.raises(TransferTimeout, match="its store has not answered"):
+        group._supervise("moving weights")
+    wait_for(lambda: probes)
     never.set()
 
 
@@ -66,6 +87,31 @@ def test_a_sender_gives_up_a_broadcast_that_nobody_ends():
     assert aborted.is_set() and isinstance(guard.error, TimeoutError)
 
 
+@pytest.mark.parametrize("cause", ["timeout", "error reply", "driver"])
+def test_a_sender_abandons_a_first_broadcast_that_no_abort_ends(monkeypatch, cause):
+    aborted, peer_arrives = [], threading.Event()
+    monkeypatch.setattr(engine_guard, "_POLL_S", 0.01)
+    monkeypatch.setattr(engine_guard, "abort_group", aborted.append)
+    monkeypatch.setattr(ray, "wait", lambda replies, timeout: (replies if cause == "error reply" else [], []))
+    monkeypatch.setattr(ray, "get", mock.Mock(side_effect=ray.exceptions.RayError("out of memory")))
+    guard = EngineGuard(None, timeout_s=0.05 if cause == "timeout" else 60.0)
+
+    def create_communicator(group):
+        if cause == "driver":
+            guard.fail(TimeoutError("the driver has interrupted the update"))
+        peer_arrives.wait(60)
+
+    def send_bucket():
+        replies = [EngineProxy(mock.Mock()).update_weights_from_distributed.remote()]
+        guard.post_broadcast(create_communicator, group="weights")
+        return replies
+
+    assert guard.broadcast(send_bucket) == [] and aborted == []
+    assert isinstance(guard.error, ray.exceptions.RayError if cause == "error reply" else TimeoutError)
+    peer_arrives.set()
+    wait_for(lambda: aborted == ["weights"])
+
+
 @pytest.mark.parametrize(("fails", "limit_s"), [("", 3 * 100 + 120), ("early", 3 * 2 + 120), ("late", 3 * 2 + 120)])
 def test_the_limit_of_an_update_learns_nothing_from_one_that_fails(fails, limit_s):
     """The driver may hear of the failure before or after the heartbeat that shows the end of the wait."""
@@ -85,6 +131,14 @@ def test_the_limit_of_an_update_learns_nothing_from_one_that_fails(fails, limit_
             beat("", 0.0)
         pace.end_batch([cell])
     assert pace._limits[Phase.REFIT].seconds() == limit_s
+
+
+@pytest.mark.parametrize("error", [ray.exceptions.ObjectStoreFullError, ray.exceptions.OutOfDiskError])
+def test_a_batch_is_not_copied_into_a_full_object_store(monkeypatch, error):
+    monkeypatch.setattr(ray, "get", lambda reference, timeout: reference)
+    monkeypatch.setattr(ray, "put", mock.Mock(side_effect=["copy", error("no room")]))
+    stored = StoredSamples(["sample"], [8], [0], "batch-wide")
+    assert stored.copied(1.0) is stored
 
 
 def test_deterministic_requests_do_not_wait_for_a_server_without_a_node():

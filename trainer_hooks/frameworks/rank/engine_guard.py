@@ -12,6 +12,8 @@ from argparse import Namespace
 from collections.abc import Sequence
 from concurrent.futures import wait
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from functools import partial
 from types import ModuleType, SimpleNamespace
 from typing import Any, Protocol
 
@@ -21,11 +23,13 @@ import torch.distributed as dist
 from ray.actor import ActorHandle
 
 from megatron_rollout.device import release_cached_memory
-from megatron_rollout.distributed.cross_world import abort_group, in_thread, outlives_peers
+from megatron_rollout.distributed.cross_world import abort_group, in_thread, outlives_peers, start_abandonable
 from megatron_rollout.patches import Original, patch, patched, wrapper_of
 
 #: Seconds within which a rank that waits for engines notices that its update was ended.
 _POLL_S = 1.0
+#: Collects the engines' pending replies while a bucket is broadcast. The frameworks return them only afterwards.
+_bucket_replies: ContextVar[list[ray.ObjectRef]] = ContextVar("bucket_replies")
 
 
 class _WeightUpdater(Protocol):
@@ -57,7 +61,15 @@ class EngineProxy:
             raise AttributeError(name)
         if self.handle is None or name == "continue_generation":
             return SimpleNamespace(remote=lambda *_, **__: ray.put(None))
-        return getattr(self.handle, name)
+        method = getattr(self.handle, name)
+        if (replies := _bucket_replies.get(None)) is None:
+            return method
+
+        def remote(*args: object, **kwargs: object) -> ray.ObjectRef:
+            replies.append(method.remote(*args, **kwargs))
+            return replies[-1]
+
+        return SimpleNamespace(remote=remote)
 
 
 class EngineHandles:
@@ -118,6 +130,7 @@ class EngineGuard:
         self._timeout_s = timeout_s
         self.error: Exception | None = None
         self.lock = CellLock()
+        self._may_create_communicator = False
 
     def install(self) -> None:
         """Patch slime's updater modules in this process."""
@@ -139,6 +152,7 @@ class EngineGuard:
             wrapper_of(updater_module, "connect_rollout_engines_from_distributed", params=params)(self._connect)
             wrapper_of(updater_module, "update_weights_from_distributed")(self.broadcast)
         wrapper_of(colocated, "_send_to_colocated_engine", params=("ipc_engine", "ipc_gather_group"))(self._send)
+        wrapper_of(dist, "broadcast")(self.post_broadcast)
 
     def abort(self) -> None:
         """Unblock the live engines, and this rank's GPU, if they wait in the broadcast group."""
@@ -209,19 +223,44 @@ class EngineGuard:
 
     def broadcast(self, original: Original, *args: object, **kwargs: object) -> Any:
         """Stop the broadcasts when an engine has died."""
-        if self.error is None:
-            # An engine that is cut off closes no connection.
-            late = TimeoutError(f"the engines did not take a broadcast within {self._timeout_s:g} s")
-            timer = threading.Timer(self._timeout_s, self.fail, [late])
-            timer.daemon = True
-            timer.start()
-            try:
-                return original(*args, **kwargs)
-            except RuntimeError as error:
-                self.fail(error)
-            finally:
-                timer.cancel()
-        return []
+        if self.error is not None:
+            return []
+        replies: list[ray.ObjectRef] = []
+        is_sent = threading.Event()
+        threading.Thread(target=self._watch_bucket, args=(replies, is_sent), daemon=True).start()
+        token = _bucket_replies.set(replies)
+        self._may_create_communicator = True
+        try:
+            return original(*args, **kwargs)
+        except RuntimeError as error:
+            self.fail(error)
+            return []
+        finally:
+            self._may_create_communicator = False
+            _bucket_replies.reset(token)
+            is_sent.set()
+
+    def _watch_bucket(self, replies: list[ray.ObjectRef], is_sent: threading.Event) -> None:
+        """Fail the update if an engine reports an error during a bucket's broadcasts, or if those time out."""
+        deadline = time.monotonic() + self._timeout_s
+        while not is_sent.wait(min(_POLL_S, self._timeout_s)) and self.error is None:
+            for reply in tuple(replies):
+                if ray.wait([reply], timeout=0)[0]:
+                    self.get([reply])
+            if time.monotonic() > deadline:  # An unreachable engine closes no connection.
+                self.fail(TimeoutError(f"the engines did not take a broadcast within {self._timeout_s:g} s"))
+
+    def post_broadcast(self, original: Original, *args: object, **kwargs: object) -> Any:
+        """Abandon a bucket's first broadcast if the update fails, because NCCL cannot abort while it connects."""
+        if not self._may_create_communicator:
+            return original(*args, **kwargs)
+        self._may_create_communicator = False
+        abort = partial(abort_group, kwargs.get("group"))
+        return start_abandonable(partial(original, *args, **kwargs), self._raise_if_failed, abort)
+
+    def _raise_if_failed(self) -> None:
+        if self.error is not None:
+            raise EngineLost("the weight update has failed while the broadcast group was connecting")
 
     def _repack_all(self, original: Original, *, rollout_engines: Sequence[ActorHandle], **kwargs: object) -> None:
         """Make the INT4 engines that a cell has adopted repack their weights too."""
