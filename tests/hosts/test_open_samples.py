@@ -254,7 +254,9 @@ def unpack_format_2(release, mode, directory):
 
 @pytest.mark.only("slime", "miles-rl")
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("release", ["24cfd57", "373a6b7", pytest.param("1898d3d", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "release", ["24cfd57", "373a6b7", *(pytest.param(name, marks=pytest.mark.slow) for name in ("1898d3d", "348bd976"))]
+)
 def test_the_samples_that_a_release_saved_in_format_2_are_continued(start, tmp_path, warnings, release, mode):
     number, rollouts = unpack_format_2(release, mode, tmp_path)
     saved = {sample.index: sample for sample in chain(*chain(*rollouts["groups"]))}

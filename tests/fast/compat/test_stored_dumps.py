@@ -10,7 +10,7 @@ from trainer_hooks.compare.dumps import find_dumps, read_settings
 STORED = Path(__file__).parents[2] / "hosts/stored"
 
 
-@pytest.mark.parametrize("release", ["1898d3d"])
+@pytest.mark.parametrize("release", ["1898d3d", "348bd976"])
 def test_the_settings_of_a_dump_are_read(tmp_path, release):
     with tarfile.open(STORED / f"{release}-dump.tar.xz") as tar:
         tar.extractall(tmp_path, filter="data")

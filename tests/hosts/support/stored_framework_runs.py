@@ -11,6 +11,8 @@ STORED = Path(__file__).parents[1] / "stored"
 INTERRUPTED = "--enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:0@2 --max-run-restarts 0"
 #: This run deletes checkpoints. With `INTERRUPTED_LATE` it ends in rollout 5.
 PRUNED = "--num-rollout 7 --save-retain-interval 3"
+#: With `INTERRUPTED_LATE`, this run ends with the script's checkpoints 1 and 3, and the recovery checkpoint 4.
+RECOVERY = "--num-rollout 7 --save-interval 2 --recovery-save-interval 1"
 INTERRUPTED_LATE = INTERRUPTED.replace("@2", "@5")
 SCRIPT = f"--script {Path(__file__).with_name('miles_rl_train.py')}" if PACKAGED else ""
 #: The next adapter depends on the optimizer's moments and on the schedule's position.

@@ -5,6 +5,7 @@ Copy this file and `stored_framework_runs.py` into a checkout of the release. Ru
 
     python tests/hosts/support/write_stored_run.py slime tests/hosts/stored/RELEASE-slime-run.tar.xz
     python tests/hosts/support/write_stored_run.py pruned tests/hosts/stored/RELEASE-pruned-run.tar.xz
+    python tests/hosts/support/write_stored_run.py recovery tests/hosts/stored/RELEASE-recovery-run.tar.xz
     python tests/hosts/support/write_stored_run.py dump tests/hosts/stored/RELEASE-dump.tar.xz
     python tests/hosts/support/write_stored_run.py lora tests/hosts/stored/RELEASE-lora-run.tar.xz
 """
@@ -13,6 +14,7 @@ import shutil
 import sys
 import tarfile
 import tempfile
+from functools import partial
 from pathlib import Path
 
 from environment import use_testbed, use_transformer_engine
@@ -23,7 +25,7 @@ if sys.argv[1] == "lora":
 
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401
 
-from stored_framework_runs import INTERRUPTED, INTERRUPTED_LATE, LORA, PRUNED, continue_lora, launch  # noqa: E402  # isort: skip
+from stored_framework_runs import INTERRUPTED, INTERRUPTED_LATE, LORA, PRUNED, RECOVERY, continue_lora, launch  # noqa: E402  # isort: skip
 from trainer_hooks.chaos.testbed.job import make_job  # noqa: E402  # isort: skip
 
 
@@ -33,9 +35,9 @@ def write_slime(root):
     return ["a/events.jsonl", "save/iter_0000001", "save/latest_checkpointed_iteration.txt"]
 
 
-def write_pruned(root):
+def write_interrupted_late(options, root):
     """Only the latest checkpoint keeps its tensors."""
-    status, output = launch(make_job(root / "job", rollouts=7), root, "a", f"{PRUNED} {INTERRUPTED_LATE}")
+    status, output = launch(make_job(root / "job", rollouts=7), root, "a", f"{options} {INTERRUPTED_LATE}")
     assert status == 1, output[-4000:]
     for checkpoint in sorted(root.glob("save/iter_*"))[:-1]:
         for shard in checkpoint.glob("*.distcp"):
@@ -63,7 +65,13 @@ def write_lora(root):
 
 def main(kind, archive):
     with tempfile.TemporaryDirectory() as root:
-        writers = {"slime": write_slime, "pruned": write_pruned, "dump": write_dump, "lora": write_lora}
+        writers = {
+            "slime": write_slime,
+            "pruned": partial(write_interrupted_late, PRUNED),
+            "recovery": partial(write_interrupted_late, RECOVERY),
+            "dump": write_dump,
+            "lora": write_lora,
+        }
         names = writers[kind](Path(root))
         with tarfile.open(archive, "w:xz") as tar:
             for name in names:
