@@ -41,7 +41,10 @@ def check_end(run, calm):
         assert expected and [name for name in expected if not torch.equal(expected[name], found[name])] == []
         assert any(not torch.equal(expected[name], one) for name, one in run.tensors(role, 10).items())
         kept = sorted(int(path.name[5:]) for path in (run.directory / role).glob("iter_*"))
-        assert kept == ([0, 4, 5, 9, 10, 12] if "critic" in run.roles else list(range(ROLLOUTS)))
+        retained = {0, 4, 5, 9, 10, 12} if "critic" in run.roles else set(range(ROLLOUTS))
+        # A kill between the two roles' saves may leave the checkpoint that these were to replace.
+        resumed_from = {event["rollout_id"] for event in run.events("loaded") if event["rollout_id"] is not None}
+        assert retained <= set(kept) <= retained | resumed_from | {rollout - 1 for rollout in resumed_from}
 
 
 def undisturbed(job, directory, nodes, roles):

@@ -5,7 +5,7 @@ import tarfile
 
 import pytest
 from framework_runs import LIMIT_S
-from stored_framework_runs import INTERRUPTED, PRUNED, STORED, launch
+from stored_framework_runs import INTERRUPTED, PRUNED, RECOVERY, STORED, launch
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
@@ -47,7 +47,7 @@ def test_two_experiments_with_one_save_directory(dense, tmp_path):
 
 
 @pytest.mark.only("slime")
-@pytest.mark.parametrize("release", ["24cfd57", "373a6b7", "1898d3d"])
+@pytest.mark.parametrize("release", ["24cfd57", "373a6b7", "1898d3d", "348bd976"])
 def test_a_run_of_an_earlier_release_resumes(dense, tmp_path, release):
     """The release has run `launch` with `INTERRUPTED`. Its first checkpoint is left out."""
     with tarfile.open(STORED / f"{release}-slime-run.tar.xz") as tar:
@@ -61,11 +61,24 @@ def test_a_run_of_an_earlier_release_resumes(dense, tmp_path, release):
 
 
 @pytest.mark.only("slime")
-def test_a_pruned_run_of_an_earlier_release_goes_on_pruning(tmp_path):
-    """Release 1898d3d has left the checkpoints 0, 3 and 4, of which only the last was to go."""
-    with tarfile.open(STORED / "1898d3d-pruned-run.tar.xz") as tar:
+@pytest.mark.parametrize(
+    ("stored", "options", "before", "after"),
+    [
+        ("1898d3d-pruned", PRUNED, [0, 3, 4], [0, 3, 5, 6]),
+        ("348bd976-pruned", PRUNED, [0, 2, 3, 4], [0, 2, 3, 5, 6]),
+        ("348bd976-recovery", RECOVERY, [1, 3, 4], [1, 3, 4, 5, 6]),  # Its recovery checkpoint 4 has no marker.
+    ],
+    ids=["1898d3d-pruned", "348bd976-pruned", "348bd976-recovery"],
+)
+def test_a_run_of_an_earlier_release_resumes_from_a_temporary_checkpoint(tmp_path, stored, options, before, after):
+    """Checkpoint 4 was to be replaced by the next one, and the others were to stay."""
+    with tarfile.open(STORED / f"{stored}-run.tar.xz") as tar:
         tar.extractall(tmp_path, filter="data")
+
+    def rollouts():
+        return sorted(int(path.name[5:]) for path in tmp_path.glob("save/iter_*"))
+
+    assert rollouts() == before
     job = make_job(tmp_path / "job", rollouts=7)
-    events = check_resumed(tmp_path / "a", *launch(job, tmp_path, "a", PRUNED), lost=5)
-    assert sorted(int(path.name[5:]) for path in tmp_path.glob("save/iter_*")) == [0, 3, 5, 6]
-    assert [event["checkpoint"] for event in events if event.kind == "checkpoint_deleted"] == ["iter_0000004"]
+    check_resumed(tmp_path / "a", *launch(job, tmp_path, "a", options), lost=5)
+    assert rollouts() == after

@@ -75,6 +75,8 @@ class Settings:
     #: A random name of the driver. Its checkpoints hold `args`, and so carry it.
     checkpoint_identity = ""
     dashboard_samples_dir = ""
+    #: The identities of the run's earlier drivers, by which `checkpoints/retention.py` knows its checkpoints.
+    earlier_drivers: tuple[str, ...] = ()
     gpus_to_grow = 0
     #: Whether --num-rollout was given besides --num-epoch, which the frameworks then ignore.
     ignores_epochs = False
@@ -90,6 +92,8 @@ class Settings:
     resumes_from: tuple[str, int] | None = None
     resumes_run = False
     samples_are_current = False
+    #: The --save of each role.
+    save_directories: tuple[str, ...] = ()
     server_awaits_weights = False
     tracks_drawn_groups = False
 

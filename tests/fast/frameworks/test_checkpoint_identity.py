@@ -15,6 +15,7 @@ from trainer_hooks.frameworks.checkpoints import history, resume
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
 from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.log import Event
 
 
 @pytest.mark.parametrize("killed", ["", "before", "after"])
@@ -140,7 +141,7 @@ def test_an_actor_that_has_not_trained_yet_returns_only_to_its_initial_weights(t
         ("accepted", dict(rollout_id=0, samples=["0.0"], roles=["critic"])),
         ("committed", dict(role="critic", rollout_id=0, step_index=0, samples=["0.0"])),
     ]
-    events = [history.Event(at, 1.0, kind, fields) for at, (kind, fields) in enumerate(events)]
+    events = [Event(at, 1.0, kind, fields) for at, (kind, fields) in enumerate(events)]
     assert resume.History(events).resume_point(args) == 0
     run_baseline(actor.save, 4)
     args.finetune = False  # The framework finds a checkpoint in --load.

@@ -11,6 +11,11 @@ from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 STOCK = "slime.rollout.data_source.RolloutDataSourceWithBuffer"
 
 
+@pytest.fixture(autouse=True)
+def in_temporary_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
 class Manager:
     """A rollout manager that is its own data source, and draws four prompts per rollout."""
 
@@ -38,10 +43,11 @@ class AsyncManager(Manager):
     ("changes", "checkpoints"),
     [
         ({}, (1, 3, 4)),
-        ({"num_rollout": None}, (1, 2, 3)),
+        ({"num_rollout": None, "num_epoch": 2}, (1, 2, 3)),
         ({"save_trigger_sentinel": "save-now"}, range(5)),
         ({"data_source_path": STOCK}, range(5)),
         ({"data_source_path": "own.Source"}, (1, 3, 4)),
+        ({"data_source_path": "own.Source", "recovery_save_interval": 3}, (1, 2, 3, 4)),
         ({"save": None}, ()),
     ],
 )
@@ -55,6 +61,12 @@ def test_the_position_is_saved_before_the_model_and_excludes_later_rollouts(base
     for rollout in checkpoints:
         manager.data_source.save(rollout)
     assert manager.saved == expected
+
+
+def test_the_manager_follows_an_interval_that_its_options_lack():
+    manager = with_early_position(Manager, {"recovery_save_interval": 1})()
+    manager._get_rollout_data(rollout_id=0)
+    assert manager.saved == {0: 4}
 
 
 def test_a_full_disk_ends_the_run_only_in_a_rollout_that_is_to_be_saved(tmp_path):

@@ -18,7 +18,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.frameworks.checkpoints import history, restart, resume
+from trainer_hooks.frameworks.checkpoints import history, refusals, restart, resume
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
@@ -73,7 +73,7 @@ def critic(args, tmp_path, monkeypatch):
     vars(args).update(use_critic=True, num_critic_only_steps=0, ref_load="initial", ref_ckpt_step=None)
     (tmp_path / "critic").mkdir()
     critic = SimpleNamespace(**vars(args) | {"save": str(tmp_path / "critic")})
-    for module in (resume, history):
+    for module in (resume, history, refusals):
         monkeypatch.setattr(module, "options_by_role", lambda args: {"actor": copy(args), "critic": copy(critic)})
     return critic
 

@@ -190,6 +190,9 @@ def test_a_run_does_not_return_to_an_earlier_directory_if_its_last_one_is_out_of
         script.run_in_cells(2)
     shutil.move(tmp_path / "second", tmp_path / "moved")
     script.options["save"] = f"{tmp_path}/third"
+    with pytest.raises(ConfigError, match=f"of rollout 3, was saved in {tmp_path}/second, .* add --ckpt-step 1 "):
+        script.run_in_cells(2)
+    shutil.rmtree(tmp_path / "first")
     with pytest.raises(ConfigError, match=f"--save {tmp_path}/second shows none.*pass --load DIRECTORY with"):
         script.run_in_cells(2)
     script.options["save"] = f"{tmp_path}/moved"

@@ -72,7 +72,7 @@ def test_a_replacement_loads_no_checkpoint(awaits_heal, monkeypatch):
 
 def test_a_stage_with_other_layers_of_the_same_shapes_has_another_record_of_its_optimizer(monkeypatch):
     monkeypatch.setattr(record, "dist", SimpleNamespace(get_rank=lambda: 1, get_world_size=lambda: 4))
-    monkeypatch.setattr(record, "_model_place", tuple)
+    monkeypatch.setattr(record, "_parallel_position", tuple)
     moments = {"/exp_avg": torch.ones(2)}
     part, checksum = record._optimizer_part(moments, [6, 7])
     state = {"args": SimpleNamespace(trainer_cell_record={"optimizer": {part: checksum}})}

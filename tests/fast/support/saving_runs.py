@@ -1,11 +1,11 @@
 """A training script with its saves, for the framework alone and in cells. The weights are a list of steps.
 
-The launcher's resume, the cell group's saves, the ranks' `save_model`, the pruner and the last save are real. `Trainer`
-stands in for the framework's actor and Megatron. `tests/hosts/test_kept_checkpoints.py` compares it with them.
+The launcher's resume, the cell group's saves, the ranks' `save_model`, the early dataset position, the pruner, the last
+save and Megatron's deletion are real. `Trainer` is a fake of the framework's actor, and
+`tests/hosts/test_kept_checkpoints.py` compares it with the real one.
 """
 
 import contextlib
-import shutil
 from argparse import Namespace
 from copy import copy
 from pathlib import Path
@@ -14,11 +14,13 @@ from unittest import mock
 
 import ray
 import torch
+from megatron_retention import finish_save
 
 from trainer_hooks import run_base
 from trainer_hooks.cells.quorum import Step
-from trainer_hooks.frameworks.checkpoints import resume
-from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, position_file, tracked
+from trainer_hooks.frameworks.checkpoints import adapters, resume
+from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
+from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file, track, tracked
 from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
@@ -30,11 +32,13 @@ from trainer_hooks.frameworks.settings import SETTINGS, Settings
 
 #: The optimizer steps of a rollout.
 STEPS = 2
+_ADAPTER = "adapter/adapter_megatron_rank0.pt"
 DEFAULTS = dict(
     save_interval=2, save_retain_interval=None, recovery_save_interval=None, async_save=False, save_hf=None,
     use_critic=False, num_critic_only_steps=0, num_rollout=1000, num_epoch=None, no_save_optim=False, no_save_rng=False,
     finetune=False, no_load_optim=False, no_load_rng=False, ckpt_step=None, start_rollout_id=None, ref_load="initial",
     ref_ckpt_step=None, rollout_global_dataset=True, data_source_path="slime.rollout.data_source.RolloutDataSource",
+    lora_rank=0,
 )  # fmt: skip
 
 
@@ -42,14 +46,25 @@ class Killed(BaseException):
     """The whole job is gone."""
 
 
+class CannotLoad(Exception):
+    """The checkpoint that --load names is incomplete."""
+
+
 def rollouts_in(directory):
     return sorted(int(path.name[5:]) for path in Path(directory).glob("iter_*"))
 
 
-def weights_in(directory, rollout):
-    """Return None unless the checkpoint is complete."""
+def weights_file(directory, rollout):
+    """Return None unless the framework alone could load the checkpoint."""
     path = path_of(directory, rollout)
-    return torch.load(path / "common.pt", weights_only=False)["weights"] if (path / "metadata.json").exists() else None
+    if (path / _ADAPTER).exists():
+        return path / _ADAPTER
+    return path / "common.pt" if (path / "metadata.json").exists() else None
+
+
+def weights_in(directory, rollout):
+    file = weights_file(directory, rollout)
+    return file and torch.load(file, weights_only=False)["weights"]
 
 
 def is_periodic(rollout, interval, per_epoch, rollouts):
@@ -68,7 +83,8 @@ class Trainer:
         if self.loaded is not None and (chosen := resumed_rollout(args, args.load)) is not None:
             self.loaded = chosen
         self.weights = [] if self.loaded is None else weights_in(args.load, self.loaded)
-        assert self.weights is not None, f"the {role} loads the incomplete checkpoint {self.loaded}"
+        if self.weights is None:
+            raise CannotLoad(f"the {role} loads the incomplete checkpoint {self.loaded}")
 
     def save_model(self, rollout_id, force_sync=False):
         self.finalize_write(blocking=True)
@@ -82,11 +98,13 @@ class Trainer:
     def _begin(self, rollout):
         path = path_of(self.args.save, rollout)
         self.script.before_write(self, rollout)
-        path.mkdir(parents=True, exist_ok=True)
+        file = path / (_ADAPTER if self.args.lora_rank else "common.pt")
+        file.parent.mkdir(parents=True, exist_ok=True)
         self.script.point("write")
         options = Namespace(**{SETTINGS: getattr(self.args, SETTINGS, None)})
-        torch.save({"args": options, "weights": self.weights}, path / "common.pt")
-        (path / "__0_0.distcp").write_text("shard")
+        torch.save({"args": options, "weights": self.weights}, file)
+        if not self.args.lora_rank:
+            (path / "__0_0.distcp").write_text("shard")
         self._writing = rollout, self.weights, self.args.async_save
         self.script.point("write")
 
@@ -97,14 +115,14 @@ class Trainer:
         self._writing = None
         if in_background and self.script.has_write_failed():
             return "a writer process has died"
-        (path_of(self.args.save, rollout) / "metadata.json").write_text("{}")
-        previous = tracked(self.args.save)
-        Path(self.args.save, TRACKER).write_text(str(rollout))
+        if not self.args.lora_rank:
+            (path_of(self.args.save, rollout) / "metadata.json").write_text("{}")
+            finish_save(self.args.save, rollout, self.args.save_retain_interval)
+        elif isinstance(self, _Rank):  # Miles alone saves an adapter without Megatron's code.
+            with mock.patch.object(adapters, "layout_of", lambda *_: {}):
+                adapters.write_manifest(path_of(self.args.save, rollout), self.args, [])
+            track(self.args.save, rollout)
         self.script.after_write(self, rollout, weights)
-        retain = self.args.save_retain_interval
-        if retain and previous and previous != rollout and previous % retain:
-            self.script.before_write(self, previous)
-            shutil.rmtree(path_of(self.args.save, previous))
         self.script.point("complete")
         return ""
 
@@ -174,6 +192,29 @@ class _Cells(cell_group.FrameworkCells):
         self.trained, self._last_step = rollout, run.arbiter.committed[self.role]
 
 
+class _Manager:
+    """The rollout manager and its data source. A position holds the next prompt and the launch that has saved it."""
+
+    def __init__(self, script, args):
+        self.script, self.args, self.data_source, self.prompts = script, args, self, 0
+
+    def _get_rollout_data(self, rollout_id):
+        self.prompts += 1
+
+    def position(self):
+        return f"{self.prompts} {self.script.launches}"
+
+    def save(self, rollout_id):
+        position_file(self.args.save, rollout_id).parent.mkdir(parents=True, exist_ok=True)
+        position_file(self.args.save, rollout_id).write_text(self.position())
+
+    def load(self, rollout_id):
+        """Return the launch that has saved the position. The frameworks ignore a missing file."""
+        file = position_file(self.args.load, rollout_id)
+        self.prompts, launch = map(int, file.read_text().split()) if file.exists() else (0, None)
+        return launch
+
+
 class Script:
     """Does what the frameworks' `train.py` does. A subclass injects faults through the methods at the end.
 
@@ -205,16 +246,17 @@ class Script:
     def _roles(self, args):
         return {"actor": copy(args)} | ({"critic": miles_critic_options(args)} if args.use_critic else {})
 
-    def run_alone(self, rollouts):
+    def run_alone(self, rollouts, more=""):
         self.launches += 1
-        args = self.parse()
+        args = self.parse(more)
+        args.finetune |= bool(args.lora_rank)  # Miles alone finds no adapter through --load.
         self.trainers = {role: Trainer(self, role, own) for role, own in self._roles(args).items()}
 
         def train(rollout, prompts):
             for trainer in self.trainers.values():
                 trainer.weights = [*trainer.weights, *((prompts, step, self.launches) for step in range(STEPS))]
 
-        self._loop(args, rollouts, train, self.trainers)
+        self._loop(args, rollouts, train, self.trainers, _Manager(self, args))
 
     def run_in_cells(self, rollouts, more=""):
         """Raises Killed, or the error that a point has injected."""
@@ -231,43 +273,46 @@ class Script:
                 groups[role] = _Cells(self, role, own, run)
                 self.point("launch")
             self.trainers = {role: group.trainer for role, group in groups.items()}
-            run.roll_back(self._first_rollout())
+            run.roll_back(self._first_rollout(args))
 
             def train(rollout, prompts):
-                self._save_position(args, rollout, prompts)
                 for group in reversed(groups.values()):
                     group.async_train(rollout, prompts)
                     run.pruner.finish()
 
             try:
-                self._loop(args, rollouts, train, groups)
+                self._loop(args, rollouts, train, groups, with_early_position(_Manager)(self, args))
             except Exception as error:
                 with self.ending(error):
                     last_save.save_live_state(error)
                 raise
 
-    def _first_rollout(self):
-        (loaded,) = {trainer.loaded for trainer in self.trainers.values()}
+    def _first_rollout(self, args):
+        *_, loaded = (trainer.loaded for trainer in self.trainers.values())
+        if args.start_rollout_id is not None:
+            return args.start_rollout_id
         return 0 if loaded is None else loaded + 1
 
-    def _loop(self, args, rollouts, train, models):
-        first = self._first_rollout()
-        prompts = int(position_file(args.load, first - 1).read_text()) if first else 0
+    def _loop(self, args, rollouts, train, models, manager):
+        first = self._first_rollout(args)
         per_epoch = args.num_epoch and args.num_rollout // args.num_epoch
-        self.after_load(first)
+        self.after_load(first, manager.load(first - 1))
+        if args.num_epoch:  # The frameworks compute this only after they have started the manager.
+            manager.args = Namespace(**vars(args) | {"num_rollout": None})
+            manager.get_num_rollout_per_epoch = lambda: per_epoch
         for rollout in range(first, min(first + rollouts, args.num_rollout)):
             self.point("generate")
-            train(rollout, prompts)
-            if rollout in self.requested or self.saves_after(rollout, args.save_interval, per_epoch, args.num_rollout):
+            manager._get_rollout_data(rollout)
+            is_scheduled = self.saves_after(rollout, args.save_interval, per_epoch, args.num_rollout)
+            if is_scheduled and isinstance(models["actor"], _Cells):
+                self.on_script_position(rollout, manager.position())
+            train(rollout, manager.prompts - 1)
+            if is_scheduled or rollout in self.requested:
                 for role, model in models.items():
                     self.before_script_save(self.trainers[role], rollout)
                     model.save_model(rollout, force_sync=rollout + 1 == args.num_rollout or rollout in self.requested)
-                self._save_position(args, rollout, prompts)
-            prompts += 1
-
-    def _save_position(self, args, rollout, prompts):
-        position_file(args.save, rollout).parent.mkdir(parents=True, exist_ok=True)
-        position_file(args.save, rollout).write_text(str(prompts + 1))
+                manager.save(rollout)
+                self.on_script_position(rollout, manager.position())
 
     def point(self, name):
         pass
@@ -278,14 +323,17 @@ class Script:
     def has_write_failed(self):
         return False
 
-    def after_load(self, first):
+    def after_load(self, first, position_launch):
         pass
+
+    def on_script_position(self, rollout, position):
+        """The dataset position of one of the script's checkpoints has been saved."""
 
     def before_script_save(self, trainer, rollout):
         pass
 
     def before_write(self, trainer, rollout):
-        """The framework is about to overwrite or delete this checkpoint."""
+        """The framework is about to write this checkpoint."""
 
     def after_write(self, trainer, rollout, weights):
         pass

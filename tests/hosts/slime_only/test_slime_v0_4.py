@@ -210,6 +210,7 @@ def test_slime_sees_the_same_options_after_a_restart_with_other_cells(v0_4):
     parser = add_launcher_arguments(ArgumentParser())
     first = parser.parse_args(["--num-trainer-cells", "4", "--rollout-backend", "megatron"])
     changed = "--num-trainer-cells 3 --on-cell-failure wait --control-port 1 --no-warm-spares --restart-gpu-wait 1"
+    changed += " --recovery-save-interval 3"
     second = parser.parse_args(f"{changed} --heartbeat-misses 9 --output-dir other --rollout-backend megatron".split())
     Settings(second).resumes_run = True
     assert [v0_4._withhold(args)["num_trainer_cells"] for args in (first, second)] == [4, 3]

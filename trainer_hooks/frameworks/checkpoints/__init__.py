@@ -1,5 +1,13 @@
-"""Saves, restarts and resumes, which the launcher and the driver decide.
+"""Saves, restarts and resumes of slime and Miles with trainer cells.
 
-`record.py`, `background.py` and `loading.py` run in the train actors, and `data_position.py` and `open_samples.py` in the
-rollout manager.
+Start with `retention.py`, which decides what may be deleted or overwritten, and with `resume.py`, which decides what a
+launch loads. Most modules run in the driver. `record.py`, `background.py` and `loading.py` run in the train actors, and
+`data_position.py` and `open_samples.py` in the rollout manager.
+
+Terms:
+    driver: One launch of the training script. A run is the sequence of drivers that share an event log.
+    role: The actor or the critic. Each has its own checkpoint directory.
+    tracker file: Megatron's `latest_checkpointed_iteration.txt`, which names the checkpoint to load.
+    script checkpoint: One that the framework's training script asks for, and that would also exist without cells.
+    recovery checkpoint: A temporary one that we add, for --recovery-save-interval or before a restart.
 """

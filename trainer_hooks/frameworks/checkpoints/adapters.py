@@ -1,7 +1,7 @@
 """The checkpoint of a LoRA run in Miles' trainer cells.
 
 iter_0000009/adapter/              Miles' own files, which lack Adam's moments and the master weights
-iter_0000009/trainer_state/        for each rank of a cell, what a heal would copy
+iter_0000009/trainer_state/        for each rank of a cell, the state that a heal would copy
 iter_0000009/trainer_state.json    the `Manifest`, which is written last
 """
 
@@ -27,10 +27,10 @@ class Manifest(TypedDict):
     """Describes a complete checkpoint.
 
     Attributes:
-        identity: That of the driver, as in `identity.py`.
+        identity: The identity of the driver that has saved it, as in `identity.py`.
         layout: The result of `layout_of`.
-        digests: That of each rank's state.
-        adapter: The digest of one of Miles' files, which changes if Miles alone saves in the same place.
+        digests: The digest of each rank's state file.
+        adapter: The digest of one of Miles' files, which changes if Miles alone overwrites the checkpoint.
     """
 
     format: int
@@ -41,7 +41,7 @@ class Manifest(TypedDict):
 
 
 def layout_of(args: Namespace, cell_size: int) -> dict[str, object]:
-    """Return what a run must keep to load its ranks' files. The number of cells may change."""
+    """Return the options that must be unchanged for a run to load its ranks' files. The number of cells may change."""
     return {
         "GPUs per trainer cell": cell_size,
         "--tensor-model-parallel-size": args.tensor_model_parallel_size,
@@ -57,6 +57,7 @@ def layout_of(args: Namespace, cell_size: int) -> dict[str, object]:
 
 
 def state_file(checkpoint: Path, rank: int) -> Path:
+    """Return the file with one rank's optimizer state and master weights."""
     return checkpoint / "trainer_state" / f"rank{rank}.pt"
 
 
@@ -73,7 +74,7 @@ def write_manifest(checkpoint: Path, args: Namespace, digests: Sequence[str]) ->
 
 
 def read_manifest(checkpoint: Path) -> Manifest:
-    """Raises OSError, or ValueError if the file is damaged or comes from a newer release."""
+    """Return a checkpoint's manifest. Raises OSError, or ValueError if the file is damaged or comes from a newer release."""
     path = checkpoint / ADAPTER_MARK
     manifest: Manifest = json.loads(path.read_text())
     check_format(manifest.get("format"), ADAPTER_STATE_FORMAT, path)

@@ -21,20 +21,26 @@ from trainer_hooks.frameworks.settings import option
 logger = logging.getLogger(__name__)
 
 DAY_S = 86400.0
-#: The steps that are averaged at least. The first rollout of a launch is not among them, since it compiles kernels.
+#: The least number of steps that are averaged. The first rollout of a launch is left out, since it compiles kernels.
 _STEPS = 2
 
 
 @dataclass(frozen=True)
 class SaveCosts:
-    """`step_s` is a rollout with its training, `stall_s` is S without any wait, and `write_s` is 0 for synchronous saves."""
+    """The measured times in seconds.
+
+    Attributes:
+        step_s: A rollout with its training, which is T above.
+        stall_s: S, without any wait for the previous write.
+        write_s: W, which is 0 for synchronous saves.
+    """
 
     step_s: float
     stall_s: float
     write_s: float = 0.0
 
     def loss(self, interval: int, between_failures_s: float) -> float:
-        """Return the share of the run's time that goes to saves and to repeated rollouts."""
+        """Return the fraction of the run's time that goes to saves and to repeated rollouts."""
         work_s = interval * self.step_s
         period_s = max(work_s, self.write_s) + self.stall_s
         # The exact form of (P / 2 + W) / M, which also holds when failures are frequent.
@@ -91,37 +97,38 @@ class Advisor:
 
 def advice(costs: SaveCosts, args: Namespace) -> str:
     """Return the measured times, the best intervals and the options to add. The script's own intervals stay as they are."""
-    of_script = args.save_interval
-    current = min(option(args, "recovery_save_interval") or of_script, of_script)
+    script_interval = args.save_interval
+    current = min(option(args, "recovery_save_interval") or script_interval, script_interval)
     in_background = option(args, "async_save")
     text = f"A rollout takes {costs.step_s:.0f} s, and a save holds the run up for {costs.stall_s:.0f} s"
     text += f" and writes for {costs.write_s:.0f} s in the background." if in_background else "."
     for name, between_s in (("day", DAY_S), ("week", 7 * DAY_S)):
-        best = min(costs.best_interval(between_s), of_script)
+        best = min(costs.best_interval(between_s), script_interval)
         text += f" If the whole run restarts once a {name}, saves and repeated rollouts cost "
         text += f"{100 * costs.loss(current, between_s):.1f} % of its time"
         if best == current:
             text += ", and no other --recovery-save-interval would pay."
         else:
             change = (
-                "without --recovery-save-interval" if best == of_script else f"with --recovery-save-interval {best}"
+                "without --recovery-save-interval"
+                if best == script_interval
+                else f"with --recovery-save-interval {best}"
             )
             text += f", and would cost {100 * costs.loss(best, between_s):.1f} % {change}."
     if not in_background and _can_save_in_background(args):
         worker = "" if option(args, "use_persistent_ckpt_worker") else " --use-persistent-ckpt-worker"
         text += f" With --async-save{worker}, training would go on during the write, and a shorter interval would pay."
     if option(args, "optimizer_cpu_offload"):
-        text += (
-            " Asynchronous saves with --optimizer-cpu-offload are untested on a GPU, and can need as much host memory"
-        )
-        text += " again as the optimizer has."
+        text += " Asynchronous saves with --optimizer-cpu-offload are untested on a GPU, and can need as much host"
+        text += " memory again as the optimizer has."
     return text
 
 
 def _can_save_in_background(args: Namespace) -> bool:
+    """Return whether --async-save would work with these options."""
     has_format = not option(args, "lora_rank") and option(args, "ckpt_format") in (None, "torch_dist")
     # Miles would finalize the save on one rank alone, and the others would wait for it forever.
     has_hook = option(args, "custom_megatron_post_save_hook_path")
-    # Such a Megatron sends its writer GPU memory by CUDA IPC, which fails for memory that can be offloaded.
+    # A Megatron with this option sends its writer GPU memory by CUDA IPC, which fails for memory that can be offloaded.
     shares_gpu_memory = hasattr(args, "async_ckpt_use_cpu_shm")
     return has_format and not has_hook and not (shares_gpu_memory and option(args, "offload_train"))

@@ -65,14 +65,14 @@ def finalize_write(*, blocking: bool) -> str:
 
     try:
         maybe_finalize_async_save(blocking=blocking)
-    except CheckpointException as error:  # All ranks get it, and the first one knows the causes.
+    except CheckpointException as error:  # All ranks get the error, but only rank 0 knows its causes.
         causes = [str(cause) for cause, _ in error.failures.values()] or ["another rank's writer has failed"]
         return "a writer process has died" if "results_queue" in causes[0] else causes[0]
     return ""
 
 
 def _write_or_die(write: Callable[..., object], *arguments: object, **options: object) -> None:
-    """Run in the forked writer, which forks a process for each file. If any of them is killed, end them all.
+    """Call `write` in the forked writer, which forks a process for each file. If one of those is killed, end them all.
 
     The writer would wait for a dead child forever, and its orphans would write into the files of the repeated save.
     """
@@ -89,7 +89,7 @@ def _write_or_die(write: Callable[..., object], *arguments: object, **options: o
 
 
 def shards_of(state: object, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the sharded tensors of a state dict, and the factories of such, with paths as in `named_tensors`."""
+    """Yield the sharded tensors of a state dict, and their factories, with paths as in `named_tensors`."""
     if isinstance(state, Mapping | list | tuple):
         for key, value in state.items() if isinstance(state, Mapping) else enumerate(state):
             yield from shards_of(value, f"{path}/{key}")
@@ -98,15 +98,20 @@ def shards_of(state: object, path: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _queue() -> Any:
+    """Return Megatron's queue of asynchronous saves."""
     module = importlib.import_module("megatron.training.async_utils")
     return getattr(module, "_get_async_calls_queue", lambda: module._async_calls_queue)()
 
 
 def _writer_is_forked() -> bool:
-    """--use-persistent-ckpt-worker does not tell, because older releases start that worker only in their own loop."""
+    """Return whether each save forks its writer.
+
+    --use-persistent-ckpt-worker does not tell, because older Megatron releases start that worker only in their own loop.
+    """
     return not _queue().persistent
 
 
 def _writer_copies() -> bool:
+    """Return whether the writer copies host tensors itself."""
     package = type(_queue()).__module__.partition(".")[0]
     return package == "nvidia_resiliency_ext" and Version(importlib.metadata.version(package)) >= Version("0.7")

@@ -20,10 +20,10 @@ from megatron_rollout.threads import in_daemon_thread
 TRACKER = "latest_checkpointed_iteration.txt"
 #: The last file of a distributed checkpoint.
 _MARK = "metadata.json"
-#: The same two for LoRA. Given Megatron's tracker, Miles alone would look for a whole model in the directory, and fail.
+#: The tracker and the last file for LoRA. Given Megatron's tracker, Miles alone would look for a whole model, and fail.
 _ADAPTER_TRACKER = "latest_adapter_iteration.txt"
 ADAPTER_MARK = "trainer_state.json"
-#: A disk counts as full if it refuses this many bytes within these seconds.
+#: The size and the timeout of the test write that finds out whether a disk is full.
 _PROBE_BYTES = 1 << 20
 _PROBE_S = 10.0
 
@@ -41,6 +41,7 @@ class SaveReport(NamedTuple):
 
 
 def path_of(directory: str, rollout: int) -> Path:
+    """Return the folder of a rollout's checkpoint."""
     return Path(directory, f"iter_{rollout:07d}")
 
 
@@ -70,8 +71,9 @@ def is_full(directory: str) -> bool:
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
-def is_same_directory(one: str | None, other: str | None) -> bool:
-    return one is not None and other is not None and Path(one).resolve() == Path(other).resolve()
+def is_same_directory(first: str | None, second: str | None) -> bool:
+    """Return whether both paths are given and lead to the same directory."""
+    return first is not None and second is not None and Path(first).resolve() == Path(second).resolve()
 
 
 def tracker_of(directory: str) -> Path:
@@ -100,20 +102,20 @@ def tracked(directory: str | None) -> int | None:
 
 
 def track(directory: str, rollout: int) -> None:
-    """Make the checkpoint of `rollout` the one that is loaded."""
+    """Make the tracker file name the checkpoint of `rollout`."""
     if tracked(directory) != rollout:
         name = _ADAPTER_TRACKER if holds_adapter(directory, rollout) else TRACKER
         write_atomically(Path(directory, name), str(rollout))
 
 
 def track_if_behind(directory: str, rollout: int) -> None:
-    """Track a complete checkpoint whose cell may have died before it had written the tracker file."""
+    """Move the tracker file forward to a complete checkpoint, whose cell may have died before it could."""
     if (tracked(directory) or 0) <= rollout:
         track(directory, rollout)
 
 
 def finish_times(directory: str) -> dict[int, float]:
-    """Return when each checkpoint was finished, by rollout. The legacy format has no mark, so its first file counts."""
+    """Return when each checkpoint was finished, by rollout. The legacy format has no last file, so its first counts."""
     times = {}
     for name in (_MARK, ADAPTER_MARK, "mp_rank_00*"):
         for mark in Path(directory).glob(f"iter_*/{name}"):
@@ -157,6 +159,6 @@ def is_torn(directory: str, rollout: int) -> bool:
 
 
 def mark_incomplete(directory: str, rollout: int) -> None:
-    """Call this before a checkpoint is overwritten, so that a mix of old and new files cannot pass as complete."""
+    """Remove a checkpoint's last file, so that a partly overwritten or deleted checkpoint cannot pass as complete."""
     for name in (_MARK, ADAPTER_MARK):
         (path_of(directory, rollout) / name).unlink(missing_ok=True)

@@ -1,7 +1,7 @@
 """Tell which driver has written a checkpoint, from its contents.
 
-Each driver draws an identity and puts it into its options, which Megatron saves in every checkpoint. It therefore stays with
-a checkpoint that is moved or copied, and goes when any other program overwrites it. A LoRA adapter's checkpoint has
+Each driver draws an identity and puts it into its options, which Megatron saves in every checkpoint. The identity stays with
+a checkpoint that is moved or copied, and is lost when another program overwrites it. A LoRA adapter's checkpoint has
 no options, so its identity stands in the file that completes it.
 """
 
@@ -34,14 +34,16 @@ SHARED_DIRECTORY = (
 def identity_of(directory: str, rollout: int) -> str | None:
     """Return a checkpoint's identity, or None if its options cannot be read.
 
-    It is "" for a checkpoint of the framework alone, or of a release up to 24cfd57.
+    The identity is "" for a checkpoint of the framework alone, or of a release up to 24cfd57.
     """
     path = path_of(directory, rollout)
     try:
         if holds_adapter(directory, rollout):
             return adapters.identity_of(path)
         options = _common_state(path).get("args")
-    except Exception as error:  # A save may have been cut off anywhere. Megatron reports damage if it loads the file.
+    except (
+        Exception
+    ) as error:  # A save may have been interrupted anywhere. Megatron reports damage if it loads the file.
         logger.warning("Cannot tell which run has written %s: %r", path, error)
         return None
     return None if options is None else Settings(options).checkpoint_identity

@@ -15,6 +15,6 @@ def load_chosen_checkpoint(model: ModuleType) -> None:
     @wrapper_of("megatron.training.checkpointing", "read_metadata")
     def read_chosen(original: Original, tracker: str, *arguments: object, **options: object) -> object:
         """Load the checkpoint that a resume has chosen, so that no file changes before that has worked."""
-        found = original(tracker, *arguments, **options)
+        tracked = original(tracker, *arguments, **options)
         rollout = resumed_rollout(model.get_args(), os.path.dirname(tracker))
-        return found if rollout is None else (rollout, False)
+        return tracked if rollout is None else (rollout, False)

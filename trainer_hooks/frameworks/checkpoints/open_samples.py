@@ -21,14 +21,14 @@ from trainer_hooks.ahead import OpenRollouts, Response
 from trainer_hooks.compat.open_samples import migrate_open_samples
 from trainer_hooks.failures import optional_file
 from trainer_hooks.formats import OPEN_SAMPLES_FORMAT, check_format
-from trainer_hooks.frameworks.checkpoints.directories import path_of
+from trainer_hooks.frameworks.checkpoints.retention import delete_unused_open_samples
 from trainer_hooks.frameworks.settings import Settings, load_function, option
 
 logger = logging.getLogger(__name__)
 
 _FILE = "rollout/open_samples_{}.pickle"
 _WRITE_S = 600.0
-#: slime 0.4.0 has moved its data sources to the second.
+#: The modules of the frameworks' own data sources. The second is slime 0.4.0's.
 _STOCK_MODULES = (".rollout.data_source.", "slime.data.data_source.")
 
 
@@ -40,7 +40,7 @@ def has_stock_data_source(args: Namespace) -> bool:
 
 def keep_open_samples(args: Namespace) -> None:
     """Extend the data source if samples can outlive a rollout in this run, or could in the run that it resumes."""
-    is_stock = has_stock_data_source(args)  # Another one may save its buffer itself.
+    is_stock = has_stock_data_source(args)  # A custom data source may save its buffer itself.
     # Only the rollout manager of trainer cells tells the data source what the framework's function has returned.
     is_async = args.num_trainer_cells and "fully_async" in str(option(args, "rollout_function_path"))
     folders = filter(None, (option(args, "load"), option(args, "save")))
@@ -72,7 +72,7 @@ class KeepsOpenSamples:
         self.groups_per_draw = args.over_sampling_batch_size
         #: The groups that the rollout function has, as they were drawn, by the index of their first sample.
         self.drawn_groups: dict[int, list[Response]] = {}
-        #: Those of them that have passed the filter, as the framework has returned them.
+        #: The drawn groups that have passed the filter, as the framework has returned them.
         self.passed_groups: dict[int, list[Any]] = {}
         #: What a server has said about its context and its cache.
         self.server_limits: dict[str, Any] = {}
@@ -100,18 +100,19 @@ class KeepsOpenSamples:
             self.drawn_groups.pop(sample.index, None)
 
     def count_rollouts(self) -> int:
+        """Return the number of rollouts of the whole run."""
         args = self._options
         return int(args.num_rollout or args.num_epoch * (len(self.dataset) // args.rollout_batch_size))
 
     def save(self, rollout_id: int) -> None:
-        """Also save which groups are open. Their samples follow in the background, and are drawn again if that fails."""
+        """Save the position and the list of open groups. Their samples follow in the background, or are drawn again."""
         self.finish_save()
         path = Path(self._options.save, _FILE.format(rollout_id))
         path.parent.mkdir(parents=True, exist_ok=True)
         with self._lock:
             groups = self.drawn_groups | {group[0].index: group for group in getattr(self, "buffer", ())}
-            places = {group[0].group_index: (group[0].index, len(group)) for group in groups.values()}
-            state = {"format": OPEN_SAMPLES_FORMAT, "places": places, "epoch_size": len(self.all_prompts or ())}
+            spans = {group[0].group_index: (group[0].index, len(group)) for group in groups.values()}
+            state = {"format": OPEN_SAMPLES_FORMAT, "places": spans, "epoch_size": len(self.all_prompts or ())}
             _write(path, state)
             self._base.save(rollout_id)
             with optional_file(path):  # An agent's samples may hold anything.
@@ -129,20 +130,13 @@ class KeepsOpenSamples:
                 logger.warning("The open samples were not written within %g s, and the run goes on.", _WRITE_S)
 
     def _write_and_prune(self, path: Path, state: dict[str, Any], rollout_id: int) -> None:
-        """Also delete the files whose checkpoints are gone. The trainer may yet save the two previous rollouts."""
-        args = self._options
+        """Write the open samples, and delete the earlier ones that no checkpoint needs."""
         with optional_file(path):
-            has_checkpoints = any(Path(args.save).glob("iter_*"))  # The roles may have their own directories.
-            for old in path.parent.glob("open_samples_*.pickle"):
-                number = int(old.stem.rpartition("_")[2])
-                checkpoint = path_of(args.save, number + (args.train_backend == "fsdp"))  # FSDP counts from 1.
-                may_go = number in self.unscheduled or (has_checkpoints and number >= args.num_critic_only_steps)
-                if may_go and number < rollout_id - 2 and not checkpoint.exists():
-                    old.unlink()
+            delete_unused_open_samples(self._options, rollout_id, self.unscheduled)
             _write(path, state)
 
     def load(self, rollout_id: int | None = None) -> None:
-        """Also continue the saved samples. If other options or data have shaped them, draw them again instead."""
+        """Load the position and the open samples. If the options or the data have changed, draw those samples again."""
         self._base.load(rollout_id)
         if not (self._options.load and (path := Path(self._options.load, _FILE.format(rollout_id))).exists()):
             return
@@ -169,28 +163,28 @@ class KeepsOpenSamples:
 
         A custom data source without such a position gets back the untouched ones among the `fitting` groups.
         """
-        if not (places := state["places"]):  # The first sample's index and the size of each, by group index.
+        if not (spans := state["places"]):  # The first sample's index and the size of each, by group index.
             return
         end = getattr(self, "sample_group_index", 0)
-        if not (self.all_prompts and all(index in range(end) for index in places)):
+        if not (self.all_prompts and all(index in range(end) for index in spans)):
             if untouched := [group for group in fitting if not any(sample.tokens for sample in group)]:
                 self._base.add_samples(untouched)
             return logger.warning(
-                "%d of %d open groups are drawn again, because %s.", len(untouched), len(places), reason
+                "%d of %d open groups are drawn again, because %s.", len(untouched), len(spans), reason
             )
-        logger.warning("%d open groups are drawn again, because %s.", len(places), reason)
-        first, size = min(places), state["epoch_size"] or len(self.all_prompts)
+        logger.warning("%d open groups are drawn again, because %s.", len(spans), reason)
+        first, size = min(spans), state["epoch_size"] or len(self.all_prompts)
         drawn = max(0, self.epoch_id * size + self.sample_offset - (end - first))
         self.epoch_id = max(0, drawn - 1) // size  # An epoch ends only when the next one is drawn from.
         self.sample_offset = drawn - self.epoch_id * size
         self.sample_group_index = first
         if self._options.rollout_shuffle:
             self.dataset.shuffle(self.epoch_id)
-        closed = set(range(first, end)) - places.keys()
-        if not closed or places[first][1] == self._options.n_samples_per_prompt:  # Otherwise indices would repeat.
-            self.sample_index = places[first][0]
+        closed = set(range(first, end)) - spans.keys()
+        if not closed or spans[first][1] == self._options.n_samples_per_prompt:  # Otherwise indices would repeat.
+            self.sample_index = spans[first][0]
         groups = (self._base.get_samples(1)[0] for _ in range(first, max(closed, default=-1) + 1))
-        if waiting := [group for group in groups if group[0].group_index in places]:
+        if waiting := [group for group in groups if group[0].group_index in spans]:
             self._base.add_samples(waiting)
 
 

@@ -23,7 +23,7 @@ from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.ranks.state import named_tensors, raw_tensor
 from trainer_hooks.frameworks.checkpoints.background import shards_of
-from trainer_hooks.frameworks.checkpoints.load_options import choices
+from trainer_hooks.frameworks.checkpoints.refusals import choices
 from trainer_hooks.frameworks.settings import Settings
 
 if TYPE_CHECKING:
@@ -33,9 +33,12 @@ logger = logging.getLogger(__name__)
 
 
 class _Record(TypedDict):
-    """`weights` and `optimizer` have a checksum for each part, and `schedule` is the number of samples that were trained.
+    """What a checkpoint should contain.
 
-    Only distributed checkpoints have `optimizer`, and those of releases up to 373a6b7 do not.
+    Attributes:
+        weights: The checksum of each rank's shard, by a number that identifies the shard.
+        optimizer: The same for the optimizer. The legacy format and releases up to 373a6b7 lack it.
+        schedule: The number of samples that were trained.
     """
 
     weights: dict[int, int]
@@ -67,7 +70,7 @@ class CheckpointRecord:
             """Record what a checkpoint holds."""
             self._layers = _layers_of(chunks)
             parts = [(0, 0)] * dist.get_world_size()
-            dist.all_gather_object(parts, _own_part(chunks))
+            dist.all_gather_object(parts, _weights_part(chunks))
             model.get_args().trainer_cell_record = _Record(
                 weights=dict(parts), schedule=getattr(scheduler, "num_steps", 0)
             )
@@ -109,15 +112,15 @@ class CheckpointRecord:
             """Compare what was loaded with what was saved."""
             self._loaded = None
             self._layers = _layers_of(chunks)
-            found = original(chunks, optimizer, scheduler, **options)
+            loaded = original(chunks, optimizer, scheduler, **options)
             self._verify(model.get_args(), chunks, getattr(scheduler, "num_steps", 0))
-            return found
+            return loaded
 
     def _verify(self, args: Namespace, chunks: Sequence[Module], position: int) -> None:
         self._position = position
         if self._loaded is None:
             return
-        part, checksum = _own_part(chunks)
+        part, checksum = _weights_part(chunks)
         if self._loaded["weights"].get(part, checksum) != checksum:  # Another layout has other parts.
             raise _damage("other weights", args)
         if Settings(args).resumes_run and position != self._loaded["schedule"]:
@@ -126,14 +129,15 @@ class CheckpointRecord:
                 "The schedule was loaded at %d samples. It continues at %d, as saved.", position, self._position
             )
 
-    def restore_schedule(self, scheduler: OptimizerParamScheduler) -> None:
-        """Put the schedule where the checkpoint has it. Call this after the framework's `init`, as Miles' advances it."""
-        if self._position:
+    def restore_schedule(self, scheduler: OptimizerParamScheduler | None) -> None:
+        """Set the schedule to the checkpoint's position. Call this after the framework's `init`, where Miles advances it."""
+        if self._position and scheduler is not None:  # slime builds no scheduler for --num-rollout 0.
             scheduler.num_steps = 0
             scheduler.step(increment=self._position)
 
 
 def _damage(what: str, args: Namespace) -> CheckpointDamaged:
+    """Return the error for a checksum that does not match."""
     return CheckpointDamaged(
         f"rank {dist.get_rank()} has loaded {what} from {args.load} than were saved there. Restore that checkpoint, or "
         f"use an earlier one. {choices(args.load)}"
@@ -149,13 +153,14 @@ def _optimizer_part(tensors: Mapping[str, Tensor], layers: Sequence[object]) -> 
     """Return a number that identifies this rank's part of the optimizer, and a checksum of that part."""
     paths = sorted(tensors)
     shapes = [(path, tensors[path].shape, tensors[path].dtype) for path in paths]
-    place = dist.get_rank(), dist.get_world_size(), _model_place(), layers
-    return zlib.crc32(repr((place, shapes)).encode()), fingerprint(tensors[path] for path in paths)
+    position = dist.get_rank(), dist.get_world_size(), _parallel_position(), layers
+    return zlib.crc32(repr((position, shapes)).encode()), fingerprint(tensors[path] for path in paths)
 
 
 def _verify_optimizer(
     args: Namespace, state: Mapping[str, Any], paths: Collection[str], layers: Sequence[object]
 ) -> None:
+    """Raise CheckpointDamaged if the optimizer's tensors at `paths` differ from the checkpoint's record."""
     saved = getattr(state.get("args"), "trainer_cell_record", {}).get("optimizer")
     if saved:
         loaded = dict(named_tensors(state.get("optimizer")))
@@ -168,7 +173,8 @@ def _layers_of(chunks: Sequence[Module]) -> list[object]:
     return [getattr(module, "layer_number", None) for chunk in chunks for module in chunk.modules()]
 
 
-def _model_place() -> tuple[tuple[int, int], ...]:
+def _parallel_position() -> tuple[tuple[int, int], ...]:
+    """Return this rank's index and the group's size for each kind of model parallelism."""
     return (
         (mpu.get_tensor_model_parallel_rank(), mpu.get_tensor_model_parallel_world_size()),
         (mpu.get_pipeline_model_parallel_rank(), mpu.get_pipeline_model_parallel_world_size()),
@@ -177,14 +183,16 @@ def _model_place() -> tuple[tuple[int, int], ...]:
     )
 
 
-def _own_part(chunks: Sequence[Module]) -> tuple[int, int]:
+def _weights_part(chunks: Sequence[Module]) -> tuple[int, int]:
     """Return a number that identifies this rank's part of the model, and a checksum of that part."""
     layers = _layers_of(chunks)
     named = [pair for chunk in chunks for pair in chunk.named_parameters()]
     named += [pair for chunk in chunks for pair in chunk.named_buffers() if pair[0].endswith("expert_bias")]
     weights = [(name, weight) for name, weight in named if _is_saved_exactly(weight)]
     shapes = [(name, weight.shape, weight.dtype) for name, weight in weights]
-    return zlib.crc32(repr((_model_place(), layers, shapes)).encode()), fingerprint(weight for _, weight in weights)
+    return zlib.crc32(repr((_parallel_position(), layers, shapes)).encode()), fingerprint(
+        weight for _, weight in weights
+    )
 
 
 def _is_saved_exactly(weight: Tensor) -> bool:

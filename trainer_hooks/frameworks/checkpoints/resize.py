@@ -70,20 +70,20 @@ def sizes(args: Namespace) -> list[Size]:
         return Fraction(all_cells, size.cells) + Fraction(all_rollout or 1, size.rollout_gpus or 1)
 
     full = size_of(all_cells, all_rollout)
-    every = (size_of(cells, rollout) for cells in range(all_cells, 0, -1) for rollout in rollouts)
-    smaller = [size for size in every if size.gpus < full.gpus and can_start(size)]
-    found: list[Size] = []
+    all_sizes = (size_of(cells, rollout) for cells in range(all_cells, 0, -1) for rollout in rollouts)
+    smaller = [size for size in all_sizes if size.gpus < full.gpus and can_start(size)]
+    worthwhile: list[Size] = []
     for size in sorted(smaller, key=lambda size: (size.gpus, seconds(size))):
-        if not found or seconds(size) < seconds(found[-1]):
-            found.append(size)
-    return [full, *reversed(found)]
+        if not worthwhile or seconds(size) < seconds(worthwhile[-1]):
+            worthwhile.append(size)
+    return [full, *reversed(worthwhile)]
 
 
 def _have_own_addresses(first: int, gpus: int, node_gpus: int) -> bool:
     """Return whether engines on the last of a run's `gpus` GPUs, from `first` on, get the addresses of their own nodes.
 
-    The frameworks assume that the engines begin a node, and give each node's worth of them the address of the first. They
-    sort the nodes by address, so one that the run fills only in part can be anywhere in their order.
+    The frameworks assume that the engines begin a node, and give all engines of a node the address of the first. They
+    sort the nodes by address, so a node that the run fills only in part can be anywhere in their order.
     """
     fill_nodes = first % node_gpus == 0 and gpus % node_gpus == 0
     lie_on_the_last_node = gpus - first <= (gpus % node_gpus or node_gpus)
@@ -95,12 +95,12 @@ def fit_to_cluster(args: Namespace) -> None:
 
     If not even the smallest size fits within --cell-start-timeout, `args` stays unchanged and the framework waits.
     """
-    options = sizes(args)
-    if len(options) == 1 or args.on_cell_failure == "wait":
+    candidates = sizes(args)
+    if len(candidates) == 1 or args.on_cell_failure == "wait":
         return
     with connected_ray():  # Only temporarily, because the script may call `ray.init` itself.
-        size = _await_gpus(options, args.restart_gpu_wait, args.cell_start_timeout)
-    full = options[0]
+        size = _await_gpus(candidates, args.restart_gpu_wait, args.cell_start_timeout)
+    full = candidates[0]
     if size == full:
         return
     logger.warning(
@@ -108,7 +108,7 @@ def fit_to_cluster(args: Namespace) -> None:
         "the first checkpoint after Ray has more GPUs.",
         size.gpus, full.gpus, size.cells, full.cells, size.rollout_gpus, full.rollout_gpus,
     )  # fmt: skip
-    Settings(args).gpus_to_grow = options[options.index(size) - 1].gpus - size.gpus
+    Settings(args).gpus_to_grow = candidates[candidates.index(size) - 1].gpus - size.gpus
     for role in roles(args):
         per_node = getattr(args, f"{role}_num_gpus_per_node")
         gpus = getattr(args, f"{role}_num_nodes") * per_node // full.cells * size.cells
@@ -132,28 +132,29 @@ class GpuRequest:
         return bool(ray.util.placement_group_table(self.group)["state"] == "CREATED")
 
 
-def _await_gpus(options: list[Size], patience_s: float, limit_s: float) -> Size:
-    full = options[0]
+def _await_gpus(candidates: list[Size], wait_s: float, timeout_s: float) -> Size:
+    """Wait `wait_s` for the full size, and then return the largest that fits. After another `timeout_s`, the full one."""
+    full = candidates[0]
     began = time.monotonic()
-    logger.warning("Waiting up to %g s (--restart-gpu-wait) for the run's %d GPUs.", patience_s, full.gpus)
+    logger.warning("Waiting up to %g s (--restart-gpu-wait) for the run's %d GPUs.", wait_s, full.gpus)
     request = GpuRequest(full.gpus)
     has_warned = False
     try:
-        while time.monotonic() - began < patience_s + limit_s:
+        while time.monotonic() - began < wait_s + timeout_s:
             time.sleep(1.0)
             # The cluster's total would include other jobs' GPUs, and those of a dead node that Ray has not noticed yet.
             free = ray.available_resources().get("GPU", 0)
             if request.granted():
                 break
-            if time.monotonic() - began < patience_s:
+            if time.monotonic() - began < wait_s:
                 continue
-            if free >= options[-1].gpus:
-                return next(size for size in options if size.gpus <= free)
+            if free >= candidates[-1].gpus:
+                return next(size for size in candidates if size.gpus <= free)
             if not has_warned:
                 has_warned = True
                 logger.warning(
                     "The framework cannot start the run on fewer than %d GPUs, and Ray has %d free. Waiting for a node.",
-                    options[-1].gpus, free,
+                    candidates[-1].gpus, free,
                 )  # fmt: skip
         return full
     finally:

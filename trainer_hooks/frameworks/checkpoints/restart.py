@@ -53,7 +53,7 @@ def fatal_loss(error: BaseException | None) -> str:
 
 
 def spares_trainers(error: BaseException | None) -> bool:
-    """Return whether the `fatal_loss` behind `error` has neither hit the trainer cells nor come from their weights."""
+    """Return whether the `fatal_loss` behind `error` has spared the trainer cells and was not caused by their weights."""
     loss = fatal_loss(error)
     while error is not None and not isinstance(error, NoLiveCells):
         error = getattr(error, "cause", None) or error.__cause__
@@ -92,6 +92,7 @@ def _history(args: Namespace) -> History:
 
 
 def _restarts_from(rollout: int) -> int:
+    """Return how often the run has already been restarted from the checkpoint of `rollout`."""
     previous, _, count = os.environ.get(_RESTARTS, "").partition(":")
     restarts = int(count) if previous == str(rollout) else 0
     return restarts
@@ -104,6 +105,7 @@ def grow() -> NoReturn:
 
 
 def _replace_process(command: list[str], variables: dict[str, str]) -> NoReturn:
+    """End the cells and the Ray job, and execute `command` in this process with additional environment `variables`."""
     node = require("ray._private.worker", "_global_node", reason="A restart shuts Ray down only to stop its own node.")
     if not (node and node.is_head()):  # A shutdown can crash the process while another thread calls Ray.
         atexit.unregister(ray.shutdown)

@@ -1,4 +1,4 @@
-"""Continue a slime or Miles run from the framework's last checkpoint, in the same event log."""
+"""Continue a slime or Miles run from its last checkpoint, in the same event log."""
 
 from __future__ import annotations
 
@@ -12,17 +12,12 @@ from pathlib import Path
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.directories import set_aside, write_atomically
-from trainer_hooks.frameworks.checkpoints.directories import (
-    finish_times,
-    holds_checkpoints,
-    is_same_directory,
-    position_file,
-    track,
-    tracked,
-)
+from trainer_hooks.frameworks.checkpoints import directories, load_options
+from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, position_file
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
-from trainer_hooks.frameworks.checkpoints.load_options import NAMES, Unfitting, choices, left_out, wanted_rollout
+from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
+from trainer_hooks.frameworks.checkpoints.refusals import choices, remedy_for
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.log import EventLog, LogCorrupt, LogInUse
@@ -43,13 +38,15 @@ def prepare_resume(args: Namespace) -> bool:
         Whether the run resumes from a checkpoint.
 
     Raises:
-        ConfigError: That run is still active, its log is damaged, or --save has only checkpoints that it cannot use. Or
-            a load option is new, and does not fit that run.
+        ConfigError: The earlier run is still active, its log is damaged, or it cannot use the checkpoints in --save. Or
+            a load option is new and conflicts with the run, or the checkpoint has lost its dataset position.
     """
     path = Path(args.output_dir) / "events.jsonl"
     Settings(args).checkpoint_identity = uuid.uuid4().hex[:12]
     roles = options_by_role(args)
-    for warning in {_weakness(own) for own in roles.values() if option(own, "save")} - {""}:
+    saving_roles = [role_args for role_args in roles.values() if option(role_args, "save")]
+    Settings(args).save_directories = tuple(os.path.abspath(role_args.save) for role_args in saving_roles)
+    for warning in set(map(_weakness, saving_roles)) - {""}:
         logger.warning(warning)
     _warn_if_unprotected(args)
     if not path.exists():
@@ -63,13 +60,15 @@ def prepare_resume(args: Namespace) -> bool:
             history = History(log.recovered)
     except (LogInUse, LogCorrupt) as error:
         raise ConfigError([f"{prefix}: {error}. {choices(option(args, 'save'))}"]) from None
-    remedy = choices(history.directory_to_continue(args))
+    Settings(args).earlier_drivers = tuple(sorted(history.drivers))
+    remedy = remedy_for(history, args)
     if history.first is not None and history.first.get("generates", True):
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
-    if not (points := history.resume_points(args)):
-        directories = [option(own, "save") for own in roles.values()]
-        if history.trained or any(map(history.has_saved_to, directories)):
-            if history.expects_checkpoint(args) or any(map(holds_checkpoints, directories)):
+    points = history.resume_points(args)
+    if not points or (history.unreachable_latest(args) and not load_options.asks_for_rollback(args, history)):
+        saves = [role_args.save for role_args in saving_roles]
+        if history.trained or any(map(history.has_saved_to, saves)):
+            if history.expects_checkpoint(args) or any(map(holds_checkpoints, saves)):
                 raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
             # A job that is requeued before its first checkpoint starts over, as it would without cells.
             set_aside(path)
@@ -77,67 +76,83 @@ def prepare_resume(args: Namespace) -> bool:
         _warn_about_other_runs(roles, history)
         return False
     try:
-        rollout = wanted_rollout(args, roles, history, points)
-    except Unfitting as error:
+        rollout = load_options.wanted_rollout(args, roles, history, points)
+    except load_options.ConflictingOption as error:
         raise ConfigError([f"{prefix} with {error}. {remedy}"]) from None
+    sources = {role: history.checkpoints(role, roles).get(rollout) for role in roles}
+    position_dir = _position_directory(args, roles, sources, history, rollout)
+    has_positions = option(args, "save") and option(args, "rollout_global_dataset") and has_stock_data_source(args)
+    if has_positions and any(sources.values()) and not (file := position_file(position_dir or "", rollout)).exists():
+        raise ConfigError(
+            [
+                f"{prefix}: the dataset position {file} is missing, so the run would repeat its prompts from the first. "
+                f"Restore that file; the folder rollout/ must move with the checkpoints. {remedy}"
+            ]
+        )
     _warn_about_other_runs(roles, history)
-    places = {role: history.checkpoints(role, roles).get(rollout) for role in roles}
-    position = _position_directory(args, roles, places, history, rollout)
-    for role, own in roles.items():
-        _select_checkpoint(own, history, places[role], rollout, left_out(args, role, history, rollout))
-        _resumed[path.parent.resolve(), role] = own
+    for role, role_args in roles.items():
+        skipped = load_options.left_out(args, role, history, rollout)
+        _select_checkpoint(role_args, history, sources[role], rollout, skipped)
+        _resumed[path.parent.resolve(), role] = role_args
     if "critic" in roles and hasattr(args, "critic_load"):
         args.critic_load = roles["critic"].load  # Miles' ranks read this instead of the role's --load.
     load_own_checkpoint(args, "actor")
-    save = option(roles["actor"], "save")
-    has_moved = save and places["actor"] and not is_same_directory(places["actor"], save)
+    _announce(args, rollout, sources["actor"], option(roles["actor"], "save"))
+    args.load = position_dir
+    return True
+
+
+def _announce(args: Namespace, rollout: int, source: str | None, save: str | None) -> None:
+    """Log where the run resumes. The actor's checkpoint is in `source`, and its next ones go to `save`."""
+    has_moved = save and source and not is_same_directory(source, save)
     moved = f" Its next checkpoints go to the new --save {save}." if has_moved else ""
     logger.warning("Resuming the run in %s after rollout %d, from %s.%s", args.output_dir, rollout, args.load, moved)
     interval = option(args, "ref_update_interval")
-    if interval and rollout + 1 >= interval and not option(args, "lora_rank"):  # An adapter's checkpoint has it.
+    if interval and rollout + 1 >= interval and not option(args, "lora_rank"):  # An adapter's checkpoint holds it.
         logger.warning(
             "The reference model is that of --ref-load again until after rollout %d, because checkpoints do not hold the "
             "one that --ref-update-interval has moved.",
             ((rollout + 1) // interval + 1) * interval - 1,
         )
-    args.load = position
-    return True
 
 
 def _position_directory(
-    args: Namespace, roles: Mapping[str, Namespace], places: Mapping[str, str | None], history: History, rollout: int
+    args: Namespace, roles: Mapping[str, Namespace], sources: Mapping[str, str | None], history: History, rollout: int
 ) -> str | None:
-    """Return the --load of the rollout manager, which keeps the dataset position by the command line's options.
+    """Return the --load of the rollout manager, from which it reads the dataset position.
 
-    `places` has the directory of each role's checkpoint of `rollout`, unless the run has only begun with that.
+    The manager follows the command line's --load and --save, even if the roles have their own.
+
+    Args:
+        sources: The directory of each role's checkpoint of `rollout`, or None if the run has only begun with it.
     """
-    if not any(places.values()):
+    if not any(sources.values()):
         return option(args, "load") or None
     candidates = [history.position_directory(rollout)]
     for name in ("load", "save"):  # The position may have been moved together with the checkpoints.
-        if any(is_same_directory(places[role], option(own, name)) for role, own in roles.items()):
+        if any(is_same_directory(sources[role], option(role_args, name)) for role, role_args in roles.items()):
             candidates.insert(0, option(args, name))
-    known = [one for one in (*candidates, option(args, "load")) if one]
-    with_file = (one for one in candidates if one and position_file(one, rollout).exists())
-    return next(with_file, known[0] if known else None)
+    with_file = (path for path in candidates if path and position_file(path, rollout).exists())
+    return next(with_file, None) or next(filter(None, (*candidates, option(args, "load"))), None)
 
 
 def _warn_about_other_runs(roles: dict[str, Namespace], history: History) -> None:
     """Warn if a role is about to save in a directory that has only the checkpoints of other runs."""
-    for own in roles.values():
-        directory = option(own, "save")
+    drivers = history.drivers - {""}
+    for args in roles.values():
+        directory = option(args, "save")
         if not holds_checkpoints(directory) or history.saved(directory):
             continue
-        rolled_back = history.drivers - {""}  # A rollback may have made all of this run's checkpoints there void.
-        if rolled_back and all(identity_of(directory, one) in rolled_back for one in finish_times(directory)):
-            continue
+        if drivers and all(identity_of(directory, number) in drivers for number in directories.finish_times(directory)):
+            continue  # They are this run's, and were rolled back.
         warning = f"--save {directory} has the checkpoints of another run. {SHARED_DIRECTORY}"
-        if is_same_directory(option(own, "load"), directory) and loaded_rollout(own) is not None:
+        if is_same_directory(option(args, "load"), directory) and loaded_rollout(args) is not None:
             warning += " This run also continues from them, because --load names that directory too."
         logger.warning(warning)
 
 
 def _warn_if_unprotected(args: Namespace) -> None:
+    """Warn if the failure of one GPU would lose all training."""
     saves = option(args, "save") and (
         option(args, "save_interval") or option(args, "recovery_save_interval") or option(args, "save_trigger_sentinel")
     )
@@ -149,8 +164,8 @@ def _warn_if_unprotected(args: Namespace) -> None:
 
 
 def _weakness(args: Namespace) -> str:
-    """Say how a role's saves would fail, or what a restart from them would lose, or return ""."""
-    if option(args, "lora_rank"):  # Cells save its whole state themselves.
+    """Return a warning if a role's saves would fail or a restart from them would lose state, and else ""."""
+    if option(args, "lora_rank"):  # Cells save an adapter's whole state themselves.
         return ""
     if option(args, "async_save") and option(args, "custom_megatron_post_save_hook_path"):
         return (
@@ -180,10 +195,10 @@ def keep_wandb_run(args: Namespace, resumes: bool) -> None:
 
 def load_own_checkpoint(args: Namespace, role: str) -> None:
     """Point a role's options at the checkpoint that `prepare_resume` has chosen for it, if any."""
-    if own := _resumed.get((Path(args.output_dir).resolve(), role)):
-        vars(args).update({name: value for name, value in vars(own).items() if name in NAMES})
-        Settings(args).resumes_run = Settings(own).resumes_run
-        Settings(args).resumes_from = Settings(own).resumes_from
+    if chosen := _resumed.get((Path(args.output_dir).resolve(), role)):
+        vars(args).update({name: value for name, value in vars(chosen).items() if name in load_options.NAMES})
+        Settings(args).resumes_run = Settings(chosen).resumes_run
+        Settings(args).resumes_from = Settings(chosen).resumes_from
 
 
 def _select_checkpoint(
@@ -199,8 +214,8 @@ def _select_checkpoint(
     if directory is None and in_place and rollout in history.started_from(args):
         directory = args.load
     if directory is not None:
-        if tracked(directory) is None:  # The frameworks recognize a checkpoint directory by this file.
-            track(directory, max(history.saved(directory)))
+        if directories.tracked(directory) is None:  # The frameworks recognize a checkpoint directory by this file.
+            directories.track(directory, max(history.saved(directory)))
         Settings(args).resumes_from = os.path.abspath(directory), rollout
         args.load = directory
         args.ckpt_step = None

@@ -24,8 +24,7 @@ from trainer_hooks.frameworks.checkpoints.advice import Advisor
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout, resumed_rollout
-from trainer_hooks.frameworks.checkpoints.pruning import Begun, Pruner
-from trainer_hooks.frameworks.checkpoints.save_schedule import how_long_kept
+from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
 from trainer_hooks.frameworks.settings import Settings, option, roles_in
 
 logger = logging.getLogger(__name__)
@@ -36,7 +35,7 @@ _LOG_WAIT_S = 60.0
 
 @dataclass(frozen=True)
 class _Save:
-    """A checkpoint that `cell` has begun to write. `step` is the last one that it includes.
+    """A checkpoint that `cell` has begun to write. `step` is the last optimizer step that it includes.
 
     The driver's call has lasted for `stall_s` seconds, and has returned at the wall-clock time `returned_at`.
     """
@@ -58,12 +57,14 @@ class RoleSaver:
 
     Attributes:
         latest: The rollout of the last checkpoint that this saver has completed.
+        has_lost_script_save: Whether the failed write that `finalize` has last reported was of a script checkpoint.
     """
 
     def __init__(
         self, args: Namespace, cells: Membership, *, pruner: Pruner | None = None, advisor: Advisor | None = None
     ) -> None:
         self.latest: int | None = None
+        self.has_lost_script_save = False
         self._args = args
         self._cells = cells
         self._pruner = pruner or Pruner()
@@ -71,12 +72,16 @@ class RoleSaver:
         self._prunes = True
         #: With --async-save, the checkpoint that its cell has yet to finalize.
         self._pending: _Save | None = None
+        #: A failed background write for which `finalize` has yet to ask for a later save.
+        self._lost: _Save | None = None
         self._last_rollout: int | None = None
         self._had_directory = False
         if option(args, "save") and (option(args, "save_interval") or option(args, "recovery_save_interval")):
             with contextlib.suppress(OSError):  # A restart can then tell missing storage from a missing checkpoint.
                 Path(args.save).mkdir(parents=True, exist_ok=True)
                 self._had_directory = True
+        if option(args, "save"):
+            self._pruner.add_role(cells.role, args)
         settings = Settings(args)
         self._identity = settings.checkpoint_identity
         rollout = loaded_rollout(args)
@@ -98,30 +103,37 @@ class RoleSaver:
         if (chosen := resumed_rollout(self._args, directory)) is not None:
             checkpoint_dirs.track(directory, chosen)
         elif saved := history.saved(directory):  # The role has loaded from elsewhere, or has not trained by then.
-            if earlier := [one for one in saved if one <= rollout]:
+            if earlier := [number for number in saved if number <= rollout]:
                 checkpoint_dirs.track(directory, max(earlier))
             else:
                 set_aside(checkpoint_dirs.tracker_of(directory))
 
-    def save(self, rollout_id: int, force_sync: bool, *, for_recovery: bool = False) -> list[object]:
+    def save(
+        self, rollout_id: int, force_sync: bool, *, for_recovery: bool = False, keep: bool = False
+    ) -> list[object]:
         """Save on one cell, or on the next if it dies. Return the results by rank. Raises NoLiveCells.
 
-        A checkpoint `for_recovery` is not exported, and the next one replaces it. If the script then saves the same
-        rollout, it becomes the script's.
+        Args:
+            for_recovery: The script has not asked for this checkpoint, so it is not exported, and the next one replaces
+                it. If the script then saves the same rollout, it adopts the checkpoint. Check `recovery_save_problem` first.
+            keep: Do not let the next checkpoint replace this recovery save, which makes up for a script checkpoint.
         """
-        directory = self._args.save
+        directory, role = self._args.save, self._cells.role
         is_new = rollout_id != self._last_rollout
         if directory and (is_new or not for_recovery):
-            kept = how_long_kept(self._args, rollout_id, for_recovery=for_recovery)
-            self._cells.log.append("checkpoint_began", role=self._cells.role, rollout_id=rollout_id, kept=kept.value)
-            self._pruner.note_save(self._cells.role, directory, rollout_id, Begun(self._identity, kept))
-        self._await_log()
-        # The log must say how long the checkpoint stays before this wait, in which the job may be killed.
+            temporary = for_recovery and not keep
+            lasting = "always" if keep or is_retained(self._args, rollout_id) else "until_next_of_script"
+            kept = "until_next" if temporary else lasting
+            self._cells.log.append("checkpoint_began", role=role, rollout_id=rollout_id, kept=kept)
+            self._await_log()
+            if is_new:
+                self._warn_if_shared(directory)
+            self._pruner.begin_save(
+                role, rollout_id, by_script=not for_recovery, temporary=temporary, overwrites=is_new
+            )
+        # An adopted checkpoint must lose its marker before this wait, in which the job may be killed.
         if self._pending is not None and self._pending.rollout_id == rollout_id:
             self.complete_pending()
-        if directory and is_new:
-            self._warn_if_shared(directory)
-            checkpoint_dirs.mark_incomplete(directory, rollout_id)  # The run may have been here before a restart.
         kind = {"for_recovery": True} if for_recovery else {}
 
         def begin(cell: Cell) -> list[ObjectRef]:
@@ -146,12 +158,11 @@ class RoleSaver:
         self._pending = None
         save = _Save(rollout_id, for_recovery, self._last_step(), cell, began, time.monotonic() - began, time.time())
         self._advisor.note_stall(save.stall_s)
-        if (
-            previous is not None
-            and not self._record(previous, report)
-            and (report.failure or previous.cell is not cell)
-        ):
+        is_unconfirmed = previous is not None and not self._record(previous, report)
+        if previous is not None and is_unconfirmed and (report.failure or previous.cell is not cell):
             self._report_loss(previous, report.failure)
+            if report.failure and for_recovery and not previous.for_recovery:  # This save does not stay.
+                self._lost = previous
         if self._record(save, report):
             return results
         if option(self._args, "async_save") and not force_sync:
@@ -173,19 +184,23 @@ class RoleSaver:
         Returns:
             Whether a write has failed and cannot be repeated, because the role has trained since.
         """
-        save = self._pending
-        if save is None:
-            return False
+        if self._pending is not None:
+            self._finalize(self._pending)
+        lost, self._lost = self._lost, None
+        self.has_lost_script_save = lost is not None and not lost.for_recovery
+        return lost is not None
+
+    def _finalize(self, save: _Save) -> None:
         report = self._ask_writer(save, lambda actor: actor.finalize_save.remote())
         if self._record(save, report):
             self._pending = None
         elif report.failure or not save.cell.alive:
             self._pending = None
             self._report_loss(save, report.failure)
-            if save.step != self._last_step():
-                return bool(report.failure)
-            self.save(save.rollout_id, force_sync=True, for_recovery=save.for_recovery)
-        return False
+            if save.step == self._last_step():
+                self.save(save.rollout_id, force_sync=True, for_recovery=save.for_recovery)
+            elif report.failure:
+                self._lost = save
 
     def complete_pending(self) -> None:
         """Wait for an asynchronous save, if there is one, and finalize it."""
@@ -198,6 +213,7 @@ class RoleSaver:
             self._report_loss(save, report.failure)
 
     def _ask_writer(self, save: _Save, call: Callable[[ActorHandle], ObjectRef]) -> SaveReport:
+        """Run `call` on the ranks that write `save`. The report is empty if their cell has died."""
         if not save.cell.alive:
             return _report_of([])
         _, results = self._cells.save_on_one(
@@ -213,7 +229,7 @@ class RoleSaver:
         return self._cells.arbiter.committed.get(self._cells.role)
 
     def _directories(self, rollout_id: int) -> list[str]:
-        """Return the directories that grow during a save. It first waits for the pending one."""
+        """Return the directories that grow during a save. That includes the pending save's, for which it waits first."""
         rollouts = {rollout_id} if self._pending is None else {rollout_id, self._pending.rollout_id}
         directories = [str(checkpoint_dirs.path_of(self._args.save or "", rollout)) for rollout in rollouts]
         if exported := option(self._args, "save_hf"):
@@ -227,10 +243,10 @@ class RoleSaver:
     def _record(self, save: _Save, report: SaveReport) -> bool:
         """If the checkpoint is complete, log it, so that a restart knows that there is one. Return whether it is."""
         directory = self._args.save
-        # The files tell of a cell that has died before it could report.
+        # The files show a checkpoint whose cell has died before it could report.
         if not directory or not (self._sees_complete(save.rollout_id) or save.rollout_id in report.complete):
             return False
-        if save.rollout_id not in report.complete:  # A rank that reports a checkpoint has tracked it.
+        if save.rollout_id not in report.complete:  # A rank that reports one has written the tracker file.
             checkpoint_dirs.track_if_behind(directory, save.rollout_id)
         self._cells.log.append(
             "checkpoint",
@@ -244,6 +260,7 @@ class RoleSaver:
         return True
 
     def _note_complete(self, save: _Save) -> None:
+        """Tell the advisor and the pruner about a complete checkpoint."""
         role = self._cells.role
         self.latest = save.rollout_id
         write_s = 0.0
@@ -273,7 +290,7 @@ class RoleSaver:
         self._cells.log.append("checkpoint_failed", checkpoint=name, cause=cause)
 
     def _await_directory(self) -> None:
-        """Wait for storage that is away. A complete checkpoint on it would otherwise be taken for a missing one."""
+        """Wait for storage that is unavailable. A complete checkpoint on it would otherwise be taken for a missing one."""
         if self._had_directory and not Path(self._args.save).is_dir():
             logger.warning("--save %s has disappeared. The save is repeated when it is back.", self._args.save)
             wait_until(Path(self._args.save).is_dir, self._cells.timeouts.outage_s, 5.0)

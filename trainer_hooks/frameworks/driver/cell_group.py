@@ -37,7 +37,6 @@ from trainer_hooks.cells.supervision.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace
-from trainer_hooks.frameworks.checkpoints.data_position import position_problem
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
@@ -373,20 +372,23 @@ class FrameworkCells:
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
         return self._save(rollout_id, force_sync, for_recovery=False)
 
-    def _save(self, rollout_id: int, force_sync: bool, *, for_recovery: bool) -> list[object]:
+    def _save(self, rollout_id: int, force_sync: bool, *, for_recovery: bool, keep: bool = False) -> list[object]:
         saving = self.run.saving(self.args, self.role, rollout_id, for_recovery=for_recovery)
         with self.run.trainers, saving as restarts, self.run.timed("save"):
-            return self.saver.save(rollout_id, force_sync or restarts, for_recovery=for_recovery)
+            return self.saver.save(rollout_id, force_sync or restarts, for_recovery=for_recovery, keep=keep)
 
     def _finalize_save(self, rollout_id: int) -> None:
         if self.saver.finalize():  # A critic has already passed its turn to save this rollout.
-            self.run.makes_up_after = rollout_id + (self.role == "actor" and bool(option(self.args, "use_critic")))
+            rollout = rollout_id + (self.role == "actor" and bool(option(self.args, "use_critic")))
+            self.run.makes_up_after[rollout] = self.run.makes_up_after.get(rollout) or self.saver.has_lost_script_save
 
     def _save_for_recovery(self, rollout_id: int) -> None:
         """Save after a rollout if that is due and the script will not. The role still has its GPUs."""
-        makes_up = rollout_id == self.run.makes_up_after and not position_problem(self.args, rollout_id)
-        if (makes_up or is_recovery_due(self.args, rollout_id)) and not script_saves_after(self.args, rollout_id):
-            self._save(rollout_id, makes_up or rollout_id + 1 == self.args.num_rollout, for_recovery=True)
+        makes_up = rollout_id in self.run.makes_up_after
+        is_due = (makes_up or is_recovery_due(self.args, rollout_id)) and not script_saves_after(self.args, rollout_id)
+        if is_due and self.run.allows_recovery_save(self.args, rollout_id):
+            force_sync = makes_up or rollout_id + 1 == self.args.num_rollout
+            self._save(rollout_id, force_sync, for_recovery=True, keep=self.run.makes_up_after.get(rollout_id, False))
 
     @property
     def is_within_rollout(self) -> bool:
@@ -460,7 +462,7 @@ class FrameworkCells:
         if self.role == "actor":  # The actor's group ends the run.
             if self.next_rollout == self.args.num_rollout and self.cells.live:
                 self.run.log.append("run_finished", rollouts=self.args.num_rollout)
-                self.run.pruner.finish()  # A restart does not wait, because its next save resumes the deletions.
+            self.run.pruner.finish()
             self.run.close()
             self.run.tracker.report_exclusions()
         if ray.is_initialized():  # Otherwise the cells ended with Ray.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.checkpoints.data_position import position_problem
+from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, spares_trainers
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells, live_groups
@@ -77,5 +77,5 @@ def _check(due: list[FrameworkCells], rollout: int) -> None:
         return
     if not all(group.trained == rollout and not group.is_within_rollout for group in due):
         raise _CannotSave("a rollout is only partly trained")
-    if problem := position_problem(due[0].args, rollout):
+    if not script_saves_after(due[0].args, rollout) and (problem := recovery_save_problem(due[0].args, rollout)):
         raise _CannotSave(problem)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import threading
 from argparse import Namespace
 from collections import defaultdict
@@ -17,9 +18,11 @@ from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.advice import Advisor
-from trainer_hooks.frameworks.checkpoints.history import History, ledger_of_earlier_logs
-from trainer_hooks.frameworks.checkpoints.pruning import Pruner
+from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
+from trainer_hooks.frameworks.checkpoints.history import History
+from trainer_hooks.frameworks.checkpoints.log_replay import ledger_of_earlier_logs
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
+from trainer_hooks.frameworks.checkpoints.retention import Pruner
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
@@ -27,6 +30,8 @@ from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import EventLog
 from trainer_hooks.run_base import RunBase
+
+logger = logging.getLogger(__name__)
 
 
 class Run(RunBase[TrainGroup]):
@@ -39,10 +44,12 @@ class Run(RunBase[TrainGroup]):
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
         super().__init__(log, self.history.ledger, faults, resumed=self.history.first is not None, **started)
-        self.pruner = Pruner(self.history.begun)
+        self.pruner = Pruner()
         self.savers: list[RoleSaver] = []
-        #: The rollout after which all roles save in the foreground, to make up for a background write that has failed.
-        self.makes_up_after: int | None = None
+        #: The rollouts after which all roles save in the foreground, to make up for a background write that has failed.
+        #: The value says whether that write was of a script checkpoint, so that its substitute must stay.
+        self.makes_up_after: dict[int, bool] = {}
+        self._recovery_problems: dict[int, str] = {}
         self.advisor = Advisor()
         self.slots: SlotTable | None = None
         self.accepted: set[tuple[int, str]] = set()
@@ -59,6 +66,21 @@ class Run(RunBase[TrainGroup]):
         """If the run has resumed on fewer GPUs than it should have, ask Ray for more."""
         if gpus := Settings(args).gpus_to_grow:
             self._growth = GpuRequest(gpus)
+
+    def allows_recovery_save(self, args: Namespace, rollout_id: int) -> bool:
+        """Return whether the roles may save a rollout that the script does not. All roles get the first one's answer."""
+        problems = self._recovery_problems
+        if rollout_id not in problems:
+            has_warned = any(problems.values())
+            problems[rollout_id] = recovery_save_problem(args, rollout_id)
+            if problems[rollout_id] and not has_warned:
+                logger.warning(
+                    "The recovery checkpoint of rollout %d is skipped: %s. Further ones are skipped without a warning. "
+                    "A --save of its own gives a run all its recovery checkpoints.",
+                    rollout_id,
+                    problems[rollout_id],
+                )
+        return not problems[rollout_id]
 
     @contextlib.contextmanager
     def saving(self, args: Namespace, role: str, rollout_id: int, *, for_recovery: bool = False) -> Iterator[bool]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import random
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -96,7 +97,7 @@ class StatefulRank(CellRank):
             self.keeps_checkpoint = keep_checkpoint
             if not keep_checkpoint:
                 self._writes = rollout_id
-            with _without(self.args, turned_off):
+            with _without(self.args, turned_off), _hide_overwrite_warning(for_recovery):
                 super().save_model(rollout_id, force_sync=force_sync)  # type: ignore[misc]
             return SaveReport(earlier.complete | self._completed(), earlier.failure)
 
@@ -259,6 +260,21 @@ class StatefulRank(CellRank):
     def memory_use(self) -> RankMemory:
         """Estimate the memory that this rank's training state needs."""
         return measure_rank(self.model, self.optimizer, backups=self._backups(), offloads=self.args.offload_train)
+
+
+@contextlib.contextmanager
+def _hide_overwrite_warning(for_recovery: bool) -> Iterator[None]:
+    """Megatron takes the marker file in a recovery checkpoint's directory for the rest of a corrupted checkpoint."""
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return not (for_recovery and record.getMessage().startswith("Overwriting old incomplete"))
+
+    megatron_logger = logging.getLogger("megatron.core.dist_checkpointing.serialization")
+    megatron_logger.addFilter(is_shown)
+    try:
+        yield
+    finally:
+        megatron_logger.removeFilter(is_shown)
 
 
 @contextlib.contextmanager

@@ -169,7 +169,7 @@ class _SlimeRestarts:
 
 def _with_borrowed_engines(manager: type) -> type:
     """The actor `serving` owns and restarts the engines, and `servers` is only a copy."""
-    base: Any = with_early_position(manager)
+    base: Any = with_early_position(manager, _Cells.withheld)
 
     class BorrowingManager(base):
         #: The servers' weight version and whether one has restarted, from the first weight update on.
@@ -238,16 +238,15 @@ def _withhold(args: Namespace) -> dict[str, object]:
     """Remove and return the options that concern only cells. slime reuses servers only if all others are unchanged."""
     groups = [one for one in add_launcher_arguments(ArgumentParser())._action_groups if "cells" in str(one.title)]
     names = [action.dest for group in groups for action in group._group_actions]
-    names.remove("recovery_save_interval")  # The rollout manager saves the dataset position by it.
     return {name: vars(args).pop(name) for name in (*names, SETTINGS) if name in args}
 
 
 def use_trainer_cells(args: Namespace) -> None:
     """Patch slime in the driver, so that its training scripts create trainer cells."""
-    install_cells(_Cells, _with_borrowed_engines)
     extend_retries(args)
     if not args.rollout_external:
         watch_servers()
     _Cells.withheld = _withhold(args)
+    install_cells(_Cells, _with_borrowed_engines)  # The manager's class keeps the withheld options.
     args.rollout_global_dataset = True  # This version always saves the dataset position, and has dropped the option.
     _end_cells_first()

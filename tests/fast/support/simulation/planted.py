@@ -81,7 +81,7 @@ BUGS = {
         "        pass\n",
         "slow_starts",
     ),
-    "a restart forgets the excluded GPUs": ("frameworks/checkpoints/history.py", "self.ledger.see(event)", "pass"),
+    "a restart forgets the excluded GPUs": ("frameworks/checkpoints/log_replay.py", "self.ledger.see(event)", "pass"),
     "useful work counts as the cost of a try": (
         "cells/supervision/restarts.py",
         "cost_s = cost_s if self.failures or self.retries else 0.0",
@@ -95,7 +95,7 @@ BUGS = {
         "drivers_crash",
     ),
     "a restart reuses weight versions": (
-        "frameworks/checkpoints/history.py",
+        "frameworks/checkpoints/log_replay.py",
         'self.version = max(self.version, event.get("version", 0))',
         "pass",
     ),

@@ -6,11 +6,10 @@ from types import SimpleNamespace
 import pytest
 from experiments import Experiment, no_ray, run_baseline, write_checkpoint  # noqa: F401
 
-from trainer_hooks.frameworks.checkpoints import pruning, role_saver
+from trainer_hooks.frameworks.checkpoints import retention, role_saver
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, path_of
-from trainer_hooks.frameworks.checkpoints.pruning import Pruner
+from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
-from trainer_hooks.frameworks.checkpoints.save_schedule import is_retained
 from trainer_hooks.frameworks.settings import Settings
 
 
@@ -19,21 +18,24 @@ def kept(directory):
 
 
 def test_the_frameworks_rollouts_are_retained_at_any_save_interval():
-    assert [rollout for rollout in range(11) if is_retained(rollout, 5, 1)] == [0, 4, 5, 9, 10]
-    assert [rollout for rollout in range(19, 220, 20) if is_retained(rollout, 20, 20)] == []
-    assert [rollout for rollout in range(19, 220, 20) if is_retained(rollout, 100, 20)] == [99, 199]
+    def retained(rollouts, **options):
+        return [rollout for rollout in rollouts if is_retained(SimpleNamespace(**options), rollout)]
+
+    assert retained(range(11), save_retain_interval=5, save_interval=1) == [0, 4, 5, 9, 10]
+    assert retained(range(19, 220, 20), save_retain_interval=20, save_interval=20) == []
+    assert retained(range(19, 220, 20), save_retain_interval=100, save_interval=20) == [99, 199]
 
 
 @pytest.mark.parametrize("killed", ["", "before", "after"])
-def test_a_restart_leaves_no_checkpoint_behind(tmp_path, killed):
+def test_only_a_kill_between_a_save_and_its_deletion_leaves_a_checkpoint_behind(tmp_path, killed):
     run = Experiment(tmp_path, "a", save_retain_interval=4)
     run.launch(4, killed)
     run.launch(7 - run.launch(0))
-    assert kept(run.save) == [0, 3, 4, 6] and run.is_right
+    assert kept(run.save) == [0, *[2] * (killed == "after"), 3, 4, 6] and run.is_right
 
 
 def test_what_was_saved_to_be_kept_stays(tmp_path):
-    """That is another run's checkpoints, those from before the option, those of an earlier value, and links."""
+    """Those are another run's checkpoints, those that the present options retain or do not concern, and links."""
     run_baseline(tmp_path / "save", 2)
     run = Experiment(tmp_path, "a", in_place=True)
     run.launch(1)
@@ -54,7 +56,7 @@ def test_a_checkpoint_that_another_run_has_overwritten_stays(tmp_path):
 
 
 def test_a_complete_checkpoint_whose_writer_cannot_be_read_stays(tmp_path, monkeypatch):
-    monkeypatch.setattr(pruning, "identity_of", lambda *_: None)
+    monkeypatch.setattr(retention, "identity_of", lambda *_: None)
     run = Experiment(tmp_path, "a", save_retain_interval=100)
     run.launch(3)
     assert kept(run.save) == [0, 1, 2]
@@ -122,9 +124,9 @@ def test_no_order_of_deaths_loses_the_last_common_checkpoint(tmp_path, seed):
     assert first_gap(tmp_path, seed) is None
 
 
-def test_those_orders_catch_roles_that_prune_on_their_own(tmp_path, monkeypatch):
-    monkeypatch.setattr(role_saver, "roles_in", lambda args, rollout: ())
-    assert first_gap(tmp_path, 0) is not None
+def test_those_orders_catch_a_critic_that_prunes_without_the_actor(tmp_path, monkeypatch):
+    monkeypatch.setattr(role_saver, "roles_in", lambda args, rollout: ("critic",))
+    assert any(first_gap(tmp_path / str(seed), seed) is not None for seed in range(8))
 
 
 def test_nothing_is_deleted_while_the_log_lacks_the_newer_checkpoint(tmp_path, monkeypatch):
@@ -143,7 +145,7 @@ def test_a_deletion_that_fails_costs_no_run_and_leaves_no_checkpoint_that_looks_
     def fail(path):
         raise PermissionError(path)
 
-    monkeypatch.setattr(pruning.shutil, "rmtree", fail)
+    monkeypatch.setattr(retention.shutil, "rmtree", fail)
     run = Experiment(tmp_path, "a", save_retain_interval=100)
     run.launch(3)
     assert sorted(finish_times(run.save)) == [0, 2] and "iter_0000001 was not deleted" in caplog.text

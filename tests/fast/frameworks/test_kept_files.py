@@ -1,0 +1,235 @@
+"""Sequences in which a run could lose files that the framework alone keeps. `test_save_walk.py` draws more at random."""
+
+import json
+import shutil
+import threading
+from unittest import mock
+
+import pytest
+import ray
+from saving_runs import STEPS, Killed, Script, rollouts_in, weights_in
+
+from megatron_rollout.config import ConfigError
+from trainer_hooks.frameworks.checkpoints import retention
+from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
+from trainer_hooks.frameworks.launcher import launch
+
+
+def alone_and_in_cells(tmp_path, sequence, **options):
+    """Return what `sequence` returns for the framework alone, and what it returns in cells."""
+    alone, cells = Script(tmp_path / "alone", **options), Script(tmp_path / "cells", **options)
+    return sequence(alone, alone.run_alone, tmp_path / "alone"), sequence(cells, cells.run_in_cells, tmp_path / "cells")
+
+
+def files(root):
+    return {path: path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+def marked(directory):
+    return [rollout for rollout in rollouts_in(directory) if (path_of(directory, rollout) / retention.MARKER).exists()]
+
+
+def test_a_run_that_goes_on_in_its_backup_deletes_only_the_previous_checkpoint(tmp_path):
+    def sequence(script, train, root):
+        for _ in range(4):
+            train(2)
+            shutil.copytree(root / "save", root / "backup", dirs_exist_ok=True)
+        shutil.rmtree(root / "save")
+        script.options |= dict(load=f"{root}/backup", save=f"{root}/backup")
+        train(2)
+        return rollouts_in(root / "backup")
+
+    assert alone_and_in_cells(tmp_path, sequence, save_retain_interval=2) == ([1, 3, 5, 9], [1, 3, 5, 9])
+
+
+@pytest.mark.parametrize(("before", "after", "kept"), [(2, None, [3, 5]), (None, 2, [1, 5])])
+def test_the_present_retain_interval_decides(tmp_path, before, after, kept):
+    def sequence(script, train, root):
+        train(4)
+        script.options["save_retain_interval"] = after
+        train(2)
+        return rollouts_in(root / "save")
+
+    assert alone_and_in_cells(tmp_path, sequence, save_retain_interval=before) == (kept, kept)
+
+
+def test_the_scripts_adapters_are_never_deleted(tmp_path):
+    script = Script(tmp_path, lora_rank=8, save_retain_interval=2, recovery_save_interval=1)
+    script.run_in_cells(7)
+    assert rollouts_in(tmp_path / "save") == [1, 3, 5, 6]
+
+
+@pytest.mark.parametrize("load", ["second", "save"])
+def test_another_runs_checkpoints_in_save_refuse_the_resume(tmp_path, load):
+    script = Script(tmp_path, recovery_save_interval=1)
+    script.run_in_cells(2)
+    script.options["save"] = f"{tmp_path}/second"
+    script.run_alone(6)
+    script.options["load"] = f"{tmp_path}/{load}"
+    before = files(tmp_path)
+    with pytest.raises(ConfigError, match=f"--save {tmp_path}/second, of rollout 7, belongs to another run"):
+        script.run_in_cells(2)
+    assert files(tmp_path) == before
+
+
+def test_a_run_that_has_not_saved_yet_resumes_beside_the_checkpoints_that_its_save_already_held(tmp_path):
+    script = Script(tmp_path)
+    script.run_alone(8)
+    for _ in range(2):
+        script.run_in_cells(1, "--ckpt-step 3")
+        assert script.trainers["actor"].loaded == 3
+
+
+def test_an_older_backup_in_save_is_refused_until_the_user_chooses(tmp_path):
+    script = Script(tmp_path)
+    script.run_in_cells(4)
+    shutil.copytree(tmp_path / "save", tmp_path / "backup")
+    script.run_in_cells(2)
+    script.options |= dict(load=f"{tmp_path}/backup", save=f"{tmp_path}/backup")
+    with pytest.raises(ConfigError, match=f"of rollout 5, was saved in {tmp_path}/save, .* add --ckpt-step 3 "):
+        script.run_in_cells(0)
+    for options, loaded in ((f"--load {tmp_path}/save", 5), ("--ckpt-step 3", 3)):
+        script.run_in_cells(0, options)
+        assert script.trainers["actor"].loaded == loaded
+
+
+@pytest.mark.parametrize("recovery", [None, 1])
+@pytest.mark.parametrize("retain", [None, 2], ids=["checkpoints", "only their positions"])
+def test_a_second_stage_spares_the_files_of_the_first(tmp_path, caplog, recovery, retain):
+    script = Script(tmp_path, use_critic=True, save_retain_interval=retain)
+    script.run_alone(8)
+    before = {path: data for path, data in files(tmp_path).items() if path.suffix != ".txt"}
+    script.options |= dict(save_interval=10, save_retain_interval=None, recovery_save_interval=recovery)
+    script.run_in_cells(10, "--start-rollout-id 0")
+    assert before.items() <= files(tmp_path).items()
+    assert (
+        rollouts_in(tmp_path / "save") == rollouts_in(tmp_path / "save_critic") == [1, 3, 5, 7, 9][3 * bool(retain) :]
+    )
+    assert caplog.text.count("is skipped") == bool(recovery)
+
+
+def test_a_number_that_is_taken_for_one_role_is_skipped_by_both(tmp_path):
+    script = Script(tmp_path, save_interval=100, recovery_save_interval=1, use_critic=True)
+    path_of(tmp_path / "save", 1).mkdir(parents=True)
+    script.run_in_cells(2)
+    assert (marked(tmp_path / "save"), rollouts_in(tmp_path / "save_critic")) == ([0], [0])
+
+
+def test_the_recovery_checkpoint_of_another_run_stays_with_its_position(tmp_path):
+    script = Script(tmp_path, save_interval=100, recovery_save_interval=1)
+    script.run_in_cells(3)
+    before = weights_in(tmp_path / "save", 2), position_file(tmp_path / "save", 2).read_text()
+    script.options["output_dir"] = f"{tmp_path}/second"
+    script.run_in_cells(5, "--start-rollout-id 0")
+    assert (weights_in(tmp_path / "save", 2), position_file(tmp_path / "save", 2).read_text()) == before
+
+
+def test_a_marker_does_not_count_once_the_framework_alone_has_overwritten_its_checkpoint(tmp_path):
+    script = Script(tmp_path, save_interval=100, recovery_save_interval=1)
+    script.run_in_cells(2)
+    shutil.copytree(tmp_path / "save", tmp_path / "copy")
+    script.run_in_cells(1)
+    shutil.copytree(path_of(tmp_path / "copy", 1), path_of(tmp_path / "save", 1))
+    other = Script(tmp_path, load="initial", save=f"{tmp_path}/other")
+    other.run_alone(2)
+    shutil.copytree(path_of(tmp_path / "other", 1), path_of(tmp_path / "save", 1), dirs_exist_ok=True)
+    script.run_in_cells(1)
+    assert marked(tmp_path / "save") == [1, 3] and weights_in(tmp_path / "save", 1)
+
+
+def test_the_marker_names_the_driver_and_the_scripts_previous_checkpoint(tmp_path):
+    script = Script(tmp_path, recovery_save_interval=1)
+    script.run_in_cells(5)
+    marker = json.loads((path_of(tmp_path / "save", 4) / "for_recovery.json").read_text())
+    assert marked(tmp_path / "save") == [4] and marker["follows"] == 3 and len(marker["identity"]) == 12
+
+
+def test_a_rollback_keeps_its_checkpoint_and_deletes_the_abandoned_recovery_checkpoint(tmp_path):
+    script = Script(tmp_path, recovery_save_interval=1)
+    script.run_in_cells(9)
+    script.options["save_retain_interval"] = 2
+    for rollouts in (0, 2):
+        script.run_in_cells(rollouts, "--ckpt-step 3")
+    assert rollouts_in(tmp_path / "save") == [1, 3, 5, 7]
+
+
+def test_a_save_waits_for_the_deletion_of_its_directory(tmp_path, monkeypatch):
+    script = Script(tmp_path, recovery_save_interval=1)
+    script.run_in_cells(5)
+    may_delete = threading.Event()
+    monkeypatch.setattr(retention, "_DELETE_S", 0.01)
+    monkeypatch.setattr(retention.shutil, "rmtree", lambda path: may_delete.wait(60))
+    with pytest.raises(TimeoutError, match="iter_0000004 cannot be saved"):
+        script.run_in_cells(3, "--ckpt-step 1")
+    may_delete.set()
+
+
+def test_a_restart_between_the_scripts_saves_leaves_no_extra_checkpoint(tmp_path):
+    script = Script(tmp_path, save_interval=4, save_retain_interval=4, recovery_save_interval=1, use_critic=True)
+    for _ in range(4):
+        script.run_in_cells(3)
+    assert rollouts_in(tmp_path / "save") == rollouts_in(tmp_path / "save_critic") == [11]
+
+
+def test_the_scripts_checkpoint_stays_until_it_has_asked_all_roles_for_the_next(tmp_path):
+    script = Script(tmp_path, save_interval=4, save_retain_interval=4, recovery_save_interval=1, use_critic=True)
+    script.run_in_cells(4)
+    script.requested = {4}
+    with mock.patch.object(script, "before_script_save", side_effect=[None, Killed]), pytest.raises(Killed):
+        script.run_in_cells(1)  # Only the actor's recovery checkpoint becomes the script's.
+    script.run_in_cells(1)
+    assert (rollouts_in(tmp_path / "save"), rollouts_in(tmp_path / "save_critic")) == ([3, 4, 5], [3, 5])
+
+
+def test_the_save_before_a_restart_is_the_scripts_if_its_turn_has_come(tmp_path):
+    script = Script(tmp_path, save_hf="hf")
+    error = ray.exceptions.ActorDiedError
+    with mock.patch.object(script, "before_script_save", side_effect=error), pytest.raises(error):
+        script.run_in_cells(2)
+    script.run_in_cells(2)
+    assert rollouts_in(tmp_path / "save") == script.exports == [1, 3]
+
+
+@pytest.mark.parametrize("use_critic", [False, True])
+@pytest.mark.parametrize("recovery", [None, 1])
+def test_the_save_that_makes_up_for_a_script_checkpoint_stays(tmp_path, recovery, use_critic):
+    script = Script(tmp_path, save_interval=4, async_save=True, recovery_save_interval=recovery, use_critic=use_critic)
+    failures = iter([True])
+
+    def trained():
+        return len(script.trainers["actor"].weights) // STEPS
+
+    script.has_write_ended = lambda: trained() != 4  # The write of rollout 3 outlasts the next generation.
+    script.has_write_failed = lambda: trained() > 4 and next(failures, False)
+    script.options["num_rollout"] = 12
+    script.run_in_cells(12)
+    directories = [trainer.args.save for trainer in script.trainers.values()]
+    common = [rollout for rollout in range(12) if all(weights_in(path, rollout) for path in directories)]
+    assert common[0] in (4, 5, 6) and common[1:] == [7, 11] and not marked(directories[0])
+
+
+def test_a_resume_without_the_dataset_position_is_refused(tmp_path):
+    script = Script(tmp_path)
+    script.run_in_cells(4)
+    shutil.rmtree(tmp_path / "save/rollout")
+    before = files(tmp_path)
+    with pytest.raises(ConfigError, match="the dataset position .*global_dataset_state_dict_3.pt is missing"):
+        script.run_in_cells(1)
+    assert files(tmp_path) == before
+    script.options["data_source_path"] = "custom.Source"  # It may keep its position anywhere.
+    script.run_in_cells(1)
+
+
+def test_an_evaluation_is_no_resume_and_has_its_own_log(tmp_path, monkeypatch):
+    script = Script(tmp_path)
+    script.run_in_cells(6)
+    before = files(tmp_path)
+    monkeypatch.setattr(launch, "trainer_cell_problems", lambda args: [])
+    monkeypatch.setattr(launch, "_cell_runs", [])
+    script.options["num_rollout"] = 0
+    args = script.parse("--ckpt-step 3")
+    with mock.patch.object(launch, "importlib"):
+        launch.use_trainer_cells(mock.Mock(), args)
+    script.options["output_dir"] = args.output_dir
+    script.run_in_cells(0, "--ckpt-step 3")
+    assert script.trainers["actor"].loaded == 3 and before.items() <= files(tmp_path).items()

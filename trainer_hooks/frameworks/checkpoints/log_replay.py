@@ -1,0 +1,151 @@
+"""Replay the event log of a slime or Miles run, to learn what it has trained and where it has saved."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from trainer_hooks.cells.quorum import Position
+from trainer_hooks.ledger import Ledger
+from trainer_hooks.log import Event, iter_events
+
+
+class LogReplay:
+    """What the earlier drivers of a run have achieved, according to its event log. It reads no checkpoint.
+
+    Attributes:
+        first: The run's first event, or None for a new run.
+        steps: The last committed step index, by role and rollout. Steps that were rolled back are left out.
+        accepted: The rollouts whose samples were accepted for training, and were not rolled back.
+        version: The highest weight version that was sent to an engine.
+        has_checkpoint: Whether a checkpoint was ever complete.
+        drivers: The identity of each driver. Up to release 24cfd57, it is "".
+        ledger: The failures of each set of GPUs.
+        excluded_gpus: The GPUs that the run must not use, as (Ray's node ID, GPU index).
+        known_saves: The rollout and the driver of each save that was begun, and of each rollout that was rolled back.
+        save_directories: By role, the --save of each launch. Releases up to 1898d3d did not log it.
+        completed: By role, the rollout and the directory of each logged checkpoint that was not rolled back.
+        trained_by: The identity of the driver that has trained each rollout.
+        origins: By role, the rollout and the identity of the checkpoint that the run began with.
+    """
+
+    def __init__(
+        self, events: Iterable[Event], excluded_gpus: Iterable[tuple[str, int]] = (), ledger: Ledger | None = None
+    ) -> None:
+        self.first: Event | None = None
+        self.steps: dict[str, dict[int, int]] = defaultdict(dict)
+        self.accepted: set[int] = set()
+        self.version = 0
+        self.has_checkpoint = False
+        self.drivers: set[str] = set()
+        self.ledger = ledger or Ledger()
+        self.excluded_gpus = self.ledger.proved
+        self.excluded_gpus.update(excluded_gpus)
+        self.known_saves: set[tuple[int, str]] = set()
+        self.save_directories: dict[str, list[str]] = defaultdict(list)
+        self.completed: dict[str, list[tuple[int, str]]] = defaultdict(list)
+        self.trained_by: dict[int, str] = {}
+        self.origins: dict[str, tuple[int | None, str | None]] = {}
+        self._uncommitted: Counter[int] = Counter()  # Samples of the last rollout, once for each role.
+        self._position_directories: dict[str, str | None] = {}  # By driver.
+        self._load_options: dict[tuple[str, str], Mapping[str, Any] | None] = {}  # By driver and role.
+        self._driver = ""
+        for event in events:
+            self.ledger.see(event)
+            self.first = self.first or event
+            self.version = max(self.version, event.get("version", 0))
+            if handler := getattr(self, f"_on_{event.kind}", None):
+                handler(event)
+
+    def _on_run_started(self, event: Event) -> None:
+        self._driver = ""
+
+    def _on_loaded(self, event: Event) -> None:
+        role = event["role"]
+        self._driver = event["saves_as"]
+        self.drivers.add(self._driver)
+        self._load_options[self._driver, role] = event.get("load_options")
+        self._position_directories[self._driver] = event.get("positions")
+        if directory := event.get("save"):
+            self.save_directories[role].append(directory)
+        if not self.accepted:
+            self.origins[role] = event["rollout_id"], event["identity"]
+
+    def _on_accepted(self, event: Event) -> None:
+        rollout = event["rollout_id"]
+        self.accepted.add(rollout)
+        self.drivers.add(self._driver)
+        self.trained_by[rollout] = self._driver
+        self._uncommitted = Counter({rollout: len(event["samples"]) * len(event["roles"])})
+
+    def _on_committed(self, event: Event) -> None:
+        self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
+        self._uncommitted[event["rollout_id"]] -= len(event["samples"]) + len(event.get("skipped", ()))
+
+    def _on_checkpoint_began(self, event: Event) -> None:
+        self.known_saves.add((event["rollout_id"], self._driver))
+
+    def _on_checkpoint(self, event: Event) -> None:
+        self.has_checkpoint = True
+        is_written = event.get("seconds") is not None  # A resume also logs the checkpoint that it has loaded.
+        for role, step in event["steps"].items():
+            if step:
+                del self._uncommitted[step[0]]  # A role may train fewer samples than were accepted.
+            if step and is_written and self.save_directories[role]:
+                self.completed[role].append((step[0], self.save_directories[role][-1]))
+
+    def _on_restored(self, event: Event) -> None:
+        lost = self.accepted & set(event["lost_rollouts"])
+        self.accepted -= lost
+        self.known_saves |= {(rollout, self.trained_by[rollout]) for rollout in lost if self.trained_by[rollout]}
+        for role, steps in self.steps.items():
+            self.steps[role] = {rollout: step for rollout, step in steps.items() if rollout in self.accepted}
+        for role, checkpoints in self.completed.items():
+            self.completed[role] = [(rollout, path) for rollout, path in checkpoints if rollout in self.accepted]
+
+    @property
+    def trained(self) -> set[int]:
+        """The rollouts with at least one committed step."""
+        return {rollout for steps in self.steps.values() for rollout in steps}
+
+    @property
+    def covered(self) -> set[int]:
+        """The rollouts whose steps are all in the log. On a full disk, the log may have ended before a checkpoint."""
+        return {rollout for rollout in self.trained if self._uncommitted[rollout] <= 0}
+
+    def last_step(self, role: str, before_rollout: int) -> Position | None:
+        """Return the role's last committed step before a rollout, if any."""
+        return max((step for step in self.steps[role].items() if step[0] < before_rollout), default=None)
+
+    def last_directory(self, role: str, default: str | None) -> str | None:
+        """Return the directory of a role's last complete checkpoint, or else its last logged --save, or else `default`."""
+        return [default, *self.save_directories[role], *(path for _, path in self.completed[role])][-1]
+
+    def position_directory(self, rollout: int) -> str | None:
+        """Return the directory in which the dataset position of a rollout was saved, if the log names it."""
+        return self._position_directories.get(self.trained_by.get(rollout, ""))
+
+    def load_options_behind(self, role: str, rollout: int) -> Mapping[str, Any] | None:
+        """Return the load options of the launch that has trained a rollout, or else those of the run's first launch.
+
+        Returns None if they are unknown, because releases up to 373a6b7 did not log them.
+        """
+        trained = rollout if rollout in self.accepted else min(self.accepted, default=None)
+        return None if trained is None else self._load_options.get((self.trained_by[trained], role))
+
+
+def ledger_of_earlier_logs(path: Path) -> Ledger:
+    """Return the ledger that a run had when it last started over and set its event log aside."""
+    ledger = Ledger()
+    for number in itertools.count(1):
+        earlier = path.with_name(f"{path.name}.{number}")
+        if not earlier.exists():
+            break
+        with contextlib.suppress(OSError, ValueError):  # A damaged old log must not stop this run.
+            for event in iter_events(earlier):
+                ledger.see(event)
+    return ledger

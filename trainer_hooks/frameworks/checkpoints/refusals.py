@@ -1,0 +1,83 @@
+"""Word the errors of a run that cannot be resumed. The decisions are in `history.py` and `load_options.py`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from typing import TYPE_CHECKING
+
+from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_complete, tracked
+from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
+from trainer_hooks.frameworks.settings import option
+
+if TYPE_CHECKING:
+    from trainer_hooks.frameworks.checkpoints.history import History
+
+
+def choices(*directories: str | None) -> str:
+    """Return the remedy for a "cannot be resumed" error: continue in a new run, or start over.
+
+    It offers the first of `directories` that has checkpoints as --load. Neither choice writes there.
+    """
+    load = next(filter(holds_checkpoints, directories), "DIRECTORY")
+    return (
+        f"To continue from a checkpoint, pass --load {load} with a new --output-dir and a new --save, "
+        "and --ckpt-step N unless it is the latest. To start over, pass a new --output-dir and a new --save, and --load "
+        "the initial model."
+    )
+
+
+def remedy_for(history: History, args: Namespace) -> str:
+    """Return the `choices` for a run. They offer the directory in which its actor has last saved, or else --save."""
+    return choices(history.last_directory("actor", option(args, "save")), option(args, "save"))
+
+
+def explain_loss(history: History, args: Namespace) -> str:
+    """Return why a run has no checkpoint to resume from, and which options prevent that."""
+    trained = history.trained
+    lost = f"the training of rollouts {min(trained)} to {max(trained)} is lost" if trained else "no step was taken"
+    roles = options_by_role(args)
+    if overwrite_each_other(roles):
+        return f"There is no usable checkpoint, and {lost}. {SHARED_SAVE}"
+    if (unreachable := history.unreachable_latest(args)) and (points := history.resume_points(args)):
+        return (
+            f"Its latest checkpoint, of rollout {unreachable[0]}, was saved in {unreachable[1]}, but --load and --save "
+            f"reach only rollout {max(points)}. Pass the directory that now holds the latest one as --load, or add "
+            f"--ckpt-step {max(points)} to roll the run back."
+        )
+    saves = [option(role_args, "save") for role_args in roles.values()]
+    last_saves = [history.last_directory(role, save) for role, save in zip(roles, saves, strict=True)]
+    for directory in filter(None, saves + last_saves):
+        latest = tracked(directory)
+        if latest is not None and history.identity_of(directory, latest) not in (None, *history.drivers):
+            return _explain_other_run(history, directory, latest)
+    if "critic" in roles and any(history.checkpoints(role, roles) for role in roles) and not unreachable:
+        names = " and ".join(map(str, last_saves))
+        return f"The actor and the critic have no checkpoint of the same rollout in {names}, and {lost}."
+    if unreachable or (history.expects_checkpoint(args) and all(tracked(path) is None for path in last_saves)):
+        return (
+            f"The run should have a checkpoint, but --save {unreachable[1] if unreachable else last_saves[0]} shows "
+            "none that it can use. Check that storage and try again. If the checkpoints were moved, name their new "
+            "directory in --save."
+        )
+    latest = tracked(option(args, "save"))
+    if latest is not None and latest > max(history.covered, default=-1) and history.has_saved_to(args.save):
+        return (
+            f"--save {args.save} has no checkpoint of this run that its event log covers, because the log ends "
+            f"before rollout {latest}."
+        )
+    if option(args, "save") and option(args, "save_interval"):
+        remedy = "Set --recovery-save-interval N to save earlier"
+        return f"--save {args.save} has no checkpoint of this run yet, and {lost}. {remedy}."
+    return f"There is no checkpoint, and {lost}. Set --save DIRECTORY and --save-interval N to resume automatically."
+
+
+def _explain_other_run(history: History, directory: str, latest: int) -> str:
+    """Return that another run has saved the `latest` checkpoint in `directory`, and what is left there of this run."""
+    times = finish_times(directory)
+    complete = (rollout for rollout in times.keys() & history.covered if is_complete(directory, rollout))
+    left = [rollout for rollout in complete if history.wrote(directory, rollout, times[rollout])]
+    rest = f"This run's last one there is of rollout {max(left)}" if left else "None of this run's is left there"
+    return (
+        f"The latest checkpoint in --save {directory}, of rollout {latest}, belongs to another run, with cells or "
+        f"without. {rest}."
+    )

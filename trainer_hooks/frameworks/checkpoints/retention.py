@@ -1,0 +1,249 @@
+"""Decide every deletion and overwrite in --save, so that a run keeps whatever the framework alone would keep.
+
+The script's own saves overwrite what has their number, as they do without cells. Everything else obeys these invariants:
+
+1. A recovery save first writes the marker `iter_N/for_recovery.json`, which names its driver and the script's previous
+   checkpoint. The script's save of N removes the marker. A dataset position that the script has not asked for gets the
+   marker `rollout/for_recovery_N.json` in the same way.
+2. A marker counts only while its checkpoint has the same driver's identity, or its position file the same modification
+   time. The framework alone overwrites files and leaves the marker behind.
+3. Nothing that only we write replaces an unmarked checkpoint or dataset position, or the files of another run's
+   checkpoint. If any role's number is taken, all roles skip the save.
+4. Once all roles have completed a checkpoint and the event log covers it, this run's marked checkpoints are deleted if
+   they are older, or were rolled back.
+5. If that checkpoint is the script's, the script's previous one is deleted too, if it is this run's and the present
+   options say so. Adapters, symbolic links and the checkpoint in --ckpt-step stay.
+6. No deletion is replayed from the event log. A kill may therefore leave one checkpoint too many.
+7. A resume is refused if the tracker file of --save names another run's checkpoint that this run did not begin with.
+   `History.is_displaced` checks this at launch, before any file changes.
+
+Megatron's own deletion is turned off in cells. It would delete a role's previous checkpoint before the other role has
+saved and before the log covers the new one, and it would take a recovery checkpoint for the script's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import shutil
+from argparse import Namespace
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from concurrent.futures import Future, wait
+from pathlib import Path
+from typing import Any
+
+from megatron_rollout.directories import write_atomically
+from megatron_rollout.threads import in_daemon_thread
+from trainer_hooks.frameworks.checkpoints import directories
+from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
+from trainer_hooks.frameworks.checkpoints.identity import identity_of
+from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.log import EventLog
+
+logger = logging.getLogger(__name__)
+
+MARKER = "for_recovery.json"
+_POSITION_MARKER = "rollout/for_recovery_{}.json"
+#: The timeout of a wait for deletions.
+_DELETE_S = 600.0
+
+
+def is_retained(args: Namespace, rollout: int) -> bool:
+    """Return whether a script checkpoint outlives the script's next one (invariant 5).
+
+    Megatron keeps the multiples of --save-retain-interval. If that interval exceeds --save-interval, we also keep the
+    rollout before each multiple, because the frameworks evaluate after those. Miles never deletes an adapter.
+    """
+    interval = option(args, "save_retain_interval")
+    if not interval or option(args, "lora_rank") or rollout % interval == 0:
+        return True
+    return bool(interval > (option(args, "save_interval") or 1) and (rollout + 1) % interval == 0)
+
+
+def taken_path(args: Namespace, rollout: int) -> Path | None:
+    """Return a checkpoint or dataset position that forbids a recovery save of a rollout, or None (invariant 3)."""
+    for directory in Settings(args).save_directories:
+        if os.path.lexists(path_of(directory, rollout)) and not _recovery_marker(args, directory, rollout):
+            return path_of(directory, rollout)
+    directory = Settings(args).position_directory
+    if directory and position_file(directory, rollout).exists() and position_writer(directory, rollout) is None:
+        return position_file(directory, rollout)
+    return None
+
+
+def position_writer(directory: str, rollout: int) -> str | None:
+    """Return the identity of the driver that has marked a dataset position, or None if it is unmarked (invariant 2)."""
+    marker = _read_json(Path(directory, _POSITION_MARKER.format(rollout)))
+    return marker.get("identity") if marker.get("modified") == _modified(position_file(directory, rollout)) else None
+
+
+def mark_position(args: Namespace, rollout: int, *, temporary: bool) -> None:
+    """Mark a dataset position that has just been saved for recovery, or unmark one that the script asks for."""
+    marker = Path(args.save, _POSITION_MARKER.format(rollout))
+    modified = _modified(position_file(args.save, rollout))
+    _set_marker(marker, {"identity": Settings(args).checkpoint_identity, "modified": modified} if temporary else None)
+
+
+def delete_unused_open_samples(args: Namespace, latest: int, unscheduled: Collection[int]) -> None:
+    """Delete the open samples whose checkpoints are gone. Only the plugin writes such files.
+
+    The trainer may yet save the two rollouts before `latest`. If the roles save in other directories, only the files of
+    the `unscheduled` rollouts are known to have no checkpoint.
+    """
+    has_checkpoints = any(Path(args.save).glob("iter_*"))
+    for file in Path(args.save).glob("rollout/open_samples_*.pickle"):
+        rollout = int(file.stem.rpartition("_")[2])
+        checkpoint = path_of(args.save, rollout + (args.train_backend == "fsdp"))  # FSDP counts from 1.
+        may_go = rollout in unscheduled or (has_checkpoints and rollout >= args.num_critic_only_steps)
+        if may_go and rollout < latest - 2 and not checkpoint.exists():
+            file.unlink()
+
+
+class Pruner:
+    """Marks the checkpoints of one driver's roles, and deletes those that a complete one replaces."""
+
+    def __init__(self) -> None:
+        self._roles: dict[str, Namespace] = {}
+        #: By role, the script checkpoints that no later one has replaced yet, with the last begun at the end.
+        self._unreplaced: dict[str, list[int]] = {}
+        #: By rollout, the roles for which the script has asked for a checkpoint, and those that have completed one.
+        self._requested: dict[int, set[str]] = defaultdict(set)
+        self._completed: dict[int, set[str]] = defaultdict(set)
+        self._deletions: dict[Path, Future[None]] = {}
+
+    def add_role(self, role: str, args: Namespace) -> None:
+        """Find the checkpoint that Megatron alone would delete next. Call this before a resume moves the tracker file."""
+        self._roles[role] = args
+        latest = directories.tracked(args.save)
+        previous = None if latest is None else _recovery_marker(args, args.save, latest).get("follows", latest)
+        chosen = (Settings(args).load_options or {}).get(role, {}).get("ckpt_step")
+        self._unreplaced[role] = [] if previous is None or chosen in (latest, previous) else [previous]
+
+    def begin_save(self, role: str, rollout: int, *, by_script: bool, temporary: bool, overwrites: bool) -> None:
+        """Mark or unmark a checkpoint before its first file is written (invariant 1).
+
+        Args:
+            overwrites: Whether files will be written. The script may also adopt the recovery checkpoint of its rollout.
+        """
+        args, unreplaced = self._roles[role], self._unreplaced[role]
+        path = path_of(args.save, rollout)
+        if path in self._deletions and wait([self._deletions[path]], _DELETE_S).not_done:
+            raise TimeoutError(f"{path} cannot be saved: its deletion has taken {_DELETE_S:g} s. Check that storage.")
+        if overwrites:
+            directories.mark_incomplete(args.save, rollout)
+        marker = {"identity": Settings(args).checkpoint_identity, "follows": unreplaced[-1] if unreplaced else None}
+        _set_marker(path / MARKER, marker if temporary else None)
+        if by_script:
+            unreplaced.append(rollout)
+            self._requested[rollout].add(role)
+
+    def note_complete(self, role: str, rollout: int, needed: Collection[str], log: EventLog) -> None:
+        """Record a checkpoint that the log covers. If all `needed` roles have it, delete the ones that it replaces."""
+        self._completed[rollout].add(role)
+        if not self._completed[rollout].issuperset(needed):
+            return
+        self._deletions = {path: deletion for path, deletion in self._deletions.items() if not deletion.done()}
+        for owner, args in self._roles.items():
+            replaced = set(_replaced_recovery_checkpoints(args, rollout))
+            if owner in needed and self._requested[rollout].issuperset(needed):
+                older = {number for number in self._unreplaced[owner] if number < rollout}
+                self._unreplaced[owner] = [number for number in self._unreplaced[owner] if number not in older]
+                replaced |= {number for number in older if not is_retained(args, number)}
+            for number in sorted(replaced):
+                if (path := path_of(args.save, number)) not in self._deletions and _invalidate(args, number):
+                    names = {"checkpoint": path.name, "replaced_by": path_of("", rollout).name}
+                    log.append("checkpoint_deleted", role=owner, path=str(path), **names)
+                    self._deletions[path] = _delete_in_background(path)
+
+    def finish(self) -> None:
+        """Wait for the deletions that are under way. The next driver would not complete that of a script checkpoint."""
+        if self._deletions:
+            wait(self._deletions.values(), _DELETE_S)
+
+
+def _replaced_recovery_checkpoints(args: Namespace, latest: int) -> Iterator[int]:
+    """Yield the rollouts of a role's marked checkpoints that the one of `latest` replaces (invariant 4).
+
+    A later checkpoint of this driver is still being written. A later one of an earlier driver was rolled back.
+    """
+    for file in list(Path(args.save).glob(f"iter_*/{MARKER}")):
+        if (number := file.parent.name.removeprefix("iter_")).isdigit():
+            is_earlier_driver = _read_json(file).get("identity") != Settings(args).checkpoint_identity
+            if (int(number) < latest or is_earlier_driver) and _recovery_marker(args, args.save, int(number)):
+                yield int(number)
+
+
+def _recovery_marker(args: Namespace, directory: str, rollout: int) -> dict[str, Any]:
+    """Return the marker of a recovery checkpoint of this run, or {} for any other checkpoint (invariant 2)."""
+    marker = _read_json(path_of(directory, rollout) / MARKER)
+    is_this_runs = marker.get("identity") in _drivers(args)
+    return marker if is_this_runs and _is_written_by(args, directory, rollout, {marker["identity"]}) else {}
+
+
+def _is_written_by(args: Namespace, directory: str, rollout: int, drivers: Collection[str]) -> bool:
+    """Return whether one of `drivers` has written a checkpoint.
+
+    An unfinished checkpoint may have no identity yet, or still that of the driver of this run whose files it overwrites.
+    A finished one whose identity cannot be read may be anyone's.
+    """
+    identity = identity_of(directory, rollout)
+    may_be_torn = identity is None or identity in _drivers(args)
+    return identity in drivers or (may_be_torn and rollout not in directories.finish_times(directory))
+
+
+def _drivers(args: Namespace) -> set[str]:
+    """Return the identities of this run. The framework alone has the identity "", and so have the oldest releases."""
+    return {Settings(args).checkpoint_identity, *Settings(args).earlier_drivers} - {""}
+
+
+def _invalidate(args: Namespace, rollout: int) -> bool:
+    """Make a checkpoint incomplete ahead of its deletion, unless it is a link or another run's. Return whether it was."""
+    path = path_of(args.save, rollout)
+    directories.refresh(args.save, rollout)
+    try:
+        if path.is_dir() and not path.is_symlink() and _is_written_by(args, args.save, rollout, _drivers(args)):
+            directories.mark_incomplete(args.save, rollout)
+            return True
+    except OSError as error:
+        logger.warning("The old checkpoint %s was not deleted: %s", path, error)
+    return False
+
+
+def _delete_in_background(path: Path) -> Future[None]:
+    """Delete a checkpoint, which can take minutes. Its marker goes last, so that a later driver can complete the work."""
+
+    def delete() -> None:
+        try:
+            for entry in set(path.iterdir()) - {path / MARKER}:
+                shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
+            shutil.rmtree(path)
+        except OSError as error:
+            logger.warning("The old checkpoint %s was not deleted: %s", path, error)
+
+    return in_daemon_thread(delete)
+
+
+def _set_marker(path: Path, contents: dict[str, Any] | None) -> None:
+    """Write a marker, or remove it if `contents` is None."""
+    if contents is None:
+        return path.unlink(missing_ok=True)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_atomically(path, json.dumps(contents))
+
+
+def _read_json(path: Path) -> dict[str, Any]:
+    """Return a marker's contents, or {} if it is missing or damaged."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        os.scandir(path.parent).close()  # NFS hides new names until their folder is opened.
+        return dict(json.loads(path.read_text()))
+    return {}
+
+
+def _modified(path: Path) -> int:
+    """Return a file's modification time in nanoseconds, or 0 if it is missing, as a custom data source may leave it."""
+    with contextlib.suppress(OSError), path.open("rb") as file:  # Unlike a plain `stat`, this is current on NFS.
+        return os.fstat(file.fileno()).st_mtime_ns
+    return 0
