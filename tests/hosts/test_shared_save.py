@@ -4,7 +4,7 @@ import shutil
 import tarfile
 
 import pytest
-from framework_runs import LIMIT_S
+from framework_runs import LIMIT_S, PYTHON, running
 from stored_framework_runs import INTERRUPTED, PRUNED, RECOVERY, STORED, launch
 
 from trainer_hooks.audit import audit
@@ -82,3 +82,23 @@ def test_a_run_of_an_earlier_release_resumes_from_a_temporary_checkpoint(tmp_pat
     job = make_job(tmp_path / "job", rollouts=7)
     check_resumed(tmp_path / "a", *launch(job, tmp_path, "a", options), lost=5)
     assert rollouts() == after
+
+
+@pytest.mark.slow
+@pytest.mark.only("slime")
+def test_an_evaluation_of_an_older_checkpoint_leaves_the_run_alone(tmp_path):
+    job = make_job(tmp_path / "job")
+    status, output = launch(job, tmp_path, "a", "--save-interval 2 --recovery-save-interval 1")
+    assert status == 0 and "Overwriting old" not in output, output[-4000:]
+    before = {
+        path: path.read_bytes() for name in ("a", "save") for path in (tmp_path / name).rglob("*.*") if path.is_file()
+    }
+
+    options = f"""--num-rollout 0 --ckpt-step 1 --num-trainer-cells 1 --output-dir {tmp_path}/a --load {tmp_path}/save
+        --save {tmp_path}/save --save-interval 2 --rollout-python {PYTHON} --eval-interval 1
+        --eval-prompt-data words {job}/prompts.jsonl"""
+    with running(job, log := tmp_path / "log", *options.split()) as run:
+        assert run.wait(LIMIT_S) == 0 and "eval/words" in log.read_text(), log.read_text()[-4000:]
+    assert {path: path.read_bytes() for path in before} == before
+    (events,) = map(read_events, tmp_path.glob("a/evaluations/*/events.jsonl"))
+    assert [event["rollout_id"] for event in events if event.kind == "loaded"] == [1]

@@ -120,8 +120,9 @@ def finish_times(directory: str) -> dict[int, float]:
     for name in (_MARK, ADAPTER_MARK, "mp_rank_00*"):
         for mark in Path(directory).glob(f"iter_*/{name}"):
             number = mark.parent.name.removeprefix("iter_")
-            if number.isdigit() and (mark.is_dir() or mark.stat().st_size):
-                times[int(number)] = mark.stat().st_mtime
+            with contextlib.suppress(FileNotFoundError):  # The checkpoint is being deleted.
+                if number.isdigit() and (mark.is_dir() or mark.stat().st_size):
+                    times[int(number)] = mark.stat().st_mtime
     return times
 
 

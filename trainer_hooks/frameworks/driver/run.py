@@ -75,8 +75,7 @@ class Run(RunBase[TrainGroup]):
             problems[rollout_id] = recovery_save_problem(args, rollout_id)
             if problems[rollout_id] and not has_warned:
                 logger.warning(
-                    "The recovery checkpoint of rollout %d is skipped: %s. Further ones are skipped without a warning. "
-                    "A --save of its own gives a run all its recovery checkpoints.",
+                    "The recovery checkpoint of rollout %d is skipped: %s. This warning is not repeated.",
                     rollout_id,
                     problems[rollout_id],
                 )
