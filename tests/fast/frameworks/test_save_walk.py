@@ -36,6 +36,8 @@ class Record:
     complete: dict = field(default_factory=dict)
     #: The weights of the recovery checkpoints that it should delete, by directory and rollout.
     temporary: dict = field(default_factory=dict)
+    #: The weights of every checkpoint that it has ever completed, also of those that it has rolled back.
+    written: list = field(default_factory=list)
     steps_used: set = field(default_factory=set)
     #: The rollout after which it began, and the weights of each role then.
     origin: tuple = None
@@ -130,8 +132,14 @@ class Walk(Script):
             assert first - 1 == (max(self.points) if self.wanted is None else self.wanted)
         if self.points and (first - 1, weights) != record.origin:
             assert weights == {role: record.complete.get((role, first - 1)) for role in weights}, "another history"
-            prompts, _, launch = weights["actor"][-1]
+            *_, launch = weights["actor"][-1]
             assert self.is_disturbed or position_launch == launch, "another launch's dataset position"
+            save, latest = self.options["save"], self.tracked_before[self.options["save"]]
+            if self.options["load"] == save and self.wanted is None and latest is not None:
+                # The framework alone would go on from this checkpoint, and so would overwrite none before it.
+                assert weights_in(save, latest) in (None, *record.written, record.origin[1]["actor"]), (
+                    "--load is overruled"
+                )
         else:
             assert self.is_disturbed or record.origin in (None, (first - 1, weights)), "another origin"
             record.origin = first - 1, weights
@@ -158,6 +166,7 @@ class Walk(Script):
         assert len(weights) % STEPS == 0, "half a rollout is saved"
         if self.in_cells:
             self.record.complete[trainer.role, rollout] = weights
+            self.record.written.append(weights)
         if self.is_scripts(trainer.role, rollout):
             self.twin.finish_save(trainer.args.save, rollout, self.options)
             return

@@ -256,7 +256,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
         problems.append(f"--recovery-save-interval {args.recovery_save_interval} needs a directory; add --save")
     raise_if(problems, "--num-trainer-cells")
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
-    if option(args, "num_rollout") == 0:  # The script only evaluates, which must not resume or roll back the run.
+    if only_evaluates := option(args, "num_rollout") == 0:  # An evaluation must not resume or roll back the run.
         args.output_dir = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
         logger.warning("--num-rollout 0 loads --load %s, resumes no run, and logs to %s.", args.load, args.output_dir)
     # Ray's actors may start elsewhere, so they need an absolute path.
@@ -270,7 +270,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
             pass
     except OSError as error:
         raise ConfigError([str(error)]) from None
-    resumes = prepare_resume(args)
+    resumes = not only_evaluates and prepare_resume(args)
     keep_wandb_run(args, resumes)
     if resumes and _is_command(framework) and not framework.keeps_gpus():
         fit_to_cluster(args)
