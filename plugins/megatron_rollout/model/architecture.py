@@ -97,7 +97,10 @@ class AttentionConfig:
     keys_are_values: bool = False
 
     def unimplemented(self, variants: Collection[str]) -> str:
-        """Name a field that is set, but is neither common to all attention nor among `variants`, or return ""."""
+        """Return the first setting of this layer that an attention implementation lacks, as "name=value", or "".
+
+        `variants` names the optional fields that the implementation supports, beyond those that all of them do.
+        """
         for field in fields(self):
             if field.name not in (*_COMMON_ATTENTION, *variants) and (value := getattr(self, field.name)):
                 return f"{field.name}={value}"
@@ -173,18 +176,18 @@ class Architecture:
 
     @property
     def attention_dp(self) -> int:
-        """The number of groups of TP ranks that share the experts, and each hold all other weights."""
+        """The number of attention DP groups. The experts are sharded across them, and all other weights are replicated."""
         return self.experts.attention_dp if self.experts else 1
 
     def with_attention_dp(self, groups: int) -> Architecture:
-        """Return the architecture whose experts, if it has any, are shared by so many groups of TP ranks."""
+        """Return a copy whose experts, if it has any, are sharded across `groups` attention DP groups."""
         return replace(self, experts=self.experts and replace(self.experts, attention_dp=groups))
 
     def over(self, tp: int) -> Architecture:
-        """Return the architecture for a rollout cell of `tp` ranks, replicating KV heads if there are too few."""
+        """Return the architecture for a server with `tp` TP ranks, replicating KV heads if there are too few."""
         layers = tuple(
-            one if tp % one.num_kv_heads else replace(one, kv_copies=tp // one.num_kv_heads)
-            for one in self.attention_layers
+            layer if tp % layer.num_kv_heads else replace(layer, kv_copies=tp // layer.num_kv_heads)
+            for layer in self.attention_layers
         )
         copies = self.kv_copies if tp % self.num_kv_heads else tp // self.num_kv_heads
         return replace(self, kv_copies=copies, attention_layers=layers)
@@ -197,7 +200,7 @@ class Architecture:
         return AttentionConfig(self.num_kv_heads, self.head_dim, scale, kv_copies=self.kv_copies)
 
     def indexer_of(self, layer: int) -> IndexerConfig | None:
-        """Return the indexer of the layer with this index, if it has its own. The MTP head of a sparse model has."""
+        """Return a layer's own sparse-attention indexer, or None. The MTP head of a sparse model always has one."""
         return None if self.indexer is None or layer in self.indexer.shared else self.indexer
 
     @property
@@ -214,7 +217,7 @@ class Architecture:
 
     @property
     def untrainable(self) -> str:
-        """What the built-in trainer cannot train in this model, or "" if it can train all of it."""
+        """The name of the feature that keeps the built-in trainer from training this model, or "" if there is none."""
         if self.indexer is not None:
             return "the sparse attention of deepseek_v32 and glm_moe_dsa"
         return "nemotron_h" if self.mamba is not None else ""
@@ -228,9 +231,9 @@ class Architecture:
             "intermediate_size": self.ffn_hidden_size,
             "vocab_size": self.vocab_size,
         }
-        for one in self.attention_layers:
-            if one.num_kv_heads != self.num_kv_heads:
-                sizes["number of KV heads in some layers"] = one.num_kv_heads * one.kv_copies
+        for layer in self.attention_layers:
+            if layer.num_kv_heads != self.num_kv_heads:
+                sizes["number of KV heads in some layers"] = layer.num_kv_heads * layer.kv_copies
         if self.experts is not None:
             sizes |= {"number of experts": self.experts.num_experts, "shared expert's size": self.experts.shared_size}
         if self.recurrent is not None:

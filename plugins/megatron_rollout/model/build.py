@@ -171,9 +171,10 @@ def build_model(
 
 
 def make_invariant(model: torch.nn.Module) -> None:
-    """Give an unwrapped model from `build_model` the forward pass of `--true-on-policy`. This requires Triton.
+    """Give an unwrapped model from `build_model` the batch-invariant forward pass of `--true-on-policy`.
 
-    Its results then depend neither on the batch nor on the parallel layout. Gradients use the ordinary kernels.
+    The model's results then depend neither on the batch nor on the parallel layout. Gradients use the ordinary kernels.
+    This requires Triton.
 
     Raises:
         ConfigError: The option does not cover this model or this layout.
@@ -218,10 +219,10 @@ def decoder_layer_spec(a: Architecture, number: int, dtype: torch.dtype = torch.
     if a.rotary_scale != 1:
         attention.module = with_rotary_scale(attention.module, int(a.head_dim * a.rotary_share), a.rotary_scale)
     if a.attention_layers:
-        own = a.attention(number)
-        attention.submodules.core_attention = functools.partial(CoreAttention, attention=own)
-        if (own.num_kv_heads, own.head_dim) != (a.num_kv_heads, a.head_dim):
-            attention.module = with_head_sizes(attention.module, own)
+        layer_attention = a.attention(number)
+        attention.submodules.core_attention = functools.partial(CoreAttention, attention=layer_attention)
+        if (layer_attention.num_kv_heads, layer_attention.head_dim) != (a.num_kv_heads, a.head_dim):
+            attention.module = with_head_sizes(attention.module, layer_attention)
     if a.family.norms_after:
         attention.submodules.linear_proj = NormedProjection
         layer.submodules.mlp.keywords["submodules"].linear_fc2 = NormedProjection

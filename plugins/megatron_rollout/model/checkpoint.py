@@ -36,11 +36,14 @@ _DTYPES = {
 
 
 def is_transposed(name: str, shape: Sequence[int], hidden_size: int) -> bool:
-    """Return whether this is a fused tensor [experts, inputs, outputs], as Qwen3-VL has them. Only its shape can tell."""
+    """Return whether a checkpoint tensor holds fused experts as [experts, inputs, outputs], as in Qwen3-VL.
+
+    The name is the same as for the usual [experts, outputs, inputs], so the shape decides.
+    """
     if not name.endswith(_FUSED) or len(shape) != 3:
         return False
-    usual, other = (shape[1], shape[2]) if name.endswith("down_proj") else (shape[2], shape[1])
-    return usual != hidden_size == other
+    usual_axis, swapped_axis = (shape[1], shape[2]) if name.endswith("down_proj") else (shape[2], shape[1])
+    return usual_axis != hidden_size == swapped_axis
 
 
 def fused_experts(name: str, shape: Sequence[int]) -> dict[str, tuple[int, slice]]:
@@ -51,9 +54,9 @@ def fused_experts(name: str, shape: Sequence[int]) -> dict[str, tuple[int, slice
     parts = fused.removesuffix("_proj").split("_")
     rows = shape[1] // len(parts)
     return {
-        f"{experts}.{expert}.{part}_proj.weight": (expert, slice(place * rows, (place + 1) * rows))
+        f"{experts}.{expert}.{part}_proj.weight": (expert, slice(position * rows, (position + 1) * rows))
         for expert in range(shape[0])
-        for place, part in enumerate(parts)
+        for position, part in enumerate(parts)
     }
 
 
@@ -118,13 +121,13 @@ class HFReader:
 
     def _find_transposed(self) -> set[str]:
         """Return the fused tensors that are stored as [experts, inputs, outputs], as in Qwen3-VL checkpoints."""
-        found = set()
+        transposed = set()
         for gate_up in self._stored:
             if gate_up.endswith(_FUSED[0]) and (down := gate_up.replace(*_FUSED[:2])) in self._stored:
                 *_, inputs, outputs = self._slice(down).get_shape()
                 if self._slice(gate_up).get_shape()[1:] == [outputs, 2 * inputs]:
-                    found |= {gate_up, down}
-        return found
+                    transposed |= {gate_up, down}
+        return transposed
 
     def _check_quantization(self) -> None:
         tensors: dict[str, TensorInfo] = {}
@@ -150,7 +153,7 @@ class HFReader:
         return self._fused[name][0] if name in self._fused else None
 
     def whole(self, name: str) -> torch.Tensor:
-        """Return all of a weight, which may be a scalar."""
+        """Return a complete weight, without slicing it. This also works for a scalar."""
         shape = self.shape(name)
         return self(name, 0, 0, shape[0]) if shape else self._open[self._stored[name]].get_tensor(name)
 
@@ -162,9 +165,9 @@ class HFReader:
     def keeping_fp8(
         self, name: str, dim: int, start: int, stop: int, *, device: torch.device | str = "cpu"
     ) -> torch.Tensor | Fp8Matrix:
-        """Read like a call of the reader, but return an E4M3 weight as it is stored.
+        """Return the range [start, stop) along `dim` of a weight. An FP8 (E4M3) weight is not dequantized.
 
-        A quantized weight is moved to `device` before it is converted, which would take one CPU thread minutes per model.
+        Other quantized weights are dequantized on `device`, because one CPU thread would take minutes per model.
         """
         for values, scales, expand in ((PACKED, "_scale", unpacked), (BLOCKS, EXPONENTS, expand_mxfp4)):
             if f"{name}{values}" in self._stored:

@@ -20,7 +20,8 @@ _OLMO3_THETA = 500000.0
 def resolve(config_type: str, stated: Config) -> dict[str, Any]:
     """Return the fields of transformers' config class, with its defaults, aliases and legacy RoPE keys applied.
 
-    Where layers differ, these are the first one's. The further key "layers" has the keys `PER_LAYER` of each.
+    Where layers differ, the result has the first layer's values. Its extra key "layers" lists each layer's values of the
+    `PER_LAYER` keys.
     """
     import transformers
     from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES  # Imports torch.
@@ -37,35 +38,37 @@ def resolve(config_type: str, stated: Config) -> dict[str, Any]:
             if isinstance(field.default, float) and isinstance(arguments.get(field.name), int):
                 arguments[field.name] = float(arguments[field.name])  # JSON tools may write 1.0 as 1.
         config = config_class(**arguments)
-        found = {name: getattr(config, name, None) for name in ("head_dim", *(f.name for f in fields(config_class)))}
-        found |= _corrections(config_type, stated, found)
-        layers = _layers(config_type, stated, found)
-        return found | layers[0] | {"layers": layers}
+        resolved = {name: getattr(config, name, None) for name in ("head_dim", *(f.name for f in fields(config_class)))}
+        resolved |= _corrections(config_type, stated, resolved)
+        layers = _layers(config_type, stated, resolved)
+        return resolved | layers[0] | {"layers": layers}
     except Exception as error:  # Its validators raise many unrelated types.
         raise ValueError(f"transformers rejects this config: {' '.join(str(error).split())}") from error
 
 
 def _arguments(config_type: str, stated: Config) -> dict[str, Any]:
-    """Return the arguments of the config class, without those that this module reads itself."""
-    own = ("model_type", *{"olmo3": _ROPE_KEYS, NEMOTRON: (*OWN_KEYS, *_ROPE_KEYS)}.get(config_type, ()))
-    arguments = {key: deepcopy(value) for key, value in stated.items() if key not in own} | {"per_layer_config": None}
+    """Return the arguments for transformers' config class, without the keys that this module reads itself."""
+    withheld = ("model_type", *{"olmo3": _ROPE_KEYS, NEMOTRON: (*OWN_KEYS, *_ROPE_KEYS)}.get(config_type, ()))
+    arguments = {key: deepcopy(value) for key, value in stated.items() if key not in withheld} | {
+        "per_layer_config": None
+    }
     if set(arguments.get("layer_types") or [FULL]) <= INDEXED:  # Each release accepts only one of these names.
         del arguments["layer_types"]
     rope = stated.get("rope_scaling") or stated.get("rope_parameters") or {}
-    if share := rope.get("partial_rotary_factor"):  # Older releases prefer the top-level key, or even its default.
-        arguments["partial_rotary_factor"] = share
+    if fraction := rope.get("partial_rotary_factor"):  # Older releases prefer the top-level key, or even its default.
+        arguments["partial_rotary_factor"] = fraction
     return arguments
 
 
 def _corrections(config_type: str, stated: Config, found: Config) -> dict[str, Any]:
-    """Return the fields that some releases lack, or fill in wrongly."""
+    """Return the right values of the config fields that some releases of transformers lack or fill in wrongly."""
     if config_type == "gpt_oss":
         return {key: stated.get(key, value) for key, value in {"swiglu_alpha": 1.702, "swiglu_limit": 7.0}.items()}
     if config_type == NEMOTRON:
         return common_keys(stated, found)
     if config_type == "minimax_m2" and stated.get("rotary_dim"):
-        share = stated["rotary_dim"] / found["head_dim"]
-        return {"rope_parameters": {"partial_rotary_factor": share} | found["rope_parameters"]}
+        fraction = stated["rotary_dim"] / found["head_dim"]
+        return {"rope_parameters": {"partial_rotary_factor": fraction} | found["rope_parameters"]}
     if config_type == "olmo3":
         return {"rope_parameters": _olmo3_ropes(stated, found["max_position_embeddings"])}
     if config_type in ("deepseek_v32", "glm_moe_dsa"):  # In 5.12, the default of `num_experts` hides the stated count.
@@ -74,14 +77,14 @@ def _corrections(config_type: str, stated: Config, found: Config) -> dict[str, A
 
 
 def _olmo3_ropes(stated: Config, max_positions: int) -> dict[str, Config]:
-    """Return the RoPE parameters by type of layer. A scaling that names no type applies to full attention only."""
-    given = stated.get("rope_parameters") or {}
-    flat = {key: value for key, value in given.items() if key not in (FULL, SLIDING)}
+    """Return OLMo 3's RoPE parameters by layer type. A scaling that names no type applies to full attention only."""
+    parameters = stated.get("rope_parameters") or {}
+    flat = {key: value for key, value in parameters.items() if key not in (FULL, SLIDING)}
     scaling = stated.get("rope_scaling") or (flat if _rope_type(flat) != "default" else {})
     theta = flat.get("rope_theta") or _OLMO3_THETA
-    full = {"rope_theta": stated.get("rope_theta") or theta} | (given.get(FULL) or {}) | scaling
+    full = {"rope_theta": stated.get("rope_theta") or theta} | (parameters.get(FULL) or {}) | scaling
     full["rope_type"] = _rope_type(scaling or full)
-    sliding = {"rope_theta": theta} | (given.get(SLIDING) or {})
+    sliding = {"rope_theta": theta} | (parameters.get(SLIDING) or {})
     sliding["rope_type"] = _rope_type(sliding)
     for rope in (full, sliding):
         if rope["rope_type"] in ("llama3", "yarn"):
@@ -94,7 +97,7 @@ def _rope_type(rope: Config) -> str:
 
 
 def _layers(config_type: str, stated: Config, found: Config) -> list[dict[str, Any]]:
-    """Return the keys `PER_LAYER` of each layer. In Gemma 4, the layers with full attention have their own."""
+    """Return each layer's head size and number of KV heads. In Gemma 4, full-attention layers have their own."""
     layers = [{key: found.get(key) for key in PER_LAYER} for _ in range(found["num_hidden_layers"])]
     overrides: Mapping[Any, Config] = stated.get("per_layer_config") or {}
     if config_type.startswith("gemma4") and "per_layer_config" not in stated:
@@ -102,8 +105,8 @@ def _layers(config_type: str, stated: Config, found: Config) -> list[dict[str, A
         if found["attention_k_eq_v"] and stated.get("num_global_key_value_heads"):
             full["num_key_value_heads"] = stated["num_global_key_value_heads"]
         overrides = {index: full for index, kind in enumerate(found["layer_types"]) if kind == FULL}
-    for index, own in overrides.items():
+    for index, override in overrides.items():
         if not 0 <= int(index) < len(layers):
             raise ValueError(f"per_layer_config names layer {index}, but there are {len(layers)} layers")
-        layers[int(index)] |= {key: int(own[key]) for key in PER_LAYER if own.get(key)}
+        layers[int(index)] |= {key: int(override[key]) for key in PER_LAYER if override.get(key)}
     return layers

@@ -24,7 +24,7 @@ class Activation(NamedTuple):
 
     @property
     def inputs(self) -> int:
-        """How many projections it takes."""
+        """The number of input projections: 2 (gate and up), or 1 for an activation without a gate."""
         return 1 if self.kind == "relu2" else 2
 
 

@@ -1,4 +1,4 @@
-"""Decides which weights of a rollout model stay in FP8, and builds decoder layers that store them so."""
+"""Decides which weights of a server's model stay in FP8, and builds decoder layers that store them in FP8."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _FUSED = {"qkv_proj": "[qkv]_proj", "gate_up_proj": "(?:gate|up)_proj"}
 
 
 def with_fp8(architecture: Architecture, checkpoint: str | Path, engine: EngineConfig) -> Architecture:
-    """Return the architecture with `fp8` set if the checkpoint is in FP8 and `engine.fp8_weights` keeps it so.
+    """Return the architecture with `fp8` set if the checkpoint is in FP8 and `engine.fp8_weights` does not dequantize it.
 
     Raises:
         ConfigError: The setting is "keep", but the FP8 kernels do not support this GPU or model, or an entry of an
@@ -69,7 +69,7 @@ def with_fp8(architecture: Architecture, checkpoint: str | Path, engine: EngineC
 
 
 def _stored_unquantized(checkpoint: Path) -> set[str]:
-    """Return the modules whose weights have no scales. They count whatever the exclusion lists say."""
+    """Return the modules whose weights have no scales in the checkpoint. They are not FP8, even if no list excludes them."""
     names = stored_files(checkpoint) or {}
     weights = (name for name in names if name.endswith((".weight", ".experts.gate_up_proj", ".experts.down_proj")))
     return {name.rpartition(".")[0] for name in weights if not any(name + end in names for end in SCALES)}
@@ -77,7 +77,7 @@ def _stored_unquantized(checkpoint: Path) -> set[str]:
 
 @functools.lru_cache(maxsize=4)
 def _patterns(modules: frozenset[str]) -> list[re.Pattern[str]]:
-    """Compile the entries that are not plain names. Each is matched against the start of a module's name."""
+    """Compile the entries of an FP8 exclusion list that are not plain names. Each matches the start of a module name."""
     patterns = []
     for entry in modules:
         parent, dot, last = entry.rpartition(".")
@@ -96,7 +96,10 @@ def _patterns(modules: frozenset[str]) -> list[re.Pattern[str]]:
 
 
 def _is_excluded(tensor: str, modules: frozenset[str]) -> bool:
-    """Return whether an entry of `modules` is a run of the parts of the tensor's name, or a pattern that matches it."""
+    """Return whether the FP8 exclusion list `modules` covers a tensor.
+
+    An entry covers the tensor if it equals consecutive parts of the dotted name, or is a pattern that matches the name.
+    """
     if not modules or tensor.endswith(_DELTA_GATES):
         return False
     parts = tensor.split(".")[:-1]
@@ -109,7 +112,7 @@ def fp8_parameters(architecture: Architecture, tp: int, layer: int) -> dict[str,
 
     A matrix qualifies if the checkpoint quantizes it and each rank's input channels are whole blocks.
     """
-    weight_map, found = WeightMap(architecture, tp, 0, layer), {}
+    weight_map, parameters = WeightMap(architecture, tp, 0, layer), {}
     for name in _CANDIDATES if architecture.fp8 else ():
         with contextlib.suppress(KeyError):  # The layer has no such parameter.
             mapping = weight_map.mapping(f"decoder.layers.0.{name}")
@@ -121,8 +124,8 @@ def fp8_parameters(architecture: Architecture, tp: int, layer: int) -> dict[str,
                 or _is_excluded(tensor, architecture.fp8_excluded)
                 for tensor, shape in mapping.tensors.items()
             ):
-                found[name] = mapping
-    return found
+                parameters[name] = mapping
+    return parameters
 
 
 def convert_layer(layer: Any, architecture: Architecture, number: int) -> None:

@@ -88,7 +88,7 @@ def read_architecture(checkpoint: str | Path) -> Architecture:
 
 
 def _end_ids(directory: Path, known: tuple[int, ...]) -> tuple[int, ...]:
-    """Add the EOS ids of generation_config.json, where chat models list further ones."""
+    """Return the EOS token ids `known`, and any further ones in generation_config.json, where chat models list them."""
     path = directory / "generation_config.json"
     if not path.exists():
         return known
@@ -114,8 +114,8 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         stated["num_hidden_layers"] = len(layer_pattern(stated))
     if missing := [f"{key} is missing" for key in _REQUIRED if not isinstance(stated.get(key), int)]:
         raise ValueError("; ".join(missing))
-    own_keys = {key: stated[key] for key in family.reads if key in stated}  # transformers' class may lack them.
-    resolved = own_keys | resolve(family.config_type or model_type, stated)
+    family_keys = {key: stated[key] for key in family.reads if key in stated}  # transformers' class may lack them.
+    resolved = family_keys | resolve(family.config_type or model_type, stated)
     problems = list(_problems(resolved, stated, family))
     if model_type == NEMOTRON:
         problems += nemotron_problems(resolved, stated)
@@ -123,7 +123,7 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         raise ValueError("; ".join(problems))
     tracked = _TrackedConfig(resolved)
     architecture = _architecture(tracked, stated, family, config.get("eos_token_id"))
-    if ignored := [key for key, value in own_keys.items() if value and key not in tracked.read]:
+    if ignored := [key for key, value in family_keys.items() if value and key not in tracked.read]:
         raise ValueError(f"{', '.join(ignored)} is listed in the family's `reads`, but is not implemented")
     return with_single_mixers(architecture, resolved) if model_type == NEMOTRON else architecture
 
@@ -226,7 +226,10 @@ def _activation(config: Mapping[str, Any], family: Family) -> Activation:
 
 
 def _expert_names(config: Mapping[str, Any], family: Family) -> ExpertNames | None:
-    """Return None for a dense model. In Gemma 4 and Nemotron, dense and MoE models have the same `model_type`."""
+    """Return the tensor names of the MoE layers, or None for a dense model.
+
+    In Gemma 4 and Nemotron, dense and MoE models have the same `model_type`, so the config decides.
+    """
     return family.experts if config.get("enable_moe_block", True) else None
 
 
@@ -293,7 +296,7 @@ def _hidden_act(resolved: Mapping[str, Any], family: Family) -> dict[str, tuple[
 
 
 def _family_constants(resolved: Mapping[str, Any], family: Family) -> dict[str, Any]:
-    """Return what this family computes for keys that only other families read. A config must not contradict it."""
+    """Return the values that this family hard-codes for config keys of other families. A config must not contradict them."""
     constants: dict[str, Any] = {
         "qkv_bias": _is_set(resolved, family.qkv_bias),
         "use_qk_norm": _is_set(resolved, family.qk_norm) or family.latent or family.wide_qk_norm,

@@ -12,7 +12,7 @@ _FILES = ["*.json", "*.safetensors", "*.txt", "*.model", "*.jinja", "*.py"]
 
 
 def is_hub_name(checkpoint: str) -> bool:
-    """Return whether this has the form OWNER/MODEL, and is no local path."""
+    """Return whether `checkpoint` is a Hugging Face Hub name: it has the form OWNER/MODEL, and is no local path."""
     return bool(_NAME.fullmatch(checkpoint)) and not os.path.exists(checkpoint)
 
 

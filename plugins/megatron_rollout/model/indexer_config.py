@@ -29,7 +29,7 @@ class IndexerConfig:
     shared: frozenset[int] = frozenset()
 
     def tensors(self, hidden: int, q_lora_rank: int) -> dict[str, tuple[int, ...]]:
-        """Return the shapes of its tensors by their names, which are the same in checkpoints and in our model."""
+        """Return the shapes of the indexer's tensors by name. The names are the same in checkpoints and in our model."""
         return {
             "wq_b.weight": (self.heads * self.head_dim, q_lora_rank),
             "wk.weight": (self.head_dim, hidden),
@@ -41,7 +41,10 @@ class IndexerConfig:
 
 @functools.cache
 def starting_with_indexers(sizes: tuple[int, ...], shared: frozenset[int]) -> tuple[int, ...]:
-    """Resize pipeline stages so that none begins with a `shared` layer. Return `sizes` if that is impossible."""
+    """Return pipeline stage sizes for which no stage begins with a layer that reuses the previous layer's indexer.
+
+    `shared` has the indices of such layers. The result is `sizes` if those already fit, or if no sizes do.
+    """
     total, inner = sum(sizes), len(sizes) - 2
     if shared.isdisjoint(accumulate(sizes)):
         return sizes

@@ -33,13 +33,13 @@ def _ropes(config: Config, family: Family) -> dict[str, Config]:
 
 
 def main_rope(config: Config, family: Family) -> Config:
-    """Return the RoPE parameters of the layers that see farthest."""
+    """Return the RoPE parameters of the full-attention layers, or of the sliding-window layers if there are no others."""
     ropes = _ropes(config, family)
     return ropes.get(FULL) or ropes[SLIDING]
 
 
 def rotary_share(rope: Config) -> float:
-    """Return the fraction of a head that is rotated. Proportional RoPE spans it all, with some frequencies of 0."""
+    """Return the fraction of a head that is rotated. Proportional RoPE spans the whole head, with some frequencies of 0."""
     return 1.0 if rope["rope_type"] == "proportional" else float(rope.get("partial_rotary_factor") or 1)
 
 
@@ -49,16 +49,16 @@ def hashable(rope: Config) -> tuple[tuple[str, Any], ...]:
 
 
 def attention_layers(config: Config, family: Family) -> tuple[AttentionConfig, ...]:
-    """Describe each layer of a family that may have windows. `config["layers"]` has the keys `PER_LAYER` of each."""
+    """Return each layer's `AttentionConfig` for a family that may have sliding windows, or () for other families."""
     if not family.windows:
         return ()
     ropes, heads, layers = _ropes(config, family), config["num_attention_heads"], []
-    for kind, own in zip(_layer_types(config), config["layers"], strict=True):
+    for kind, sizes in zip(_layer_types(config), config["layers"], strict=True):
         rope = ropes[kind if family.rope_by_type else FULL]
-        head_dim = own["head_dim"] or config["hidden_size"] // heads
+        head_dim = sizes["head_dim"] or config["hidden_size"] // heads
         layers.append(
             AttentionConfig(
-                num_kv_heads=own["num_key_value_heads"] or heads,
+                num_kv_heads=sizes["num_key_value_heads"] or heads,
                 head_dim=head_dim,
                 scale=attention_scales(rope, mla=False)[0] * (family.score_scale or head_dim**-0.5),
                 window=config["sliding_window"] if kind == SLIDING else None,
@@ -75,19 +75,19 @@ def layer_problems(resolved: Config, stated: Config, family: Family) -> Iterator
     config = {**stated, **resolved}
     supported = {FULL, *["linear_attention"] * bool(family.delta), *[SLIDING] * family.windows}
     supported = INDEXED if family.indexer else supported
-    if others := set(config.get("layer_types") or ()) - supported:
-        yield f"layer_types {sorted(others)} are not supported, only {sorted(supported)}"
+    if unsupported := set(config.get("layer_types") or ()) - supported:
+        yield f"layer_types {sorted(unsupported)} are not supported, only {sorted(supported)}"
     window = config.get("sliding_window")
     if not family.windows:
         if resolved.get("sliding_window") or config.get("use_sliding_window", window):
             yield f"sliding_window {window} is not supported for this family, only full attention"
     elif SLIDING in _layer_types(resolved) and (window or 0) < 1:
         yield f"sliding_window={window}: the layers with sliding_attention need a window of at least 1"
-    if keys := {key for own in (stated.get("per_layer_config") or {}).values() for key in own} - set(PER_LAYER):
+    if keys := {key for layer in (stated.get("per_layer_config") or {}).values() for key in layer} - set(PER_LAYER):
         yield f"per_layer_config may set only {' and '.join(PER_LAYER)}, not {', '.join(sorted(keys))}"
     yield from _rope_problems(resolved, stated, family)
     heads = config["num_attention_heads"]
-    for kv_heads in () if family.latent else {own["num_key_value_heads"] or heads for own in resolved["layers"]}:
+    for kv_heads in () if family.latent else {layer["num_key_value_heads"] or heads for layer in resolved["layers"]}:
         if heads % kv_heads:
             yield f"num_key_value_heads {kv_heads} (stated, or the family's default) does not divide the {heads} heads"
 
@@ -98,7 +98,7 @@ def _rope_problems(resolved: Config, stated: Config, family: Family) -> Iterator
             yield f"rope_parameters lacks the rope_type of {kind}"
             continue
         yield from rope_problems(rope, stated)
-        if (share := rotary_share(rope)) != 1 and not family.partial_rotary:
-            yield f"partial_rotary_factor={share} is not supported for this family, only 1 or the rope_type proportional"
+        if (fraction := rotary_share(rope)) != 1 and not family.partial_rotary:
+            yield f"partial_rotary_factor={fraction} is not supported for this family, only 1 or the rope_type proportional"
         if family.rope_by_type and stated.get("rope_theta") not in (None, rope.get("rope_theta")):
             yield f"transformers does not apply rope_theta to {kind}; state it by layer type in rope_parameters"

@@ -1,7 +1,8 @@
 """The multi-token prediction (MTP) head of DeepSeek-V3, GLM-4.5 and 4.7, MiMo, Qwen3-Next and Qwen3.5.
 
-It is one more decoder layer that shares the model's embedding and output layer. It is a module of its own, because it only
-proposes drafts: a weight update may leave it out, and neither LoRA nor the built-in trainer touches it.
+The head is one more decoder layer that shares the model's embedding and output layer. It is a separate module, because it
+only proposes draft tokens for speculative decoding: a weight update may leave it out, and neither LoRA nor the built-in
+trainer touches it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from megatron_rollout.model.weights import MTPWeightMap
 
 
 class MTPHead(torch.nn.Module):
-    """This rank's shard of the head, with uninitialized parameters. The engine runs it like a model of one layer.
+    """This rank's shard of the MTP head, with uninitialized parameters. The engine runs it like a model of one layer.
 
     Args:
         architecture: A model whose family has an MTP head.

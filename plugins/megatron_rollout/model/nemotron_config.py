@@ -1,4 +1,4 @@
-"""Reads the keys that only Nemotron-H and Nemotron 3 have. Each of their layers is a norm and a single mixer.
+"""Reads the config keys that only Nemotron-H and Nemotron 3 have. Each of their layers is a norm and a single mixer.
 
 The layers are described by a pattern, in which M is Mamba-2, * attention, - a dense MLP and E an MoE layer.
 """
@@ -41,7 +41,10 @@ _UNLIMITED = 1e9
 
 
 def layer_pattern(stated: Config) -> str:
-    """Return the pattern. As in transformers, it overrules `num_hidden_layers`. Raises ValueError if it is invalid."""
+    """Return a Nemotron model's layer pattern, such as "ME*-", with one symbol per layer.
+
+    As in transformers, the pattern overrules `num_hidden_layers`. Raises ValueError if the pattern is invalid.
+    """
     types = stated.get("layers_block_type")
     if types is not None:
         if not types or not isinstance(types, list) or not all(str(kind) in _SYMBOLS for kind in types):
@@ -54,7 +57,10 @@ def layer_pattern(stated: Config) -> str:
 
 
 def common_keys(stated: Config, found: Config) -> dict[str, Any]:
-    """Return the pattern, and what the fields `found` in transformers' class mean under the other families' keys."""
+    """Translate a Nemotron config into the keys that the other families use, and add its layer pattern.
+
+    `found` has the fields of transformers' config class.
+    """
     pattern = layer_pattern(stated)
     return {
         "pattern": pattern,
@@ -68,7 +74,7 @@ def common_keys(stated: Config, found: Config) -> dict[str, Any]:
 
 
 def nemotron_problems(resolved: Config, stated: Config) -> Iterator[str]:
-    """Yield what is unsupported among this family's own keys."""
+    """Yield a message for each Nemotron-specific config value that is not supported."""
     fixed = _FIXED | {"attention_head_dim": resolved["head_dim"]}
     if resolved["enable_moe_block"]:
         fixed["n_shared_experts"] = 1
@@ -94,7 +100,7 @@ def _is_unlimited(limits: Any) -> bool:
 
 
 def with_single_mixers(a: Architecture, resolved: Config) -> Architecture:
-    """Complete the architecture that the `common_keys` describe."""
+    """Add Nemotron's specifics to an architecture: Mamba-2 layers, layers with a single mixer, latent experts, no RoPE."""
 
     def layers(symbols: str) -> frozenset[int]:
         return frozenset(number for number, symbol in enumerate(resolved["pattern"]) if symbol in symbols)

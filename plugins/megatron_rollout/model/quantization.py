@@ -72,7 +72,7 @@ def check_tensors(tensors: Mapping[str, TensorInfo]) -> None:
 
 
 def _weight_problem(name: str, parts: Mapping[str, TensorInfo]) -> str | None:
-    """Check the tensors of one weight, given by their suffixes."""
+    """Return what is wrong with the tensors of one weight, or None. `parts` has their dtypes and shapes by name suffix."""
     if not name.endswith(".weight") and parts.keys() & {BLOCKS, EXPONENTS}:
         return _mxfp4_problem(name, parts)
     if unknown := sorted(parts.keys() - {"", PACKED, *SCALES, "_shape"}):
@@ -122,7 +122,7 @@ def weights_among(names: Iterable[str]) -> list[tuple[str, str]]:
 
 
 def unpack_scales(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Return ordinary scales for those FP8 weights whose scales are packed, by the scales' names.
+    """Convert FP8 scales from DeepGEMM's packed int32 format to float32 block scales, and return them by name.
 
     Raises:
         ValueError: Packed scales do not fit their weight, or differ between the rows of a block.
@@ -143,8 +143,8 @@ def unpack_scales(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor
         bits = torch.arange(0, 32, 8, dtype=torch.int32, device=packed.device)
         exponents = (firsts[..., None] >> bits & 255).flatten(1)[:, :blocks]
         scales[name] = (exponents << 23).contiguous().view(torch.float32)
-    verdicts = torch.stack(are_repeated).tolist() if scales else []  # This waits for the device only once.
-    for name, is_repeated in zip(scales, verdicts, strict=True):
+    results = torch.stack(are_repeated).tolist() if scales else []  # This waits for the device only once.
+    for name, is_repeated in zip(scales, results, strict=True):
         if not is_repeated:
             raise ValueError(f"the packed scales in {name} differ between the rows of a block; {_SUPPORTED}")
     return scales
@@ -224,6 +224,8 @@ def expand_mxfp4(blocks: torch.Tensor, exponents: torch.Tensor) -> torch.Tensor:
     values = torch.tensor([*_E2M1, *(-value for value in _E2M1)], dtype=torch.bfloat16, device=blocks.device)
     pairs = torch.cartesian_prod(values, values).flip(1)  # The two values of each byte.
     out = values.new_empty(*blocks.shape[:-1], 32)
-    for expert, own, exponent in zip(out, blocks, exponents, strict=True):  # This bounds the memory of the indices.
-        expert.copy_(pairs[own.int()].flatten(-2) * exponent.view(torch.float8_e8m0fnu).bfloat16()[..., None])
+    for expert, expert_blocks, exponent in zip(
+        out, blocks, exponents, strict=True
+    ):  # This bounds the memory of the indices.
+        expert.copy_(pairs[expert_blocks.int()].flatten(-2) * exponent.view(torch.float8_e8m0fnu).bfloat16()[..., None])
     return out.flatten(-2).mT

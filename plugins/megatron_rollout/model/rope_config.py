@@ -41,8 +41,8 @@ def rope_problems(rope: Mapping[str, Any], stated: Mapping[str, Any]) -> Iterato
 def attention_scales(rope: Mapping[str, Any], *, mla: bool) -> tuple[float, float]:
     """Return the factors on a whole attention score and on the part of it that the rotated dimensions contribute.
 
-    This is YaRN's attention temperature (Peng et al. 2023, arXiv:2309.00071, section 3.4). `attn_factor` applies as in
-    SGLang; transformers ignores it.
+    These factors are YaRN's attention temperature (Peng et al. 2023, arXiv:2309.00071, section 3.4). `attn_factor`
+    applies as in SGLang; transformers ignores it.
     """
 
     def growth(weight: float) -> float:

@@ -85,13 +85,13 @@ def _with_own_angles(module: Any, args: Any, kwargs: dict[str, Any]) -> tuple[An
 
 @functools.lru_cache(maxsize=4)  # Layers of a kind get the same tensor, which the caches of `layers/rope.py` need.
 def _own_angles(angles: Tensor, columns: _Columns) -> Tensor:
-    """Cut a layer's angles out of [positions, 1, 1, 2 · all frequencies]. As there, each occurs twice."""
+    """Return one layer's columns of the RoPE angles [positions, 1, 1, 2 · all frequencies], again with each twice."""
     with torch.inference_mode(False):  # A tensor cached during generation may later be saved for backward.
         return torch.cat([angles[..., slice(*columns)]] * 2, -1)
 
 
 def tables_by_layer(model: Any, rope: tuple[Tensor, Tensor]) -> dict[int, tuple[Tensor, Tensor]]:
-    """Split the model's cosines and sines, [positions, frequencies], by layer index; {} if all layers use them whole."""
+    """Return each layer's own RoPE cosines and sines by layer index, or {} if all layers use the whole tables `rope`."""
 
     @functools.cache
     def part(columns: _Columns) -> tuple[Tensor, Tensor]:

@@ -47,7 +47,7 @@ class Mapping:
 
 @functools.cache
 def outer_mappings(a: Architecture, value_head: bool) -> dict[str, Mapping]:
-    """Return the mappings of the embedding, the final norm and the output layer."""
+    """Return the Hugging Face tensors of the embedding, the final norm and the output layer, by parameter name."""
     rows = (a.vocab_size, a.hidden_size)
     embeddings = a.family.embedding_weight
     output = Mapping({embeddings if a.tied_embeddings else a.family.head: rows}, 0)
@@ -60,7 +60,7 @@ def outer_mappings(a: Architecture, value_head: bool) -> dict[str, Mapping]:
 
 @functools.cache
 def layer_mappings(a: Architecture, number: int) -> dict[str, Mapping]:
-    """Return the mappings of one layer, by parameter name within it."""
+    """Return the Hugging Face tensors of each parameter of decoder layer `number`, by its name in the layer."""
     hidden = a.hidden_size
     at = f"{a.family.prefix}layers.{number}."
     sparse = a.experts is not None and number in a.experts.layers
@@ -148,7 +148,7 @@ def _attention(a: Architecture, layer: AttentionConfig, at: str) -> dict[str, Ma
 
 
 def _latent_attention(a: Architecture, latent: MLAConfig, at: str) -> dict[str, Mapping]:
-    """Return the mappings of an MLA layer."""
+    """Return the Hugging Face tensors of each attention parameter of an MLA layer."""
     hidden, heads = a.hidden_size, a.num_heads
     parts: dict[str, tuple[str, Shape, int | None]] = {
         "linear_kv_down_proj": ("kv_a_proj_with_mqa", (latent.kv_lora_rank + latent.qk_rope_head_dim, hidden), None),
@@ -175,7 +175,7 @@ def _latent_attention(a: Architecture, latent: MLAConfig, at: str) -> dict[str, 
 
 
 def _gated_delta(delta: GatedDeltaNetConfig, names: tuple[str, ...], hidden: int, at: str) -> dict[str, Mapping]:
-    """Return the mappings of a Gated DeltaNet layer whose input projections are called `names`."""
+    """Return the Hugging Face tensors of each parameter of a Gated DeltaNet layer whose input projections are `names`."""
     sizes = [rows * delta.key_heads for rows in delta.rows]
     convolved, conv = tuple(sizes[:3]), f"{at}conv1d.weight"
     if len(names) == 2:  # The two tensors are interleaved by head.
@@ -202,7 +202,10 @@ def _gated_delta(delta: GatedDeltaNetConfig, names: tuple[str, ...], hidden: int
 
 
 def _mamba(mamba: Mamba2Config, hidden: int, at: str) -> dict[str, Mapping]:
-    """Return the mappings of a Mamba-2 layer. Checkpoints hold each part whole, whereas we interleave them by group."""
+    """Return the Hugging Face tensors of each parameter of a Mamba-2 layer.
+
+    Checkpoints store each part of a fused tensor contiguously, whereas our parameters interleave the parts by group.
+    """
 
     def by_group(name: str, rows: tuple[int, ...], *columns: int) -> Mapping:
         parts = tuple(mamba.groups * size for size in rows)
@@ -239,11 +242,11 @@ def _sparse(experts: MoEConfig, hidden: int, at: str) -> dict[str, Mapping]:
     names, size = experts.names, experts.ffn_hidden_size
     *first, down = names.parts
     width = experts.latent_size or hidden
-    each = [f"{at}{names.experts}.{i}" for i in range(experts.num_experts)]
+    prefixes = [f"{at}{names.experts}.{i}" for i in range(experts.num_experts)]
     table = {
         "mlp.router.weight": Mapping({f"{at}{names.router}.weight": (experts.num_experts, hidden)}),
-        "mlp.fc1": Mapping({f"{e}.{part}.weight": (size, width) for e in each for part in first}, whole=True),
-        "mlp.fc2": Mapping({f"{e}.{down}.weight": (width, size) for e in each}, whole=True),
+        "mlp.fc1": Mapping({f"{e}.{part}.weight": (size, width) for e in prefixes for part in first}, whole=True),
+        "mlp.fc2": Mapping({f"{e}.{down}.weight": (width, size) for e in prefixes}, whole=True),
     }
     if names.fused:
         table |= _fused_experts(experts, hidden, f"{at}{names.experts}.")

@@ -65,7 +65,7 @@ class Slice:
         return (*self.shape[: self.dim], self.stop - self.start, *self.shape[self.dim + 1 :])
 
     def read(self, read: ReadSlice) -> None:
-        """Overwrite the slice from `read`, in the model's dtype. Raises ValueError for a wrong shape."""
+        """Fill the slice from the reader `read`, in the model's dtype. Raises ValueError for a wrong shape."""
         piece = read(self.name, self.dim, self.start, self.stop)
         if tuple(piece.shape) != self.own_shape:
             raise ValueError(f"{self.name}: the slice has shape {tuple(piece.shape)}, the model needs {self.own_shape}")
@@ -81,7 +81,9 @@ class Slice:
 
 @dataclass(frozen=True)
 class WeightMap:
-    """Locates the shard of TP rank `tp_rank` with the layers from `layer_offset` on.
+    """Maps the parameters of one rank to slices of Hugging Face tensors.
+
+    The rank has the TP rank `tp_rank`, and its pipeline stage begins at layer `layer_offset`.
 
     With `value_head`, the output layer is a critic's single row, which transformers calls score.weight. `group` is
     the rank's attention DP group.
@@ -134,39 +136,39 @@ class WeightMap:
             tensors = tensors[rank * count :][:count]
             local = local.flatten(0, 1)
         dim = mapping.dim or 0
-        places = []  # (tensor, its shape, first row and size of the part)
+        parts = []  # (tensor, its shape, first row and size of the part)
         for hf_name, shape in tensors:
             sizes = mapping.parts.get(hf_name, (shape[dim],))
             starts = itertools.accumulate(sizes, initial=0)
-            places += [(hf_name, shape, start, size) for start, size in zip(starts, sizes, strict=False)]
+            parts += [(hf_name, shape, start, size) for start, size in zip(starts, sizes, strict=False)]
         if mapping.groups:
             views = local.unflatten(0, (-1, sum(mapping.groups))).split(mapping.groups, 1)
         else:
-            views = mapping.in_stored_order(local).chunk(len(places))
-        found = []
-        for (hf_name, shape, start, size), view in zip(places, views, strict=True):
+            views = mapping.in_stored_order(local).chunk(len(parts))
+        slices = []
+        for (hf_name, shape, start, size), view in zip(parts, views, strict=True):
             copies = shards if mapping.dim is None else mapping.copies.get(hf_name, 1)
-            share = size * copies // shards
-            first = start + rank // copies * share
-            found.append(Slice(hf_name, shape, dim, first, first + share, view, fp8))
-        return found
+            shard_size = size * copies // shards
+            first = start + rank // copies * shard_size
+            slices.append(Slice(hf_name, shape, dim, first, first + shard_size, view, fp8))
+        return slices
 
     def slices_of_all(self, name: str, local: torch.Tensor) -> list[tuple[Slice, ...]]:
         """Return each slice together with its counterparts on all ranks that shard it. Only this rank's views are valid."""
         groups = range(self.architecture.attention_dp if self.mapping(name).whole else 1)
         maps = (replace(self, tp_rank=rank, group=group) for group in groups for rank in range(self.tp))
-        return list(zip(*(one.slices(name, local) for one in maps), strict=True))
+        return list(zip(*(rank_map.slices(name, local) for rank_map in maps), strict=True))
 
 
 @dataclass(frozen=True)
 class MTPWeightMap(WeightMap):
-    """The map of an `MTPHead`. Its `architecture` describes the head's layer as layer `layer_offset` of a decoder."""
+    """The `WeightMap` of an `MTPHead`. Its `architecture` describes the head's layer as decoder layer `layer_offset`."""
 
     names: MTPNames = MTPNames()
 
     @classmethod
     def for_rank(cls, architecture: Architecture, tp: int = 1, tp_rank: int = 0) -> MTPWeightMap:
-        """Return a TP rank's map for a model whose family has an MTP head. Its layer always has full attention.
+        """Return a TP rank's weight map for the MTP head of a model. The head's layer always has full attention.
 
         Each attention DP group has all of the head's experts, so that it can draft without the other groups.
         """
@@ -228,22 +230,24 @@ def whole_tensors(part: ModelPart) -> Iterator[tuple[str, torch.Tensor]]:
 
 def gathered(part: ModelPart, name: str, local: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
     """Gather the full Hugging Face tensors of parameter `name` from its shard `local`. Collective over its ranks."""
-    places = part.weight_map.slices_of_all(name, local)
-    group = part.groups.tp if len(places[0]) == part.weight_map.tp else part.groups.tp_dp_cp
+    slices = part.weight_map.slices_of_all(name, local)
+    group = part.groups.tp if len(slices[0]) == part.weight_map.tp else part.groups.tp_dp_cp
     rank = group.rank()
-    for names, of_tensor in itertools.groupby(places, lambda ranks: tuple(dict.fromkeys(p.name for p in ranks))):
+    for names, of_tensor in itertools.groupby(slices, lambda ranks: tuple(dict.fromkeys(p.name for p in ranks))):
         pieces: list[torch.Tensor] = []  # For a fused tensor: all ranks' slices of each part in turn.
         for ranks in of_tensor:
-            mine = ranks[rank]
-            pieces.append(mine.view.reshape(mine.own_shape).contiguous())
-            if len(names) > 1 or mine.own_shape != mine.shape:
-                everyone = zip(ranks, _from_all(pieces[-1], group), strict=True)
+            local_slice = ranks[rank]
+            pieces.append(local_slice.view.reshape(local_slice.own_shape).contiguous())
+            if len(names) > 1 or local_slice.own_shape != local_slice.shape:
+                of_all_ranks = zip(ranks, _from_all(pieces[-1], group), strict=True)
                 # Keep one copy of each replicated slice.
-                pieces[-1:] = {(place.name, place.start): piece for place, piece in everyone}.values()
+                pieces[-1:] = {
+                    (rank_slice.name, rank_slice.start): piece for rank_slice, piece in of_all_ranks
+                }.values()
         if len(names) > 1:
             yield from zip(names, pieces, strict=True)
         else:
-            yield names[0], pieces[0] if len(pieces) == 1 else torch.cat(pieces, mine.dim)
+            yield names[0], pieces[0] if len(pieces) == 1 else torch.cat(pieces, local_slice.dim)
 
 
 def _from_all(piece: torch.Tensor, group: dist.ProcessGroup) -> list[torch.Tensor]:
@@ -347,8 +351,8 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
     tensors = whole_tensors(part)
     with together(pp, tp):
         try:
-            for layer, found in itertools.groupby(tensors, lambda item: _layer_key(item[0])):
-                whole = {name: tensor.cpu() for name, tensor in found if leads}
+            for layer, layer_tensors in itertools.groupby(tensors, lambda item: _layer_key(item[0])):
+                whole = {name: tensor.cpu() for name, tensor in layer_tensors if leads}
                 if leads:
                     target = staged / f"{layer}-{save}.safetensors"
                     save_file(whole, target, metadata={"format": "pt"})
@@ -358,10 +362,10 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
         finally:  # Even after an error, the other TP ranks wait for this rank's slices.
             for _ in tensors:
                 pass
-    everyone = from_all_ranks(files, pp)
+    files_by_stage = from_all_ranks(files, pp)
     with together(pp, tp):
         if leads and pp.rank() == 0:
-            weight_map = {k: v for stage in everyone for k, v in stage.items()}
+            weight_map = {k: v for stage in files_by_stage for k, v in stage.items()}
             if not part.weight_map.architecture.family.text_only:
                 weight_map |= _copy_others(source, weight_map, staged / f"others-{save}.safetensors")
             index = {"metadata": {}, "weight_map": weight_map}

@@ -1,4 +1,7 @@
-"""Compare the fingerprints of `probe` between the servers and the trainer ranks of a run. This module needs no torch."""
+"""Check that a run's servers and trainer ranks compute the same bits for a fixed batch. This module needs no torch.
+
+Each process describes its results and its environment in a fingerprint (see `probe.py`).
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ _RESULTS = ("RoPE", "layer", "logprobs")
 
 
 def require_same_bits(name: str, ours: Mapping[str, str], other_name: str, theirs: Mapping[str, str]) -> None:
-    """Raise RuntimeError, with the likely cause, unless two fingerprints have the same results."""
+    """Raise RuntimeError, with the likely cause, if two processes got different results for the fixed probe batch."""
     if differing := [result for result in _RESULTS if ours[result] != theirs[result]]:
         causes = [f"{cause} {ours[cause]} against {theirs[cause]}" for cause in _CAUSES if ours[cause] != theirs[cause]]
         remedy = "Use the same on both sides" if causes else "Install the same packages on both sides"
@@ -23,7 +26,9 @@ def require_same_bits(name: str, ours: Mapping[str, str], other_name: str, their
 
 
 def compare_in_job(name: str, ours: Mapping[str, str]) -> None:
-    """Compare a fingerprint with the first that any process of this Ray job gave for the model. Nobody waits for that.
+    """Compare this process's fingerprint with the first one that any process of the Ray job published for the model.
+
+    The first process only publishes its fingerprint, so no process waits for another. Without Ray, this does nothing.
 
     Raises:
         RuntimeError: They differ.

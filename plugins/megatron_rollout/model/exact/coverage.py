@@ -62,7 +62,7 @@ def _unknown(settings: Any) -> Iterator[str]:
 
 
 def exact_problems(architecture: Architecture, *, tp: int = 1, engine: EngineConfig | None = None) -> list[str]:
-    """Return one message for each reason why this model cannot be exact at TP size `tp`, or in this `engine`."""
+    """Return one message for each reason why `--true-on-policy` cannot run this model at TP size `tp` in `engine`."""
     a = architecture
     features = [name for part in (a, a.family, a.experts, engine) if part is not None for name in _unknown(part)]
     if a.head_dim > _WIDEST_HEAD and not features:

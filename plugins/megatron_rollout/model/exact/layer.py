@@ -1,7 +1,8 @@
-"""The arithmetic of a decoder layer. Activations are [tokens, hidden].
+"""The bitwise-reproducible arithmetic of a decoder layer, for `--true-on-policy`. Activations are [tokens, hidden].
 
-A product over a dimension that TP shards is defined as `SLICES` products, each rounded, which are added in a fixed tree.
-A TP rank computes a subtree. The experts form as many ranges, whose sums are added in the same tree.
+A matmul over a dimension that TP shards is defined as `SLICES` partial products, each rounded, which are added in a fixed
+tree. A TP rank computes one subtree, so the TP size does not change the result. The experts are split into `SLICES`
+ranges too, whose sums are added in the same tree.
 """
 
 from __future__ import annotations
@@ -39,14 +40,17 @@ def inverse_frequencies(a: Architecture) -> Tensor:
 
 
 def rope_tables(a: Architecture, positions: int, like: Tensor) -> tuple[Tensor, Tensor]:
-    """Return cosines and sines [positions, rotated width / 2]. In float64, torch's version cannot change their rounding."""
+    """Return the RoPE cosines and sines, each [positions, rotated width / 2].
+
+    They are computed in float64, so that the version of torch cannot change how they are rounded.
+    """
     angles = torch.outer(torch.arange(positions, device=like.device).double(), inverse_frequencies(a).to(like.device))
     return angles.cos().to(like.dtype), angles.sin().to(like.dtype)
 
 
 @dataclass(frozen=True)
 class Step:
-    """Where the tokens of a forward pass stand.
+    """The positions, KV cache slots and attention plan of the tokens in one forward pass.
 
     Attributes:
         inputs: The `plan` of `attend`, and the `positions` and `places` of `rotate_and_cache`. With CP, `places`
@@ -67,7 +71,9 @@ class Step:
     def of_sequences(
         cls, a: Architecture, lengths: Sequence[int], group: int, like: Tensor, batch: int = 1, cp: Group = None
     ) -> Step:
-        """Describe whole sequences, each of which starts a new block. `group` is the query heads per KV head.
+        """Return the `Step` for complete sequences of these `lengths`, each of which starts a new KV block.
+
+        `group` is the number of query heads per KV head.
 
         With `cp`, the `lengths` span all its ranks, and this rank's chunks attend like the pieces of a prefill.
         """
@@ -75,12 +81,12 @@ class Step:
         *firsts, blocks = accumulate((-(-length // INVARIANT_TILE) for length in lengths), initial=0)
         offsets = np.array(firsts)
         positions = np.concatenate([np.arange(length) for length in lengths])
-        places = positions + offsets.repeat(counts) * INVARIANT_TILE
-        arrays = {"table": np.arange(blocks), "places": places}
+        slots = positions + offsets.repeat(counts) * INVARIANT_TILE
+        arrays = {"table": np.arange(blocks), "places": slots}
         if cp is not None:
             held = [zigzag_indices(lengths, cp.size(), rank).numpy() for rank in range(cp.size())]
             positions = positions[held[cp.rank()]]
-            arrays |= {"places": np.arange(len(positions)), "gathered_places": places[np.concatenate(held)]}
+            arrays |= {"places": np.arange(len(positions)), "gathered_places": slots[np.concatenate(held)]}
             counts = counts.repeat(2) // (2 * cp.size())
             offsets = offsets.repeat(2)
         arrays |= {"positions": positions, "visible": positions + 1}
@@ -137,10 +143,10 @@ class ExactLayer:
         if cache is None:
             cache = qkv.new_empty(2, step.blocks, kv_heads, INVARIANT_TILE, a.head_dim).transpose(2, 3).unbind()
         qkv = qkv.unflatten(0, (-1, step.batch)).transpose(0, 1).flatten(0, 1).contiguous()
-        own = None if self.ranks.cp is None else qkv.new_empty(len(qkv), 2, 1, kv_heads, a.head_dim)
+        local_kv = None if self.ranks.cp is None else qkv.new_empty(len(qkv), 2, 1, kv_heads, a.head_dim)
         q = rotate_and_cache(
             qkv,
-            cache if own is None else own.unbind(1),  # With CP, each token first gets a block of its own.
+            cache if local_kv is None else local_kv.unbind(1),  # With CP, each token first gets a block of its own.
             step.rope,
             step.inputs["positions"],
             step.inputs["places"],
@@ -149,15 +155,20 @@ class ExactLayer:
             interleaved=a.family.interleaved_rope,
             query_scale=a.rotary_scale,
         )
-        if own is not None:
-            places = step.inputs["gathered_places"]
-            for whole, gathered in zip(cache, self.ranks.all_gather(own, self.ranks.cp).unbind(1), strict=True):
-                whole[places // INVARIANT_TILE, places % INVARIANT_TILE] = gathered[:, 0]
+        if local_kv is not None:
+            slots = step.inputs["gathered_places"]
+            for full_cache, gathered in zip(
+                cache, self.ranks.all_gather(local_kv, self.ranks.cp).unbind(1), strict=True
+            ):
+                full_cache[slots // INVARIANT_TILE, slots % INVARIANT_TILE] = gathered[:, 0]
         out = attend(q, cache, step.inputs, a.attention_scale * a.head_dim**-0.5, step.decoded)
         return out.view(step.batch, -1, heads * a.head_dim).transpose(0, 1).flatten(0, 1)
 
     def _own_heads(self, qkv: Tensor) -> Tensor:
-        """With more TP ranks than KV heads, megatron-core shards the projection's rows without regard to the heads."""
+        """Gather the QKV projection from all TP ranks, and return this rank's query, key and value heads.
+
+        With more TP ranks than KV heads, megatron-core shards the projection's rows without regard to the heads.
+        """
         a, ranks = self.architecture, self.ranks
         groups = ranks.all_gather(qkv[None]).transpose(0, 1).reshape(len(qkv), a.num_kv_heads, -1, a.head_dim)
         group, copy = divmod(ranks.rank, ranks.size // a.num_kv_heads)
@@ -188,28 +199,33 @@ class ExactLayer:
         return scores[:tokens], chosen[:tokens]
 
     def _experts_over_tp(self, x: Tensor, scores: Tensor, chosen: Tensor, w: Experts) -> Tensor:
-        """Every rank sees all tokens, and adds up the ranges of its own experts."""
+        """Run experts that are sharded across TP ranks. Every rank sees all tokens, and sums its own experts' outputs."""
         ranks, count = self.ranks, w.config.num_experts
         x, scores, chosen = map(ranks.all_tokens, (x, scores, chosen))
         outputs = expert_outputs(x, chosen, *w.matrices(), ranks.rank * count // ranks.size, count)
         return ranks.sum(weighted_sum(outputs, scores, chosen, count, ranks.slices, SLICES))
 
     def _experts_over_ep(self, x: Tensor, scores: Tensor, chosen: Tensor, w: Experts) -> Tensor:
-        """Tokens travel to their experts. Their own rank adds up all ranges, so any EP size gives the same sum."""
+        """Run the experts under expert parallelism (EP): send tokens to their experts' ranks, and get the outputs back.
+
+        The rank that owns a token adds up all its outputs, so every EP size gives the same sum.
+        """
         ranks, count = self.ranks, w.config.num_experts
         assert ranks.ep is not None
         size = ranks.ep.size()
-        here = count // size
+        local_count = count // size
         if size == 1:
             outputs = expert_outputs(x, chosen, *w.matrices(), 0, count)
         else:
             order = chosen.flatten().argsort(stable=True)
             leaving = chosen.flatten().bincount(minlength=count)
-            arriving = ranks.exchange(leaving, [here] * size, [here] * size)
-            sent, received = torch.stack((leaving, arriving)).view(2, size, here).sum(2).tolist()
+            arriving = ranks.exchange(leaving, [local_count] * size, [local_count] * size)
+            sent, received = torch.stack((leaving, arriving)).view(2, size, local_count).sum(2).tolist()
             rows = ranks.exchange(x[order // chosen.shape[1]], sent, received)
-            experts = (torch.arange(count, device=x.device) % here).repeat_interleave(arriving, output_size=len(rows))
-            results = expert_outputs(rows, experts[:, None], *w.matrices(), 0, here)[:, 0]
+            experts = (torch.arange(count, device=x.device) % local_count).repeat_interleave(
+                arriving, output_size=len(rows)
+            )
+            results = expert_outputs(rows, experts[:, None], *w.matrices(), 0, local_count)[:, 0]
             outputs = x.new_empty(*chosen.shape, x.shape[1])
             outputs.flatten(0, 1)[order] = ranks.exchange(results, received, sent)
         return weighted_sum(outputs, scores, chosen, count, range(SLICES), SLICES)

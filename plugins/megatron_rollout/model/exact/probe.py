@@ -1,4 +1,4 @@
-"""A fixed batch through fixed weights, by which two processes find out whether their kernels give the same bits."""
+"""Run a fixed batch through fixed weights, so that two processes can check that their kernels give the same bits."""
 
 from __future__ import annotations
 
@@ -50,7 +50,10 @@ def _layer(a: Architecture, fixed: Callable[..., Tensor]) -> tuple[ExactLayer, T
 
 
 def _unequal_products(fixed: Callable[..., Tensor], *, experts: bool) -> Iterator[str]:
-    """Yield the products whose result depends on their tile. Rounding to 16 bits would hide nearly all differences."""
+    """Yield the name of each kind of matmul whose result changes with its tile size on this GPU.
+
+    The results are compared unrounded, because rounding to 16 bits would hide nearly all differences.
+    """
     tokens, length = (256, 1024) if on_gpu() else (32, 64)
     x = fixed(tokens, length, scale=1.0)
     weight = fixed(256, length)
@@ -61,7 +64,7 @@ def _unequal_products(fixed: Callable[..., Tensor], *, experts: bool) -> Iterato
         kernels["expert"] = functools.partial(expert_outputs, x, chosen, weight[None], fixed(1, length, 128), 0, 1)
     for name, kernel in kernels.items():
         first, *others = (kernel(tile) for tile in tiles(x, plain=name == "plain"))
-        if not all(torch.equal(first, other) for other in others):
+        if not all(torch.equal(first, result) for result in others):
             yield f"{name} products"
 
 
@@ -76,10 +79,10 @@ def _decoding(step: Step, count: int) -> Step:
 
 @torch.no_grad()
 def fingerprint(a: Architecture, dtype: torch.dtype) -> dict[str, str]:
-    """Return digests of what this process computes for the fixed batch, and what could make them differ.
+    """Return digests of this process's results for a fixed batch, with the versions and GPU that could affect them.
 
     Raises:
-        RuntimeError: On this GPU, two tiles of a kernel, or decoding and prefill, give other bits.
+        RuntimeError: On this GPU, two tiles of a kernel, or decoding and prefill, give different bits.
     """
     from megatron_rollout import __version__
 
@@ -89,7 +92,7 @@ def fingerprint(a: Architecture, dtype: torch.dtype) -> dict[str, str]:
     cache = x.new_zeros(2, step.blocks, 1, attention.INVARIANT_TILE, a.head_dim).transpose(2, 3).unbind()
     out = x.clone()
     out += layer(out, None, step, cache)[0]
-    found = {
+    record = {
         "model": f"{a.num_layers} x {a.hidden_size} x {a.vocab_size}",
         "megatron-rollout": __version__,
         "dtype": str(dtype).removeprefix("torch."),
@@ -101,7 +104,7 @@ def fingerprint(a: Architecture, dtype: torch.dtype) -> dict[str, str]:
     }
     targets = torch.arange(len(x), device=x.device) % len(head)
     temperature = torch.full((len(x),), 0.7, device=x.device)
-    found["logprobs"] = _digest(exact_logprobs(product(x, head), targets, temperature, len(head)))
+    record["logprobs"] = _digest(exact_logprobs(product(x, head), targets, temperature, len(head)))
 
     unequal = list(_unequal_products(fixed, experts=a.experts is not None))
     count = len(x) // 4
@@ -117,7 +120,7 @@ def fingerprint(a: Architecture, dtype: torch.dtype) -> dict[str, str]:
         unequal.append("a whole layer")
     if unequal:
         raise RuntimeError(
-            f"--true-on-policy: on the GPU {found['GPU']} with Triton {found['Triton']}, a token's result depends on its "
+            f"--true-on-policy: on the GPU {record['GPU']} with Triton {record['Triton']}, a token's result depends on its "
             f"batch in {', '.join(unequal)}; remove the option"
         )
-    return found
+    return record

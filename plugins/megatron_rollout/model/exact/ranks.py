@@ -1,4 +1,4 @@
-"""The collectives of the exact forward pass. They move numbers, and leave every sum of more than two to `tree_sum`."""
+"""The collectives of `--true-on-policy`. They only move data, and leave sums of more than two terms to `tree_sum`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SMALL = 1 << 18
 
 @dataclass(frozen=True)
 class Ranks:
-    """The ranks that share a layer.
+    """The process groups across which a layer is sharded.
 
     Attributes:
         tp: The tensor-parallel group, or None for one rank.
@@ -42,9 +42,9 @@ class Ranks:
 
     @property
     def slices(self) -> range:
-        """This rank's part of the `SLICES`, which is a subtree of their sum."""
-        each = SLICES // self.size
-        return range(self.rank * each, (self.rank + 1) * each)
+        """The indices of the partial products (of `SLICES`) that this TP rank computes. They form a subtree of the sum."""
+        per_rank = SLICES // self.size
+        return range(self.rank * per_rank, (self.rank + 1) * per_rank)
 
     def all_gather(self, x: Tensor, group: Group = None) -> Tensor:
         """Concatenate the `x` of the ranks of `group`, by default the TP ranks, along the first dimension."""
@@ -53,11 +53,14 @@ class Ranks:
         return out
 
     def all_tokens(self, x: Tensor) -> Tensor:
-        """Undo sequence parallelism."""
+        """Return the tokens of all TP ranks if sequence parallelism has split them, or else `x` unchanged."""
         return self.all_gather(x) if self.sequence_parallel and self.size > 1 else x
 
     def sum(self, part: Tensor) -> Tensor:
-        """Finish the tree from each rank's subtree [tokens, hidden], which may be overwritten. Return this rank's tokens."""
+        """Add up the TP ranks' partial sums [tokens, hidden] in a fixed order, and return this rank's tokens.
+
+        `part` may be overwritten.
+        """
         size = self.size
         if size == 1:
             return part
@@ -68,11 +71,11 @@ class Ranks:
             return tree_sum(self.all_gather(part).view(size, *part.shape))
         received = torch.empty_like(part).view(-1)
         dist.all_to_all_single(received, part.view(-1), group=self.tp)
-        own = tree_sum(received.view(size, -1))
-        return (own if self.sequence_parallel else self.all_gather(own)).view(-1, part.shape[1])
+        shard_sum = tree_sum(received.view(size, -1))
+        return (shard_sum if self.sequence_parallel else self.all_gather(shard_sum)).view(-1, part.shape[1])
 
     def exchange(self, rows: Tensor, sent: list[int], received: list[int]) -> Tensor:
-        """Send consecutive `rows` to the expert-parallel ranks, and return theirs."""
+        """Send `sent[i]` consecutive rows to expert-parallel rank i, and return the rows that those ranks send here."""
         out = rows.new_empty(sum(received), *rows.shape[1:])
         dist.all_to_all_single(out, rows, received, sent, group=self.ep)
         return out

@@ -1,7 +1,7 @@
-"""Give a trainer's model the values of the exact forward pass, and leave its gradients to its own modules.
+"""Make a trainer's model compute the exact forward pass of `--true-on-policy`, with gradients from its own modules.
 
-A layer runs our kernels in the forward pass, and its own modules only in the backward pass, on the same input and with the
-same experts. That is full activation recomputation, so it takes the place of megatron-core's.
+A layer runs our kernels in the forward pass. It runs its own modules only in the backward pass, on the same input and
+with the same experts. That is full activation recomputation, so it replaces megatron-core's recomputation.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from megatron_rollout.model.exact.ranks import Ranks
 from megatron_rollout.model.exact.weights import check_class, read_weights
 from megatron_rollout.patches import patch, patched
 
-#: The most by which a layer's two forward passes may differ, as a share of what the layer adds to a typical token.
+#: The most by which a layer's two forward passes may differ, as a fraction of what the layer adds to a typical token.
 _TOLERANCE = 0.1
 
 
@@ -37,9 +37,9 @@ def exact_layer(layer: Any, architecture: Architecture, tp: Any) -> ExactLayer:
 
 
 def make_exact(model: Any, architecture: Architecture, *, is_on: Callable[[], bool] = lambda: True) -> None:
-    """Patch an unwrapped `GPTModel`, or one of its pipeline chunks. Raise ConfigError if it is not covered.
+    """Patch an unwrapped `GPTModel`, or one of its pipeline chunks, to run the forward pass of `--true-on-policy`.
 
-    While `is_on` returns false, the model runs its own forward pass.
+    While `is_on` returns false, the model runs its own forward pass. Raises ConfigError for an unsupported model.
     """
 
     def switched(ordinary: Callable[..., Any], exact: Callable[..., Any]) -> Callable[..., Any]:
@@ -67,9 +67,9 @@ def make_exact(model: Any, architecture: Architecture, *, is_on: Callable[[], bo
 
 def _problems(model: Any, a: Architecture) -> Iterator[str]:
     config = model.config
-    found = getattr(getattr(model, "rotary_pos_emb", None), "inv_freq", None)
+    actual = getattr(getattr(model, "rotary_pos_emb", None), "inv_freq", None)
     wanted = inverse_frequencies(a)
-    if found is None or found.shape != wanted.shape or not torch.allclose(found.cpu().double(), wanted, 1e-4, 0.0):
+    if actual is None or actual.shape != wanted.shape or not torch.allclose(actual.cpu().double(), wanted, 1e-4, 0.0):
         yield "needs the RoPE of --hf-checkpoint; check --rotary-base, --rotary-percent and --use-rope-scaling"
     sizes = {
         "hidden_size": a.hidden_size,
@@ -109,7 +109,7 @@ def _recomputed(exact: Callable[[Tensor], Tensor], backward: Callable[[Tensor, T
 
 
 class _Layer:
-    """Replaces the `forward` of a `TransformerLayer`."""
+    """Replaces a `TransformerLayer`'s `forward`: exact kernels give the output, and the layer's modules the gradient."""
 
     def __init__(self, module: Any, exact: ExactLayer) -> None:
         self._module, self._ordinary, self._exact = module, module.forward, exact
@@ -139,7 +139,7 @@ class _Layer:
         return _recomputed(exact, backward, hidden_states), None
 
     def _step(self, x: Tensor, packing: Any) -> Step:
-        """Describe the sequences of `x` [tokens, batch, hidden]. A pack keeps the result for its other layers."""
+        """Return the `Step` for the sequences in `x` [tokens, batch, hidden]. It is cached on `packing` for other layers."""
         layer, (heads, kv_heads) = self._exact, self._exact.heads
         cp = layer.ranks.cp
         describe = functools.partial(Step.of_sequences, layer.architecture, group=heads // kv_heads, like=x, cp=cp)
@@ -153,18 +153,26 @@ class _Layer:
         return packing.exact_step
 
     def _routed(self, chosen: Tensor | None) -> contextlib.AbstractContextManager[object]:
-        """Make the layer's own router select `chosen`. Otherwise its rounding could decide a near-tie differently."""
+        """Return a context in which the layer's own router selects the experts `chosen` by the exact forward pass.
+
+        Otherwise the router's rounding could decide a near-tie differently.
+        """
         experts = self._exact.architecture.experts
         if chosen is None or experts is None:
             return contextlib.nullcontext()
         reason = "Differentiate the experts of the exact forward pass."
         if hasattr(router := self._module.mlp.router, "replayed"):
             return patched(router, "replayed", chosen, reason=reason)
-        given = functools.partial(_given_routing, experts, chosen)
-        return patched("megatron.core.transformer.moe.router", "topk_routing_with_score_function", given, reason=reason)
+        forced = functools.partial(_given_routing, experts, chosen)
+        return patched(
+            "megatron.core.transformer.moe.router", "topk_routing_with_score_function", forced, reason=reason
+        )
 
     def _compare(self, x: Tensor, ordinary: Tensor, exact: Tensor) -> None:
-        """Raise RuntimeError if a setting that we do not know makes the trainer's layer compute something else."""
+        """Raise RuntimeError if the trainer's own layer and the exact layer differ by more than rounding.
+
+        That happens if a model option that we do not know changes the trainer's layer. Its gradient would then be wrong.
+        """
         error, update, size = (t.float().norm(dim=-1) for t in (ordinary - exact, exact - x, exact))
         wrong = error > _TOLERANCE * update + 2 * torch.finfo(x.dtype).eps * size
         if 2 * int(wrong.sum()) > wrong.numel():
@@ -199,7 +207,11 @@ def _final_norm(ordinary: Callable[[Tensor], Tensor], weight: Tensor, eps: float
 
 
 def _logits(ordinary: Callable[..., Tensor], tp: Any, input: Tensor, weight: Tensor, **options: Any) -> Tensor:
-    """Replace the output layer's product. Its gradient does not depend on its result, which is overwritten."""
+    """Compute the output layer's logits with the exact kernel.
+
+    With gradients enabled, the ordinary matmul runs first to build the autograd graph, and its result is overwritten.
+    That is safe, because a matmul's gradient does not depend on its result.
+    """
     x = Ranks(tp, options["sequence_parallel"]).all_tokens(input.detach())
     differentiable = torch.is_grad_enabled()
     out = ordinary(input=input, weight=weight, **options) if differentiable else x.new_empty(*x.shape[:-1], len(weight))

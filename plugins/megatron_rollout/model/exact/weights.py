@@ -25,7 +25,7 @@ _CLASSES = {
     "transformer_engine": "RMSNorm",
     "torch": "RMSNorm ModuleList",
     "megatron_rollout": "RMSNorm CoreAttention PairedAttention YarnAttention NormedProjection SparseMLP Router",
-    "trainer_hooks": "NormedLinear GroupedLinear Experts",  # The testbed's stand-ins for Transformer Engine.
+    "trainer_hooks": "NormedLinear GroupedLinear Experts",  # The testbed's fakes of Transformer Engine.
 }
 
 
@@ -60,7 +60,7 @@ class Experts:
 
 @dataclass(frozen=True)
 class Weights:
-    """The parameters themselves, so that optimizer steps and weight updates need no copy."""
+    """References to a decoder layer's parameters. They are not copies, so they follow optimizer steps and weight updates."""
 
     input_norm: Tensor
     qkv: Tensor
@@ -74,15 +74,15 @@ class Weights:
 
 
 def check_class(module: Module, name: str) -> None:
-    """Raise ConfigError unless the exact forward pass knows what `module` computes."""
+    """Raise ConfigError unless `module` has a class that `--true-on-policy` supports."""
     kind = type(module)
     if kind.__name__ not in _CLASSES.get(kind.__module__.partition(".")[0], "").split():
-        found = f"{kind.__module__}.{kind.__name__}"
-        raise ConfigError([f"--true-on-policy does not cover the class {found} of {name}; remove the option"])
+        class_name = f"{kind.__module__}.{kind.__name__}"
+        raise ConfigError([f"--true-on-policy does not cover the class {class_name} of {name}; remove the option"])
 
 
 class _Reader:
-    """Hands out each parameter of a layer once."""
+    """Looks up a layer's parameters by name, each once, and keeps those that nobody has asked for in `left`."""
 
     def __init__(self, layer: Module) -> None:
         self.name = f"layer {layer.layer_number}"

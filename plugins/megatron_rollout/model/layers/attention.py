@@ -83,10 +83,10 @@ def _size_class(length: int) -> int:
 
 def _padded_rows(lens: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:
     """Return indices [n, longest] into the packed rows, and the mask of those that are not padding."""
-    place = torch.arange(int(lens.max()), device=lens.device)
-    real = place < lens[:, None]
+    position = torch.arange(int(lens.max()), device=lens.device)
+    real = position < lens[:, None]
     padding = torch.where(lens > 0, starts, 0)  # A sequence pads with its own row, since masks do not remove NaN.
-    return torch.where(real, starts[:, None] + place, padding[:, None]), real
+    return torch.where(real, starts[:, None] + position, padding[:, None]), real
 
 
 def _varlen_padded(
@@ -132,7 +132,7 @@ def _zigzag_pieces(
     `lens` are the full padded lengths. The indices refer to the keys after an all-gather in rank order.
     """
     # These are the token positions in the order in which the CP ranks hold them.
-    gathered = torch.cat([zigzag_indices(lens, cp, other) for other in range(cp)])
+    gathered = torch.cat([zigzag_indices(lens, cp, cp_rank) for cp_rank in range(cp)])
     row_of = gathered.argsort()
     q_lens, k_lens, rows = [], [], []
     start = 0

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
-#: The most scores of a chunk over all heads, 256 MB in float32, and its most queries.
+#: The limits of a chunk: its scores over all heads (256 MB in float32), and its queries.
 _MOST_SCORES = 2**26
 _MOST_QUERIES = 512
 #: Short sequences share a chunk while it has no more scores per head than this.
@@ -65,7 +65,7 @@ def chunked_attention(
 
 
 def _chunks(q_ends: list[int], first: np.ndarray, last: np.ndarray, most: int) -> Iterator[tuple[int, int]]:
-    """Yield ranges of queries: several short sequences, or at most `most` queries of a long one."""
+    """Split packed queries into chunks, and yield their ranges: several short sequences, or `most` queries at most."""
     start = end = 0
     for sequence_end in q_ends:
         while end < sequence_end:

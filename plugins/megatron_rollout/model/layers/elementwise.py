@@ -38,12 +38,12 @@ def gated(x: Tensor, activation: Activation) -> Tensor:
 class ScaledResidual(torch.nn.Module):
     """A layer's last residual connection, whose sum is multiplied by a stored scalar.
 
-    It takes the place of megatron-core's `get_bias_dropout_add`. There is neither a bias nor dropout.
+    It replaces megatron-core's `get_bias_dropout_add`. There is neither a bias nor dropout.
     """
 
     def __init__(self, dtype: torch.dtype) -> None:
         super().__init__()
-        # A frozen parameter instead of a buffer, so that loading, saving and refits include it.
+        # A frozen parameter instead of a buffer, so that loading, saving and weight updates include it.
         self.scale = torch.nn.Parameter(torch.ones(1, dtype=dtype), requires_grad=False)
 
     def forward(self, *_: Any) -> Callable[[tuple[Tensor, None], Tensor, float], Tensor]:
@@ -57,7 +57,7 @@ def scale_embeddings(embedding: torch.nn.Module, scale: float, dtype: torch.dtyp
 
 
 def cap_logits(head: Any, cap: float) -> None:
-    """Make an output layer soft-cap its logits. Code that multiplies by its weight instead calls `capped`."""
+    """Make the output layer `head` soft-cap its logits. Code that uses the layer's weight directly must call `capped`."""
     head.soft_cap = cap
     head.register_forward_hook(lambda module, inputs, output: (capped(module, output[0]), output[1]))
 

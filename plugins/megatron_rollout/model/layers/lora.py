@@ -57,7 +57,7 @@ def add_product(delta: Tensor, x: Tensor, y: Tensor) -> Tensor:
 
 
 def add_lora(output: Tensor, x: Tensor, adapter: LowRank | None) -> Tensor:
-    """Add the adapter's part to an output that is in float32, such as an MoE router's logits."""
+    """Add the LoRA term B A x to an output that is in float32, such as an MoE router's logits."""
     return output if adapter is None else output + x @ adapter.a.t() @ adapter.b.t()
 
 
@@ -108,7 +108,10 @@ def reroute_linear(module: Any) -> Callable[[], None] | None:
 
 @contextmanager
 def attached(module: Any, parameter: str, adapter: LowRank) -> Iterator[None]:
-    """Attach an adapter. Linear and embedding modules apply it; code that reads a parameter calls `adapter_of`."""
+    """Attach a LoRA adapter to a module's parameter for the duration of the context.
+
+    Linear and embedding modules apply the adapter themselves. Code that reads the parameter must call `adapter_of`.
+    """
     with ExitStack() as stack:
         if restore := reroute_linear(module):
             stack.callback(restore)

@@ -31,7 +31,7 @@ from megatron_rollout.model.layers.norm import RMSNorm, WeightlessNorm
 
 # These layers replace megatron-core's `MoELayer`, whose experts need Transformer Engine. Whole experts are sharded
 # across the TP ranks. Every rank sees all tokens, and the outputs are all-reduced as in a dense layer. The optimizer
-# and refits therefore see ordinary tensor-parallel parameters, and no expert-parallel groups are needed.
+# and weight updates therefore see ordinary tensor-parallel parameters, and no expert-parallel groups are needed.
 
 
 def _by_kernels(tokens: Tensor) -> bool:
@@ -56,7 +56,7 @@ class Router(torch.nn.Module):
         self.experts = experts
         self.weight = replicated(config, experts.num_experts, config.hidden_size)
         self.logit_bias = replicated(config, experts.num_experts) if experts.names.biased else None
-        # A frozen parameter instead of a buffer, so that loading, saving and refits include it.
+        # A frozen parameter instead of a buffer, so that loading, saving and weight updates include it.
         self.bias = (
             _parameter(experts.num_experts, dtype=torch.float32).requires_grad_(False) if experts.sigmoid else None
         )
@@ -311,7 +311,10 @@ def _parameter(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:
 
 
 def replicated(config: TransformerConfig, *shape: int) -> torch.nn.Parameter:
-    """Return a parameter that every TP rank holds. Under sequence parallelism, each applies it to other tokens."""
+    """Return a new parameter that is replicated on every TP rank.
+
+    Under sequence parallelism each rank applies it to other tokens, so it is marked for a gradient all-reduce.
+    """
     parameter = _parameter(*shape, dtype=config.params_dtype)
     parameter.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
     return parameter

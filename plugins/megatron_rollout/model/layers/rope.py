@@ -91,8 +91,8 @@ def _positions(cu_seqlens: torch.Tensor, tokens: int, cp: int, rank: int) -> tor
     """Return the position in its sequence of each token that a CP rank holds under the zigzag split."""
     lengths = cu_seqlens.diff() // cp
     starts = cu_seqlens[:-1] // cp
-    place = torch.arange(tokens, device=cu_seqlens.device) - starts.repeat_interleave(lengths, output_size=tokens)
+    position = torch.arange(tokens, device=cu_seqlens.device) - starts.repeat_interleave(lengths, output_size=tokens)
     if cp == 1:
-        return place
+        return position
     chunk = (lengths // 2).repeat_interleave(lengths, output_size=tokens)
-    return place + chunk * torch.where(place < chunk, rank, 2 * cp - 2 - rank)
+    return position + chunk * torch.where(position < chunk, rank, 2 * cp - 2 - rank)

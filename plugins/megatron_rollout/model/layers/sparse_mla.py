@@ -23,7 +23,7 @@ MOST_ELEMENTS = 2**26
 
 
 def pieces(count: int, elements_each: int) -> Iterator[slice]:
-    """Cut `count` rows into slices of at most `MOST_ELEMENTS` elements, or of one row."""
+    """Split `count` rows into slices of at most `MOST_ELEMENTS` elements. A slice always has at least one row."""
     step = max(1, MOST_ELEMENTS // elements_each)
     return (slice(start, min(count, start + step)) for start in range(0, count, step))
 
@@ -53,9 +53,9 @@ def select_keys(queries: Tensor, weights: Tensor, keys: Tensor, positions: Tenso
 
 
 class Indexer(torch.nn.Module):
-    """The indexer's projections, which every TP rank has whole.
+    """The projections of the sparse-attention indexer, which are replicated on every TP rank.
 
-    Its positive constant factors are left out, because they do not change the selection.
+    The indexer's positive constant factors are left out, because they do not change which keys are selected.
 
     Args:
         rotary_scale: See `Architecture.rotary_scale`.
@@ -88,7 +88,7 @@ class Indexer(torch.nn.Module):
 
 
 class SelectedAttention(torch.nn.Module):
-    """Core attention over selected keys, as dense attention with a mask, for some queries at a time."""
+    """Core attention over the keys that the indexer selected. It runs as masked dense attention, in chunks of queries."""
 
     def __init__(self, *, softmax_scale: float | None, **_: Any) -> None:
         super().__init__()
@@ -109,7 +109,7 @@ class SelectedAttention(torch.nn.Module):
 
 
 class SparseLatentAttention(LatentAttention):
-    """MLA with an indexer, or, without `indexer`, with the selection of the layer before (see `share_selections`)."""
+    """MLA over the keys that an indexer selects. A layer without `indexer` reuses the previous layer's selection."""
 
     def __init__(
         self, config: Any, *args: Any, indexer: IndexerConfig | None, rotary_scale: float, **rest: Any
@@ -149,7 +149,7 @@ class SparseLatentAttention(LatentAttention):
 
 
 def share_selections(layers: Iterable[Any]) -> None:
-    """Make each of these consecutive decoder layers pass its selection on, if the next one has no indexer."""
+    """Link consecutive decoder layers, so that a layer without an indexer gets the keys that the previous one selected."""
     for before, after in pairwise(layer.self_attention for layer in layers):
         if after.indexer is None:
             before._passed_on = after._received

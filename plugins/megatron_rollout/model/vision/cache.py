@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 
 class ImageCache[T]:
-    """Keeps the values of the latest `capacity` image tokens, and always the latest value. It is thread-safe."""
+    """A thread-safe LRU cache of per-image values, for up to `capacity` image tokens. The newest value is always kept."""
 
     def __init__(self, capacity: int) -> None:
         self._capacity, self._tokens = capacity, 0

@@ -40,10 +40,11 @@ def model_inputs(images: Sequence[PromptImage], target: torch.device | str = "cp
 
 
 class VisionEncoder:
-    """A replica of the checkpoint's vision encoder. If there is no usable one, `check` says why.
+    """A replica of the checkpoint's vision encoder. If the model has no usable encoder, `check` rejects images.
 
     The weights stay in host memory until an image needs them, so text-only runs spend no GPU memory on them. They are
-    optional in every refit, and are read from the checkpoint even if the language model waits for its first refit.
+    optional in every weight update, and are read from the checkpoint even if the language model waits for its first
+    update.
 
     Attributes:
         encoded: How many images have been encoded.
@@ -68,7 +69,7 @@ class VisionEncoder:
             self._module = AutoModel.from_config(self.config.encoder, dtype=dtype).eval().requires_grad_(False)
         self._shapes = {_PREFIX + name: tuple(weight.shape) for name, weight in self._module.named_parameters()}
         self._missing = frozenset(self._shapes)
-        with contextlib.suppress(OSError, ValueError, SafetensorError):  # A refit may still bring the weights.
+        with contextlib.suppress(OSError, ValueError, SafetensorError):  # A weight update may still bring them.
             self.load_files(HFReader(checkpoint))
 
     def check(self, prompt_ids: Sequence[int], images: Sequence[PromptImage]) -> None:
@@ -89,9 +90,11 @@ class VisionEncoder:
             size = 3 * image.tokens * (patch * merge) ** 2
             if image.patch_shape != self.config.patch_shape or not 0 < len(image.pixels) == size:
                 raise ValueError(f"image {index} does not have this model's patches; prepare it with ImageProcessor")
-            found = prompt_ids[max(end, image.start) : image.end].count(self.config.image_token_id)
-            if found != image.tokens:
-                raise ValueError(f"image {index} has {image.tokens} tokens, but {found} placeholders in the prompt")
+            placeholders = prompt_ids[max(end, image.start) : image.end].count(self.config.image_token_id)
+            if placeholders != image.tokens:
+                raise ValueError(
+                    f"image {index} has {image.tokens} tokens, but {placeholders} placeholders in the prompt"
+                )
             end = image.end
 
     def features(self, image: PromptImage) -> Tensor:
@@ -100,7 +103,7 @@ class VisionEncoder:
 
     def _encode(self, image: PromptImage) -> Tensor:
         if not self._on_device:
-            with torch.inference_mode(False):  # A refit could not overwrite inference tensors.
+            with torch.inference_mode(False):  # A weight update could not overwrite inference tensors.
                 self._module.to(device())
             self._on_device = True
         inputs = model_inputs([image], device())
@@ -110,17 +113,17 @@ class VisionEncoder:
         return torch.stack([output.pooler_output, *output.get("deepstack_features", ())])
 
     def release(self) -> None:
-        """Free all device memory until the next image."""
+        """Free the vision encoder's GPU memory and cached features. The next image moves the weights back."""
         self._features.clear()
         if self._on_device:
             self._module.to("cpu")
             self._on_device = False
 
     def check_weights(self, shapes: Iterable[tuple[str, Sequence[int]]]) -> None:
-        """Raise ValueError for a vision tensor that does not fit.
+        """Raise ValueError if a weight update has a vision tensor of the wrong name or shape.
 
-        Before the first image, the run may be text-only. The update then goes on, but `check` rejects images until all
-        vision tensors have been sent again.
+        Before the first image, the run may be text-only, so the update only warns and goes on. `check` then rejects
+        images until all vision tensors have been sent again.
         """
         for name, shape in shapes if self._shapes else ():
             if name.startswith(_PREFIX) and tuple(shape) != (wanted := self._shapes.get(name)):
@@ -131,11 +134,11 @@ class VisionEncoder:
                 self._missing, self._misfit = frozenset(self._shapes), f"in a weight update, {problem}"
 
     def check_files(self, read: HFReader) -> None:
-        """Apply `check_weights` to a checkpoint."""
+        """Check the names and shapes of a checkpoint's vision tensors, as `check_weights` does for a weight update."""
         self.check_weights((name, read.shape(name)) for name in read.files if name.startswith(_PREFIX))
 
     def load_tensors(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
-        """Overwrite the weights that are among `tensors`, and forget the features of the old ones."""
+        """Overwrite the encoder's weights that are among `tensors`, and drop the cached image features."""
         for name, tensor in tensors:
             if self._shapes.get(name) == tensor.shape:
                 self._features.clear()
@@ -143,5 +146,5 @@ class VisionEncoder:
                 self._missing -= {name}
 
     def load_files(self, read: HFReader) -> None:
-        """Overwrite the weights that a checkpoint has."""
+        """Overwrite the encoder's weights with those that the checkpoint has."""
         self.load_tensors((name, read(name, 0, 0, read.shape(name)[0])) for name in self._shapes if name in read)

@@ -44,15 +44,15 @@ class ImageProcessor:
         self.config = read_vision_config(checkpoint)
         if processor is None:
             processor = _load_processor(checkpoint)
-        self._processor = own = getattr(processor, "image_processor", processor)
-        shape = tuple(getattr(own, name, None) for name in ("patch_size", "merge_size", "temporal_patch_size"))
+        self._processor = resizer = getattr(processor, "image_processor", processor)
+        shape = tuple(getattr(resizer, name, None) for name in ("patch_size", "merge_size", "temporal_patch_size"))
         if shape != self.config.patch_shape:
             raise ValueError(
-                f"{type(own).__name__} has the patch, merge and temporal patch sizes {shape}, but the vision encoder "
+                f"{type(resizer).__name__} has the patch, merge and temporal patch sizes {shape}, but the vision encoder "
                 f"has {self.config.patch_shape}; use the model's own processor"
             )
-        scale = own.rescale_factor if own.do_rescale else 1
-        statistics = (own.image_mean, own.image_std) if own.do_normalize else (0, 1)
+        scale = resizer.rescale_factor if resizer.do_rescale else 1
+        statistics = (resizer.image_mean, resizer.image_std) if resizer.do_normalize else (0, 1)
         self._mean, self._std = (tuple((np.broadcast_to(x, 3) / scale).tolist()) for x in statistics)
         self._cache: ImageCache[PromptImage] = ImageCache(_CACHED_TOKENS)
 
@@ -102,7 +102,10 @@ class ImageProcessor:
         return expanded, tuple(images)
 
     def _size(self, limits: Mapping[str, int]) -> tuple[int, int] | None:
-        """Return the least and the most pixels, or None without limits. A given limit overrides both default ones."""
+        """Return the (minimum, maximum) pixels to which an image is resized, or None if the request sets no limits.
+
+        A limit that the request sets wins over both of the processor's defaults.
+        """
         if not limits:
             return None
         if not self._processor.do_resize:
@@ -116,7 +119,7 @@ class ImageProcessor:
         return least, most
 
     def _count_tokens(self, image: Image.Image, size: tuple[int, int] | None) -> int:
-        """Count from the header alone. An EXIF rotation does not change the result."""
+        """Return an image's number of tokens, from the size in its header. An EXIF rotation does not change the result."""
         patch, merge, _ = self.config.patch_shape
         if self._processor.do_resize:
             limits = {"min_pixels": size[0], "max_pixels": size[1]} if size else {}
@@ -146,7 +149,7 @@ def _load_processor(checkpoint: str) -> Any:
 
 
 def placeholder_runs(ids: Sequence[int], images: int, config: VisionConfig) -> list[tuple[int, int]]:
-    """Return the range of each image's placeholders. Raises ValueError unless they are for `images` images."""
+    """Return the range of each image's placeholder tokens. Raises ValueError unless there are `images` such ranges."""
     edges = np.flatnonzero(np.diff(np.equal(ids, config.image_token_id), prepend=False, append=False))
     runs = [(start, end) for start, end in edges.reshape(-1, 2).tolist()]
     if len(runs) == images:
