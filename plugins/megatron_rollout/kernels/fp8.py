@@ -77,7 +77,7 @@ def quantize(x: Tensor) -> Activations:
 
 @triton.jit
 def new_accumulator(TOKENS: tl.constexpr, OUTPUTS: tl.constexpr):
-    """Hopper's matrix instruction needs 64 rows, so a tile with fewer tokens is computed transposed."""
+    """Return a zero accumulator for a tile. It is transposed below 64 tokens, since Hopper's instruction needs 64 rows."""
     return tl.zeros([OUTPUTS, TOKENS], tl.float32) if TOKENS < 64 else tl.zeros([TOKENS, OUTPUTS], tl.float32)
 
 
@@ -131,7 +131,7 @@ def _sum_splits(PARTS, OUT, size, SPLITS: tl.constexpr, ELEMENTS: tl.constexpr):
 def triton_matmul(
     x: Activations, weight: Tensor, scale: Tensor, scale_rows: int, dtype: torch.dtype, tiling: Tiling
 ) -> Tensor:
-    """Compute `matmul` with the Triton kernel and a given tiling."""
+    """Compute the block-scaled FP8 product x W^T with the Triton kernel and this `tiling`. See `matmul`."""
     tokens, (outputs, inputs) = len(x.values), weight.shape
     tiles, blocks = (triton.cdiv(tokens, tiling.tokens), triton.cdiv(outputs, tiling.outputs)), inputs // 128
     blocks_each = triton.cdiv(blocks, max(1, min(tiling.programs // (tiles[0] * tiles[1]), blocks // 4, 8)))
@@ -153,12 +153,12 @@ def triton_matmul(
 
 
 def cublas_matmul(x: Activations, weight: Tensor, scale: Tensor, dtype: torch.dtype) -> Tensor:
-    """Compute `matmul` with cuBLAS, for scales of whole 128 x 128 blocks."""
+    """Compute the block-scaled FP8 product x W^T with cuBLAS, which needs scales of whole 128 x 128 blocks."""
     return torch._scaled_mm(x.values, weight.t(), x.scales.t(), scale.t(), out_dtype=dtype)
 
 
 def deep_gemm_matmul(x: Activations, weight: Tensor, scale: Tensor) -> Tensor:
-    """Compute `matmul` in bfloat16 with DeepGEMM, which compiles a kernel with nvcc when it first needs it."""
+    """Compute the FP8 product x W^T in bfloat16 with DeepGEMM, which compiles a kernel with nvcc on first use."""
     import deep_gemm
 
     out = scale.new_empty(len(x.values), len(weight), dtype=torch.bfloat16)

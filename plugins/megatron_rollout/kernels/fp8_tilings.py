@@ -36,7 +36,7 @@ DENSE: dict[int, tuple[tuple[int, ...] | None, ...]] = {
     1024: ((64, 128, 4, 3, 1, 0), None, None),
     8192: (None, None, None),
 }
-#: Where DeepGEMM is faster than that choice. It is used there if it is installed.
+#: The entries of `DENSE` for which DeepGEMM is faster. It is used for those if it is installed.
 DEEP_GEMM: dict[int, tuple[bool, ...]] = {
     16: (False, False, False),
     32: (False, True, False),

@@ -1,7 +1,7 @@
 """A batch-invariant RMSNorm, and the fused kernels of a generation step: residual add with RMSNorm, and SwiGLU.
 
-The latter round where the training forward rounds, so fusing them adds nothing to the logprob difference. With `fp8`,
-they also quantize their result for the FP8 matrix product that follows.
+The fused kernels round at the same points as the training forward pass, so fusing adds nothing to the difference between
+rollout and training logprobs. With `fp8`, they also quantize their result for the FP8 matmul that follows.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ def _norm_and_rotate(ROW, real, NORM, dims, partners, cos, signed_sin, eps, D: t
 
 @triton.jit
 def _quantize(x, SCALE):
-    """Store the scale of one token's vector `x`, and return what remains of it for FP8. See `engine._fp8_cache`."""
+    """Store the FP8 scale of one token's vector `x`, and return `x` divided by that scale. See `engine.cache.fp8`."""
     x = x.to(tl.float32)
     scale = tl.maximum(tl.max(tl.abs(x)), 1e-20) / 448.0
     tl.store(SCALE, scale)
@@ -81,14 +81,14 @@ def append_kv(
     *,
     scales: tuple[Tensor, Tensor] | None = None,
 ) -> Tensor:
-    """Cache the keys and values of a step, and return its finished queries, [tokens, heads, width].
+    """Apply QK-norm and RoPE, write the keys and values into the KV cache, and return the queries [tokens, heads, width].
 
     Args:
         qkv: Queries [tokens, KV heads, group, width], and keys and values [tokens, KV heads, width]. Views are fine.
         cache: Keys and values, [blocks, block size, KV heads, width], with equal strides.
         rope: Cosines and sines, [positions, rotated width / 2]. That width may be 0.
         positions: Each token's position in its sequence.
-        places: Each token's place in the cache, block * block size + offset.
+        places: Each token's KV cache slot, block * block size + offset.
         norms: The weights of the query's and the key's RMSNorm, which `eps` and `centered` describe.
         scales: The scales of an FP8 cache, [blocks, block size, KV heads], laid out like its vectors.
     """

@@ -48,7 +48,9 @@ def _score_sums(
 def score_sums(
     logits: torch.Tensor, column: torch.Tensor, divisor: float, log_zero: float
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Reduce each row of x = logits / divisor, with z = x - max(x) clamped below at `log_zero`.
+    """Compute each row's softmax statistics, from which the caller gets the logprob and the entropy.
+
+    Here x = logits / divisor, and z = x - max(x), clamped below at `log_zero`.
 
     Returns:
         max(x) as [n], and (sum(exp(z)), z[column], sum(exp(z) * z)) as [3, n]. `column` is -1 if another rank has the

@@ -167,10 +167,12 @@ def _add_up(
 
 
 def sort_pairs(chosen: torch.Tensor, first: int, here: int, rows: int) -> tuple[torch.Tensor, ...]:
-    """Sort the (token, expert) pairs of the `here` experts from `first` on, for tiles of `rows` pairs.
+    """Sort this rank's (token, expert) pairs by expert, for tiles of `rows` pairs.
+
+    This rank has `here` experts, from index `first` on.
 
     Returns:
-        Their indices in `chosen`, and where each expert's pairs and its tiles end, both padded to a power of two.
+        The pairs' indices in `chosen`, and where each expert's pairs and tiles end, both padded to a power of two.
     """
     pairs = chosen.numel()
     pad = triton.next_power_of_2(here + 1)
@@ -212,13 +214,13 @@ def experts(
         biases: Those of `fc1` and `fc2`, [experts, 2 F] and [experts, H].
         activation: The fields of an `Activation`.
     """
-    (count, chosen_each), (here, hidden, size) = chosen.shape, fc2.shape
+    (count, chosen_each), (local_count, hidden, size) = chosen.shape, fc2.shape
     pairs = chosen.numel()
     fp8 = any(scale is not None for scale in scales)
-    launch = _tiles(pairs // (here * ranks), fp8=fp8)
+    launch = _tiles(pairs // (local_count * ranks), fp8=fp8)
     rows = launch["ROWS"]
-    pair, ends, tiles = sort_pairs(chosen, first, here, rows)
-    most = min(pairs, pairs // rows + here)
+    pair, ends, tiles = sort_pairs(chosen, first, local_count, rows)
+    most = min(pairs, pairs // rows + local_count)
     between, parts = tokens.new_empty(pairs, size), tokens.new_empty(pairs, hidden)
     out = torch.empty_like(tokens)
     gated = fc1.shape[1] != size
@@ -256,7 +258,7 @@ def experts(
             multiply(x, weight, scale, to, bias, low, lora[1])
     _add_up[(count, triton.cdiv(hidden, 512))](
         parts, scores, chosen, out, first,
-        WIDTH=hidden, EXPERTS=here, COUNT=chosen_each, PAD=triton.next_power_of_2(chosen_each), COLUMNS=512,
+        WIDTH=hidden, EXPERTS=local_count, COUNT=chosen_each, PAD=triton.next_power_of_2(chosen_each), COLUMNS=512,
     )  # fmt: skip
     return out
 

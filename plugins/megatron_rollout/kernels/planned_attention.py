@@ -110,7 +110,8 @@ def _decode(
         part = (tl.load(item + 5) + member) * HEADS + head
         merge = MERGES + tl.load(MEMBERS + tl.load(item + 3)) * 6
         only_part = tl.load(merge + 1) + tl.load(merge + 4) == 1
-        if VISIBLE is not None:  # With drafts, the plan has only upper bounds, and a token may see no key of an item.
+        # With draft tokens, the plan has only upper bounds, and a token may see no key of an item.
+        if VISIBLE is not None:
             last_visible = tl.minimum(tl.load(VISIBLE + token, mask=real, other=0), stop)[:, None] - 1
             stop = tl.minimum(stop, tl.load(VISIBLE + tl.load(MEMBERS + tl.load(item + 3) + tl.load(item + 4) - 1)))
         else:
@@ -320,7 +321,7 @@ class PlannedAttention:
 
     @functools.cached_property
     def workers(self) -> int:
-        """The number of equal shares into which the keys of a decode step are split."""
+        """The number of parallel workers among which the keys of a decode step are split equally."""
         return max(1, self._sms * self.decode_tiling.occupancy * self.group // self.heads)
 
     @property
@@ -355,7 +356,7 @@ class PlannedAttention:
         """Write the attention of the decoding tokens into `out`, and zeros into the rest of its first `rows` rows.
 
         `q` is [tokens, heads, key width] and `out` is [tokens, heads, width], both contiguous. `plan` holds the block
-        table and the arrays of `plan_decode`. With drafts or a window, its `visible` has each token's number of keys.
+        table and the arrays of `plan_decode`. With draft tokens or a window, its `visible` has each token's key count.
         `sinks` is [heads], and `scales` are those of an FP8 cache.
         """
         most = 2 * rows + self.workers * min(rows, self.decode_queries)

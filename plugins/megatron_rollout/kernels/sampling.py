@@ -36,7 +36,7 @@ def _gumbel(bits):
 
 @triton.jit
 def _gumbel_bound(bits):
-    """Return more than `_gumbel(bits)`, by little where that is large.
+    """Return a cheap upper bound on the Gumbel noise `_gumbel(bits)`. The bound is tight where the noise is large.
 
     The noise is below -log(u), and the bits of a float, read as an integer, are a lower bound on its scaled logarithm.
     """
@@ -95,7 +95,7 @@ def _weights(largest, total, top):
 
 @triton.jit
 def _take_draw(DRAW, AHEAD, slot, row):
-    """Return the index of a row's random number. Without AHEAD, the request's counter moves on."""
+    """Return the index of a row's random number. Without AHEAD, also advance the request's RNG counter."""
     drawn = tl.load(DRAW + slot)
     if AHEAD is not None:
         drawn += tl.load(AHEAD + row)
@@ -189,7 +189,7 @@ def _draw_gumbel(
 
 @triton.jit
 def _winner(LOGITS, row, row_stride, chunk, temperature, greedy, seed, drawn, VOCAB: tl.constexpr, CHUNK: tl.constexpr):
-    """Return a chunk's largest logit after the noise, and its first token with that value."""
+    """Return the largest logit of a vocabulary chunk after adding Gumbel noise, and the first token with that value."""
     column = chunk * CHUNK + tl.arange(0, CHUNK)
     x = _scaled(LOGITS, row, column, row_stride, temperature, VOCAB)
     x += tl.where(greedy, 0.0, token_noise(seed, drawn, column))

@@ -29,7 +29,7 @@ def _score(
     HEADS: tl.constexpr, HEADS_PAD: tl.constexpr, D: tl.constexpr, D_PAD: tl.constexpr, BLOCK: tl.constexpr,
     TOP_K: tl.constexpr, TILE: tl.constexpr,
 ):  # fmt: skip
-    """Store a token's scores as integers whose unsigned order is that of the scores."""
+    """Compute a token's indexer scores, and store them as integers whose unsigned order is that of the scores."""
     token = tl.program_id(0).to(tl.int64)
     row, visible = _visible(ROWS, POSITIONS, token)
     if visible > TOP_K:
@@ -51,7 +51,7 @@ def _score(
 
 @triton.jit
 def _top_k(RANKS, ROWS, POSITIONS, OUT, length, TOP_K: tl.constexpr, TILE: tl.constexpr):
-    """Select by radix: find the k-th largest rank byte by byte, and then store the positions from it upward."""
+    """Store the positions of a token's top-k keys by radix select: find the k-th largest score byte by byte."""
     token = tl.program_id(0).to(tl.int64)
     _, visible = _visible(ROWS, POSITIONS, token)
     lanes, ranks_at, out = tl.arange(0, TILE), RANKS + token * length, OUT + token * TOP_K
@@ -163,10 +163,10 @@ def attend(
 
     Args:
         q: The absorbed queries, contiguous [tokens, heads, rank + rope].
-        cache: The latents and RoPE keys, contiguous [places, rank + rope].
+        cache: The latents and RoPE keys, contiguous [KV slots, rank + rope].
         places: int32 [tokens, top-k], the selected rows of `cache`. The unused entries come last.
         rows, positions: [tokens].
-        scales: For an FP8 cache, each place's scales of the latent and of the RoPE key, contiguous.
+        scales: For an FP8 cache, each slot's scales of the latent and of the RoPE key, contiguous.
     """
     tokens, heads, width = q.shape
     out = q.new_empty(tokens, heads, rank)

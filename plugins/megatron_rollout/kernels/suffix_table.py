@@ -1,6 +1,8 @@
-"""Triton kernels that let `engine.speculation.suffix_table` learn from a step and draft, with the results of its torch code.
+"""Triton kernels of n-gram speculative decoding: they add a step's tokens to the suffix table, and propose draft tokens.
 
-A context is a vector of a request's group, its suffix, and a 1 that selects the offset of a hash.
+Their results equal those of the torch code in `engine.speculation.suffix_table`.
+
+A context is a vector of a request's prompt group, its latest tokens (the suffix), and a 1 that selects the hash's offset.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ def _extend(context, token, SUFFIX: tl.constexpr, CONTEXT: tl.constexpr):
 
 @triton.jit
 def _without_nan(x):
-    """NaN has no order, so threads could disagree about a maximum."""
+    """Replace NaN by minus infinity. NaN has no order, so threads could disagree about a maximum."""
     return tl.where(x == x, x, -float("inf"))
 
 
@@ -86,7 +88,10 @@ def _class_maxima(
     LOGITS, COUNTS, LARGEST, PLACE, row_stride, decoding, width,
     VOCAB: tl.constexpr, CLASSES: tl.constexpr, CLASSES_PAD: tl.constexpr, PER_CLASS: tl.constexpr, PARTS: tl.constexpr,
 ):  # fmt: skip
-    """Find the likeliest token of each class in one part of a row, unless the row follows a rejected draft."""
+    """Find the likeliest token of each class (token id modulo CLASSES) in one part of a row of logits.
+
+    A row that follows a rejected draft token is skipped.
+    """
     row, part = tl.program_id(0), tl.program_id(1)
     if row % width >= tl.load(COUNTS + row // width, mask=row < decoding * width, other=width):
         return
@@ -108,7 +113,7 @@ def _store_candidates(
     CANDIDATES: tl.constexpr, CLASSES: tl.constexpr, CLASSES_PAD: tl.constexpr, PARTS: tl.constexpr,
     PARTS_PAD: tl.constexpr,
 ):  # fmt: skip
-    """Fill a record with the winners of the best classes. Its logits are relative to the largest."""
+    """Fill a suffix table record with the likeliest tokens of the best classes, and their logits minus the largest."""
     classes = tl.arange(0, CLASSES_PAD)
     part = tl.arange(0, PARTS_PAD)[:, None]
     of_parts = tl.load(LARGEST + part * CLASSES_PAD + classes[None], mask=part < PARTS, other=-float("inf"))
@@ -203,7 +208,11 @@ def _draft(
 
 
 class Likeliest(NamedTuple):
-    """Where a record's other candidates come from: `logits` [rows, at least `vocab_size`], divided into `classes`."""
+    """The logits from which a suffix table record gets its candidate tokens, besides the sampled one.
+
+    `logits` is [rows, at least `vocab_size`]. Only the likeliest token of each class (token id modulo `classes`) can be a
+    candidate.
+    """
 
     logits: Tensor
     vocab_size: int
@@ -221,7 +230,7 @@ def learn(
     width: int,
     likeliest: Likeliest | None,
 ) -> None:
-    """Add a record for each token that the requests of a step have got, and advance their suffixes.
+    """Add a record to the suffix table for each token that a step has generated, and advance the requests' suffixes.
 
     Args:
         table: The table, whose `serial` stays as it is.
@@ -253,7 +262,7 @@ def learn(
 
 
 def draft(table: Table, slots: Tensor, chain: Tensor, generators: tuple[Tensor, ...] | None) -> None:
-    """Write the drafts of `slots` [requests] into all but the first column of `chain` [requests, width].
+    """Write n-gram draft tokens for `slots` [requests] into all but the first column of `chain` [requests, width].
 
     `generators` are the sampler's tables of temperatures, greedy flags, seeds and counters, if it uses Gumbel noise.
     """

@@ -34,7 +34,10 @@ def _load(ROW, column, VOCAB: tl.constexpr):
 
 @triton.jit
 def _search(ROW, target, top, scale, BY_MASS: tl.constexpr, VOCAB: tl.constexpr, CHUNK: tl.constexpr):
-    """Return the largest key with a count or mass of `target` from it upward, and the count or mass above that key."""
+    """Find the cutoff of top-k or top-p: the largest sort key from which upward the count or mass reaches `target`.
+
+    Return that key, and the count or mass above it.
+    """
     low, step, above = tl.full([], -32768, tl.int32), tl.full([], 16384, tl.int32), tl.full([], 0.0, tl.float32)
     for _ in range(8):
         first, second, third = (
@@ -103,8 +106,8 @@ def _truncate(
 def truncate(logits: Tensor, slots: Tensor, temperature: Tensor, top_k: Tensor, top_p: Tensor) -> tuple[Tensor, Tensor]:
     """Apply each row's top-k (0 is off) and then its top-p to bfloat16 `logits` [n, vocabulary].
 
-    `slots` [n] indexes the three parameter tables. A negative top-p is a share of the whole distribution, and a positive
-    one a share of the top-k.
+    `slots` [n] indexes the three parameter tables. A negative top-p is a fraction of the whole distribution, and a
+    positive one a fraction of the top-k.
 
     Returns:
         The logits with minus infinity for the tokens that are cut, and float32 [n, 2]: each row's largest logit, and the

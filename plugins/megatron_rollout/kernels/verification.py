@@ -1,7 +1,7 @@
-"""Triton kernels before and after a forward pass that verifies drafts. They are safe in CUDA graphs.
+"""Triton kernels before and after the forward pass that verifies draft tokens. They are safe in CUDA graphs.
 
-Each does the work of the method of `SpeculativeRunner` with its name. A request has `width` consecutive rows, and only the
-first `decoding` [] of the `requests` are real.
+Each does the work of the `SpeculativeRunner` method of the same name. A request has `width` consecutive rows. Only the
+first `decoding` (a scalar on the device) of the `requests` are real, and the others are padding.
 """
 
 from __future__ import annotations
@@ -59,11 +59,13 @@ def locate(
     block_size: int,
     sets_lengths: bool,
 ) -> None:
-    """Fill in each request's newest token, and move it on by the drafts that the step before has accepted.
+    """Correct a step's inputs on the device, where alone it is known how many draft tokens the previous step accepted.
+
+    Each request gets its newest token, and its positions and KV cache slots move on by its accepted draft tokens.
 
     Args:
         inputs: The step's `slots`, `lengths`, `table` and `tokens`.
-        loaded: [3, tokens], its positions, places in the KV cache and numbers of visible keys.
+        loaded: [3, tokens], the step's positions, KV cache slots and numbers of visible keys.
         locations: [3, most requests, most drafts + 2], receives the same from each request's last cached token on.
         counts, newest: [slots], how many tokens each got from the step before, and the last of them.
         decoding: See the module.
@@ -111,7 +113,7 @@ def accept(
     by_request: tuple[Tensor, Tensor, Tensor],
     by_slot: tuple[Tensor, Tensor, Tensor],
 ) -> None:
-    """Let each request keep its tokens up to and including the first that differs from the draft.
+    """Verify draft tokens: each request keeps its sampled tokens up to and including the first that differs from its draft.
 
     Args:
         matches: bool [requests, width - 1], which drafts are right.

@@ -1,7 +1,8 @@
-"""Paged attention with split-KV at fixed positions. Decode, prefill and training run the same instructions on each row.
+"""Paged attention for `--true-on-policy`, with split-KV at fixed positions.
 
-Every `SPLIT` keys, counted from the start of the sequence, get an online softmax of their own, and these are merged from
-left to right. It makes no difference whether one program does all of that, or one program per split and then `_merge`.
+Decode, prefill and training run the same instructions on each row. Every `SPLIT` keys, counted from the start of the
+sequence, get an online softmax of their own, and these are merged from left to right. The result is the same whether one
+program does all of that, or one program per split and then `_merge`.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ def _softmax(
 
 @triton.jit
 def _rows(COUNTS, heads, ROWS: tl.constexpr):
-    """Return each row's token, and its place in [tokens, heads], both counted from the item's first token."""
+    """Return each tile row's token, and its index in [tokens, heads], both counted from the work item's first token."""
     group = tl.load(COUNTS + 4, volatile=True)  # This keeps the compiler from holding the results during the loops.
     member = tl.arange(0, ROWS) // group
     return member, member * heads + tl.program_id(0) * group + tl.arange(0, ROWS) % group
@@ -93,7 +94,7 @@ def _attend(
     Q, K, V, OUT, PARTS, SUMS, TABLE, VISIBLE, COUNTS, ITEMS, kind, scale, heads, block_size, k_block, k_head,
     D: tl.constexpr, D_PAD: tl.constexpr, TILE: tl.constexpr, SPLIT: tl.constexpr, ROWS: tl.constexpr,
 ):  # fmt: skip
-    """Compute the decoding items if `kind` is 0, and the others if it is 1. The cache's strides count heads."""
+    """Compute the decode work items if `kind` is 0, or the prefill items if it is 1. The cache's strides count heads."""
     dims = tl.arange(0, D_PAD)[None]
     kv_head = tl.program_id(0).to(tl.int64) * k_head * D
     for index in range(tl.load(COUNTS + kind) + tl.program_id(1), tl.load(COUNTS + kind + 1), tl.num_programs(1)):
@@ -147,9 +148,10 @@ def _merge(PARTS, SUMS, OUT, COUNTS, MERGES, heads, D: tl.constexpr, D_PAD: tl.c
 
 
 def prefill_rows(like: Tensor) -> int:
-    """Return the query heads in a work item that does not decode, for queries of this dtype and device.
+    """Return the number of query rows (heads of tokens) in a prefill work item, for queries like `like`.
 
-    Twice the rows halve the reads of the keys. Only on Hopper's tensor cores do twice the warps add in the same order.
+    Doubling the rows halves the reads of the keys. That needs twice the warps, which add in the same order only on
+    Hopper's tensor cores.
     """
     if like.is_cuda and (like.element_size() != 2 or torch.cuda.get_device_capability(like.device)[0] != 9):
         return ROWS
@@ -157,7 +159,7 @@ def prefill_rows(like: Tensor) -> int:
 
 
 def plan_sizes(tokens: int, requests: int, group: int) -> dict[str, int]:
-    """Return the most integers in each array of `plan_attention`."""
+    """Return the largest number of integers that each array of `plan_attention` can have, to preallocate them."""
     items = tokens // (ROWS // group) + requests + MOST_PARTS
     return {"exact_counts": 5, "exact_merges": 4 * (MOST_PARTS // 2), "exact_items": 6 * items}
 
@@ -165,7 +167,7 @@ def plan_sizes(tokens: int, requests: int, group: int) -> dict[str, int]:
 def plan_attention(
     counts: np.ndarray, lengths: np.ndarray, offsets: np.ndarray, *, group: int, decoding: int = 0, rows: int = ROWS
 ) -> dict[str, np.ndarray]:
-    """Cut the attention of a step into work items. Those that decode come first, and then the most expensive.
+    """Split the attention of a step into work items. Decode items come first, each kind ordered by falling cost.
 
     Args:
         counts: [requests], their tokens in this step.
@@ -207,7 +209,7 @@ def plan_attention(
 
 
 def _spread(sizes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return i and j for each j below sizes[i]."""
+    """Return two arrays that enumerate all pairs (i, j) with j < sizes[i]."""
     index = np.arange(len(sizes)).repeat(sizes)
     return index, np.arange(len(index)) - (sizes.cumsum() - sizes)[index]
 

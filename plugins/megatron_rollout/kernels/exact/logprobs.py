@@ -29,7 +29,10 @@ def _logprob(
     LOGITS, KEEP, TOKEN, TEMPERATURE, PEAKS, MASS, OUT, rows, first, columns, row_stride, keep_stride,
     FIND_PEAKS: tl.constexpr, FIND_MASS: tl.constexpr, FINISH: tl.constexpr, ROWS: tl.constexpr, CHUNK: tl.constexpr,
 ):  # fmt: skip
-    """Run some of three stages, which pass on the largest and the chosen logit in PEAKS, and the denominator in MASS."""
+    """Run the selected stages of the logprob: find the largest logit, sum the softmax's denominator, and finish.
+
+    The stages pass on the largest and the chosen logit in PEAKS, and the denominator in MASS.
+    """
     row = (tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS))[:, None]
     there, logits, lanes = row < rows, LOGITS + row * row_stride, tl.arange(0, CHUNK)[None]
     temperature = tl.load(TEMPERATURE + row, mask=there, other=1.0)

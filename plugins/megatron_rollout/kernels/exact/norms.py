@@ -44,7 +44,7 @@ def _rotate(
     rows, kv_heads, group, block_size, c_block, c_place, c_head,
     D: tl.constexpr, D_PAD: tl.constexpr, HALF: tl.constexpr, INTERLEAVED: tl.constexpr, ROWS: tl.constexpr,
 ):  # fmt: skip
-    """Each row is one head of one token. The cache's strides count heads."""
+    """Apply QK-norm and RoPE, and cache keys and values. A row is one head of one token, and cache strides count heads."""
     row = (tl.program_id(0) * ROWS + tl.arange(0, ROWS))[:, None]
     dims = tl.arange(0, D_PAD)[None]
     there, real = row < rows, (row < rows) & (dims < D)
@@ -93,13 +93,13 @@ def rotate_and_cache(
     interleaved: bool,
     query_scale: float,
 ) -> Tensor:
-    """Cache the tokens' keys and values, and return their finished queries, [tokens, heads, width].
+    """Apply QK-norm and RoPE, write the keys and values into the KV cache, and return the queries [tokens, heads, width].
 
     Args:
         qkv: [tokens, KV heads x (group + 2) x width], contiguous. Each KV head has its queries, its key and its value.
         cache: Keys and values, [blocks, block size, KV heads, width], with equal strides.
         rope: Cosines and sines, [positions, rotated width / 2].
-        positions, places: int32 [tokens], the rows of `rope`, and block * block size + offset in the cache.
+        positions, places: int32 [tokens], the rows of `rope`, and the KV cache slots (block * block size + offset).
         norms: The weights of the query's and the key's RMSNorm.
         eps: The epsilon of these norms.
         interleaved: Whether RoPE rotates neighboring dimensions.

@@ -121,14 +121,17 @@ def multiprocessors(device: torch.device) -> int:
 
 
 def tiles(x: Tensor, *, plain: bool) -> list[Tile]:
-    """Return all tiles for inputs like `x`, the smallest first. Only a `plain` product has a single accumulator."""
+    """Return the tile sizes that a matmul may use for inputs like `x`, the smallest first.
+
+    Only a `plain` matmul, which has a single accumulator, can use the largest tile.
+    """
     if triton.knobs.runtime.interpret:  # The interpreter's time follows the number of programs.
         return [(128, 16), (128, 128)]
-    found = [(64, 16), (64, 32), (64, 64)]
+    sizes = [(64, 16), (64, 32), (64, 64)]
     if x.element_size() == 2:
-        found += [(128, 64), (128, 128)]
-        found += [(128, 256)] * (plain and shared_memory(x.device) > 160 * 1024)
-    return found
+        sizes += [(128, 64), (128, 128)]
+        sizes += [(128, 256)] * (plain and shared_memory(x.device) > 160 * 1024)
+    return sizes
 
 
 def _programs(tile: Tile, width: int, tokens: int) -> int:
@@ -136,7 +139,7 @@ def _programs(tile: Tile, width: int, tokens: int) -> int:
 
 
 def _best_tile(x: Tensor, tokens: int, width: int, *, plain: bool = False) -> Tile:
-    """Return the largest tile that gives nine in ten SMs a program, or else the smallest that wastes no reads."""
+    """Choose a matmul's tile size: the largest that keeps 90% of the SMs busy, or else the smallest without wasted reads."""
     possible = tiles(x, plain=plain and tokens > 1024)
     least = next(tile for tile in possible if tile[1] >= min(tokens, 64))
     larger = possible[possible.index(least) :] if tokens > 128 else []
@@ -145,7 +148,7 @@ def _best_tile(x: Tensor, tokens: int, width: int, *, plain: bool = False) -> Ti
 
 
 def _options(tile: Tile, x: Tensor, weights: int) -> dict[str, int]:
-    """Return the launch options of a program that reads tiles of several `weights` at once."""
+    """Return Triton's launch options for a matmul with this tile size, whose programs read `weights` matrices at once."""
     outputs, tokens = tile
     fitting = shared_memory(x.device) // ((weights * outputs + tokens) * _INNER.value * x.element_size())
     stages = min(6 // weights if outputs == 64 else 4, fitting)
@@ -177,7 +180,7 @@ def product(
 
 
 def sliced_product(x: Tensor, weight: Tensor, slices: int) -> Tensor:
-    """Return x · weightᵀ as the `tree_sum` of the products of equal `slices` of the inner dimension."""
+    """Return x · weightᵀ as a sum of `slices` partial products over the inner dimension, added in a fixed tree order."""
     tile = _best_tile(x, len(x), slices * len(weight))
     parts = 1  # The slices are spread over programs until there are two for each SM.
     while parts < slices and parts * _programs(tile, len(weight), len(x)) < 2 * multiprocessors(x.device):
@@ -188,7 +191,7 @@ def sliced_product(x: Tensor, weight: Tensor, slices: int) -> Tensor:
 
 
 def probed_product(x: Tensor, weight: Tensor, activation: str, slices: int, tile: Tile) -> Tensor:
-    """Return `product` or `sliced_product` in float32, with one of the `tiles` instead of the best."""
+    """Run `product` or `sliced_product` with a forced tile size and in float32, to check that tiles give the same bits."""
     out = x.new_empty(1, len(x), len(weight) // (2 if activation == "swiglu" else 1), dtype=torch.float32)
     _launch(x, weight, None, out, activation, slices, tile)
     return out[0]
@@ -225,7 +228,7 @@ def _expert_product(
     WIDTH: tl.constexpr, LENGTH: tl.constexpr, CHOSEN: tl.constexpr, GATED: tl.constexpr, PAD: tl.constexpr,
     OUTPUTS: tl.constexpr, TOKENS: tl.constexpr,
 ):  # fmt: skip
-    """Multiply one tile of the pairs that `sort_pairs` has sorted by their expert's weight."""
+    """Multiply one tile of (token, expert) pairs, as `sort_pairs` has sorted them, by their expert's weight."""
     COLUMN_TILES: tl.constexpr = (WIDTH + OUTPUTS - 1) // OUTPUTS
     tile = tl.program_id(0) // COLUMN_TILES
     expert = tl.sum((tl.load(TILES + tl.arange(0, PAD)) <= tile).to(tl.int32), 0)
@@ -244,7 +247,7 @@ def _expert_product(
 def expert_outputs(
     x: Tensor, chosen: Tensor, fc1: Tensor, fc2: Tensor, first: int, among: int, probed: Tile | None = None
 ) -> Tensor:
-    """Return the unweighted output of each token's experts, [tokens, k, hidden]. It is undefined for absent experts.
+    """Return the unweighted outputs of each token's experts, [tokens, k, hidden]. Other ranks' experts give garbage.
 
     Args:
         x: [tokens, hidden].
@@ -254,16 +257,19 @@ def expert_outputs(
         among: The number of experts over which `chosen` is spread.
         probed: One of the `tiles` to use instead of the best. The result is then float32.
     """
-    (here, hidden, size), pairs = fc2.shape, chosen.numel()
+    (local_count, hidden, size), pairs = fc2.shape, chosen.numel()
     between, out = x.new_empty(pairs, size), x.new_empty(*chosen.shape, hidden, dtype=torch.float32 if probed else None)
     if not pairs:
         return out
-    outputs, rows = tile = probed or _best_tile(x, 2 * pairs // among, here * size)
-    pair, ends, tile_ends = sort_pairs(chosen, first, here, rows)
-    for source, weight, target, each in ((x.contiguous(), fc1, between, chosen.shape[1]), (between, fc2, out, 1)):
+    outputs, rows = tile = probed or _best_tile(x, 2 * pairs // among, local_count * size)
+    pair, ends, tile_ends = sort_pairs(chosen, first, local_count, rows)
+    for source, weight, target, rows_per_input in (
+        (x.contiguous(), fc1, between, chosen.shape[1]),
+        (between, fc2, out, 1),
+    ):
         width = target.shape[-1]
-        _expert_product[(min(pairs, pairs // rows + here) * triton.cdiv(width, outputs),)](
-            source, weight, target, pair, ends, tile_ends, WIDTH=width, LENGTH=source.shape[1], CHOSEN=each,
+        _expert_product[(min(pairs, pairs // rows + local_count) * triton.cdiv(width, outputs),)](
+            source, weight, target, pair, ends, tile_ends, WIDTH=width, LENGTH=source.shape[1], CHOSEN=rows_per_input,
             GATED=int(target is between), PAD=len(ends), **_options(tile, x, 2),
         )  # fmt: skip
     return out
@@ -289,10 +295,10 @@ def _weighted(
 
 
 def weighted_sum(outputs: Tensor, scores: Tensor, chosen: Tensor, experts: int, here: range, ranges: int) -> Tensor:
-    """Weight `outputs` [tokens, k, hidden] by `scores`, and add them up to [tokens, hidden].
+    """Weight the experts' `outputs` [tokens, k, hidden] by `scores`, and sum them to [tokens, hidden] in a fixed order.
 
-    The `experts` form equal `ranges`. Within one, outputs are added in the order of `chosen`. The result is the
-    `tree_sum` of the ranges `here`.
+    The `experts` are split into `ranges` equal ranges. Within a range, outputs are added in the order of `chosen`. The
+    result is the `tree_sum` of this rank's ranges, `here`.
     """
     tokens, count, width = outputs.shape
     parts = outputs.new_empty(len(here), tokens, width)
