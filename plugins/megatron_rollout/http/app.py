@@ -41,7 +41,10 @@ PUBLIC_ROUTES = ("/health", "/health_generate", "/metrics", "/server_info", "/ge
 
 
 def _from_arrival(handler: control.Handler) -> control.Handler:
-    """Wrap a generation handler, so that aborts and the load include its call before the engine knows it."""
+    """Wrap a generation handler, so that its HTTP call is tracked from the moment it arrives.
+
+    Aborts and load reports then include the call even before the engine has received it.
+    """
 
     async def counted(frontend: Frontend, request: Request) -> Response:
         frontend.check_first_weights()
@@ -94,8 +97,8 @@ def _endpoint(
     async def endpoint(request: Request) -> Response:
         started = time.perf_counter()
         try:
-            given = request.headers.get("authorization", "").encode("latin-1")
-            if expected is not None and not hmac.compare_digest(given, expected):
+            authorization = request.headers.get("authorization", "").encode("latin-1")
+            if expected is not None and not hmac.compare_digest(authorization, expected):
                 raise RequestError(401, "a valid bearer token is required (Authorization: Bearer ...)")
             response = await handler(frontend, request)
         except Exception as error:  # Every error becomes a response.
@@ -122,12 +125,12 @@ async def _no_such_route(request: Request, error: Exception) -> Response:
 
 def serve(app: Starlette, sock: socket.socket) -> ServerHandle:
     """Serve `app` on a bound socket, which the server then owns. Raises OSError if the socket cannot listen."""
-    # Connections inherit it, so that a restarted server gets the port back while they are in TIME_WAIT.
+    # Connections inherit this option, so a restarted server can bind the port while they are in TIME_WAIT.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.listen(2048)
     # Each connection needs a file descriptor, and the default limit is only 1,024.
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     handle = ServerHandle(app, sock)
     handle.start()
     return handle
@@ -151,7 +154,7 @@ class ServerHandle(threading.Thread):
         self._server.run(sockets=[self._sock])
 
     def stop(self, deadline_s: float = 10.0) -> None:
-        """Stop accepting connections, give running calls most of the deadline, and free the port. Idempotent.
+        """Stop accepting connections, let running calls finish for most of `deadline_s`, and free the port. Idempotent.
 
         Raises TimeoutError if the server thread is still alive at the deadline.
         """
@@ -165,7 +168,7 @@ class ServerHandle(threading.Thread):
 
 
 class _Protocol(HttpToolsProtocol):
-    """Adds timeouts for a connection's first request and for request headers, which uvicorn lacks."""
+    """uvicorn's HTTP protocol, with added timeouts for a connection's first request and for each request's headers."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -182,7 +185,7 @@ class _Protocol(HttpToolsProtocol):
 
 
 def _guarded(app: Starlette, *, loopback: bool) -> ASGIApp:
-    """Apply `check_sender` to every request that has none of `app.state.tokens`."""
+    """Wrap `app` so that it rejects requests that a web page could forge, unless they carry one of its bearer tokens."""
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         try:
@@ -210,9 +213,11 @@ def check_sender(headers: Headers, *, loopback: bool) -> None:
     if "origin" in headers or site not in ("none", "same-origin"):
         raise RequestError(403, "requests from web pages are rejected; open this URL directly in the address bar")
     has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
-    kind = headers.get("content-type", "").partition(";")[0].strip().lower()
-    if has_body and kind != "application/json":  # Browsers send this type only after a CORS preflight.
-        raise RequestError(415, f"the body must be sent as content-type application/json, got {kind or 'none'!r:.100}")
+    content_type = headers.get("content-type", "").partition(";")[0].strip().lower()
+    if has_body and content_type != "application/json":  # Browsers send this type only after a CORS preflight.
+        raise RequestError(
+            415, f"the body must be sent as content-type application/json, got {content_type or 'none'!r:.100}"
+        )
 
 
 def _names_this_machine(host: str) -> bool:

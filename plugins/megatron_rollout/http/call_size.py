@@ -1,7 +1,7 @@
-"""The size of a generation call: the host memory that its samples and their logprobs will take.
+"""Estimate the host memory that one HTTP generation call will take, and reject calls that are too large.
 
-A small body can ask for a great deal, because its fields multiply: samples, positions, and logprobs per position. So the
-size is computed by arithmetic, before any sample is built.
+A small body can ask for a lot of memory, because samples, positions and logprobs per position multiply. So the size is
+computed from the request's fields, before any sample is built.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from megatron_rollout.http.errors import RequestError
 from megatron_rollout.http.protocol import SamplingFields
 from megatron_rollout.types import PromptImage
 
-#: The bytes that each sample takes for one of these.
+#: The host memory, in bytes, that a sample takes for each item of these kinds.
 _PROMPT_TOKEN, _PROMPT_LOGPROB, _TOP_LOGPROB, _CHOSEN_LOGPROB, _LIST_ENTRY = 16, 32, 8, 4, 256
 
 _SPLIT = "split the call"
-#: What to do if this is the largest part of a call.
+#: The remedy that the error suggests, keyed by the part of the call that takes the most memory.
 _REMEDIES = {
     "prompts": _SPLIT,
     "top logprobs of prompts": f"{_SPLIT}, ask for fewer per token, or raise logprob_start_len",
@@ -27,7 +27,7 @@ _REMEDIES = {
 
 
 class CallSize:
-    """Adds up the size of a call, prompt by prompt. `limit` is in bytes."""
+    """Adds up the host memory that a generation call needs, prompt by prompt, and checks it against `limit` bytes."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -44,14 +44,15 @@ class CallSize:
         scored: int,
         chosen: int = 0,
     ) -> None:
-        """Count the `shown.n` samples of a prompt. Raises RequestError 400 once the call is too large.
+        """Add the memory for one prompt's `shown.n` samples. Raises RequestError 400 once the call is too large.
 
         Args:
-            length: The tokens of the prompt.
-            budget: The most tokens of a response.
-            top_k: The top logprobs of each scored position and of each generated token.
-            scored: The scored positions of the prompt.
-            chosen: The logprobs of chosen tokens, at all of these positions together.
+            shown: The client's sampling fields.
+            length: The number of tokens in the prompt.
+            budget: The maximum number of tokens in a response.
+            top_k: The number of top logprobs for each scored position and each generated token.
+            scored: The number of prompt positions whose logprobs are returned.
+            chosen: The total number of logprobs that `token_ids_logprob` and `token_ids_logprob_positions` request.
         """
         parts, n = self._parts, shown.n
         parts["prompts"] += n * (length * _PROMPT_TOKEN + scored * _PROMPT_LOGPROB)

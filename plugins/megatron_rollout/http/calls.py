@@ -1,7 +1,7 @@
 """Generation calls in flight: their samples, limits, timeouts and streams.
 
-The step loop and the server's event loop are threads of one process. A call that does not stream wakes the event loop
-and decodes its text once per sample.
+A *call* is one HTTP request, which may ask for many samples. The step loop and the server's event loop are threads of
+one process. A call that does not stream wakes the event loop and decodes its text only once per sample.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ from megatron_rollout.types import (
 
 logger = logging.getLogger(__name__)
 
-#: Streams are paced so that all of them together take a small share of the GIL: each streamed sample adds this much to
-#: the pause between two events, and more for each token that an event repeats.
+#: Streams are throttled so that together they hold the GIL only a small fraction of the time. Each streamed sample adds
+#: the first value to the pause between two events, plus the second for each token that an event repeats.
 _PAUSE_PER_STREAM_S, _PAUSE_PER_REPEATED_TOKEN_S, _MAX_PAUSE_S = 8e-3, 2e-5, 10.0
-#: The engine counts as at work for this long after a step.
+#: The engine counts as busy for this many seconds after a step.
 _STEPPING_S = 0.5
 #: Request fields with these names are passed to the engine as they are.
 _SAMPLING = {field.name for field in fields(SamplingParams)}
@@ -108,7 +108,7 @@ class Sample:
         self.output = output
 
     def catch_up(self, output: GenerationOutput) -> Iterator[None]:
-        """Take the tokens that the sample lacks from its final output, and yield after every few."""
+        """Copy the tokens that the sample still lacks from its final output. Yields between chunks, so others can run."""
         count = 1 + 1024 // (1 + (self.request.sampling.top_logprobs if output.top_logprobs else 0))
         for start in range(len(self.ids), len(output.output_ids), count):
             self._extend([output], slice(start, start + count))
@@ -145,7 +145,7 @@ def choice_seed(seed: int | None, index: int) -> int | None:
 
 
 async def in_turns[T](prompts: Iterable[T]) -> AsyncGenerator[T]:
-    """Yield the prompts of a call, and let other calls run between two of them."""
+    """Yield the prompts of a call, and let the event loop run other calls between two prompts."""
     for position, prompt in enumerate(prompts):
         if position:
             await asyncio.sleep(0)
@@ -160,7 +160,7 @@ class Frontend:
     body_timeout_s = 60.0
     max_samples_per_call = 1024
     max_samples_in_flight = 16384  # This limit is shared by all calls.
-    max_call_bytes = 1 << 30  # `CallSize` says what counts.
+    max_call_bytes = 1 << 30  # This limits a call's host memory, as `CallSize` estimates it.
     request_timeout_s = 3600.0  # How long a call waits while the engine takes no step.
     control_timeout_s = 600.0  # This applies to each command, including weight updates.
     ping_timeout_s = 20.0  # This applies to /health_generate.
@@ -189,7 +189,7 @@ class Frontend:
         self.on_finished: Callable[[GenerationOutput, float], None] = lambda output, latency_s: None
 
     def _is_stepping(self) -> bool:
-        """Return whether the step loop needs the GIL. The last replies of a rollout need not rest for it."""
+        """Return whether the engine is busy with requests, so that encoding replies must pause to give it the GIL."""
         status = self.client.status()
         has_requests = status.running_requests + status.waiting_requests > 0
         return has_requests and time.monotonic() - status.stepped_at < _STEPPING_S
@@ -201,13 +201,16 @@ class Frontend:
             raise RequestError(503, f"{status.state}: {status.reason}")
 
     def check_first_weights(self) -> None:
-        """Raise RequestError 503 while the checkpoint's weights must not be served. Health checks ignore this."""
+        """Raise RequestError 503 if `--await-weights` is set and no weight update has arrived. Health checks skip this."""
         if self._awaits_weights and not self.client.status().weight_version:
             raise RequestError(503, "waiting for weights: this server has had no update yet (--await-weights)")
         self._awaits_weights = False
 
     def version_of(self, sample: Sample) -> int | None:
-        """Return the weight version of the last token, or else of the prompt's scores, or else the cell's."""
+        """Return the weight version to report for a sample.
+
+        That is the version of its last token, or else the version that scored its prompt, or else the server's.
+        """
         output = sample.output
         if output is not None and output.weight_versions:
             return output.weight_versions[-1][1]
@@ -230,13 +233,13 @@ class Frontend:
 
     async def control(self, name: str, *, timeout_s: float | None = None, **arguments: Any) -> Any:
         """Run a command in the step loop. After the timeout it raises RequestError 504, but the command may still run."""
-        limit = timeout_s or self.control_timeout_s
+        wait_s = timeout_s or self.control_timeout_s
         result = asyncio.wrap_future(self.client.call(name, **arguments))
-        done, _ = await asyncio.wait([result], timeout=limit)  # A timeout does not cancel `result`.
+        done, _ = await asyncio.wait([result], timeout=wait_s)  # A timeout does not cancel `result`.
         if not done:
-            raise RequestError(504, f"{name}: the engine did not answer within {limit:g} s")
+            raise RequestError(504, f"{name}: the engine did not answer within {wait_s:g} s")
         answer = result.result()
-        if name == "resume":  # This ends every update, also one that brings only an adapter or has no version.
+        if name == "resume":  # Every update ends with a resume, even one that brings only an adapter or has no version.
             self._awaits_weights = False
         return answer
 
@@ -256,7 +259,10 @@ class Frontend:
         return ids
 
     def token_budget(self, length: int, limit: int | None) -> int:
-        """Return the most tokens of a response to a prompt of `length` tokens. `add_samples` describes `limit`."""
+        """Return the maximum response length for a prompt of `length` tokens: `limit`, capped by the context length.
+
+        A `limit` of None means as many tokens as fit. A prompt that fills the context still gets one token.
+        """
         if limit is None:
             self.check_serving()  # A cell has no KV cache before its first weights.
             limit = max(self.client.max_request_tokens - length, 1)
@@ -276,7 +282,7 @@ class Frontend:
         images: tuple[PromptImage, ...] = (),
         **others: Any,
     ) -> None:
-        """Append the `shown.n` samples of one prompt to `samples`. A `CallSize` must have counted them.
+        """Append one prompt's `shown.n` samples to `samples`. The caller must have checked their size with `CallSize`.
 
         Args:
             name: The request id, or its prefix if there are several samples.
@@ -298,7 +304,7 @@ class Frontend:
         }
         if prompt_logprobs:
             scoring, scaled = scoring or PromptScoring(), self.settings.scale_prompt_logprobs
-            if scoring.use_temperature != scaled:  # A copy would have to be checked again.
+            if scoring.use_temperature != scaled:  # Copy only if necessary, since a copy is validated again.
                 scoring = replace(scoring, use_temperature=scaled)
             common["prompt_scoring"] = scoring
         first = 0 if own_seed else len(samples)
@@ -310,14 +316,17 @@ class Frontend:
             samples.append(Sample(len(samples), request, shown))
 
     async def answer(self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[], Any]) -> Response:
-        """Generate all samples, then respond with `reply()`. Raises as `_generate` does."""
+        """Generate all samples without streaming, and respond with the JSON that `reply()` builds.
+
+        Raises RequestError in the same cases as `_generate`.
+        """
         async for _ in self._generate(request, call_id, samples):
             pass
         async for sample in self._pacer.paced(samples):
             matched = sample.output.matched_stop if sample.output is not None else None
             text = partial(tokenization.response_text, self.tokens, sample.ids, matched, sample.shown)
-            long = len(sample.ids) > tokenization.LONG_RESPONSE
-            sample.text = await asyncio.wrap_future(self._decoding.submit(text)) if long else text()
+            is_long = len(sample.ids) > tokenization.LONG_RESPONSE
+            sample.text = await asyncio.wrap_future(self._decoding.submit(text)) if is_long else text()
         return await self.reply(reply())
 
     async def reply(self, content: Any) -> Response:
@@ -334,29 +343,31 @@ class Frontend:
         *,
         cumulative: bool = False,
     ) -> Response:
-        """Stream `event(sample)` as samples grow, skipping None, and then the events of `end()`.
+        """Generate the samples and stream their progress as server-sent events.
 
-        `cumulative` says that each event repeats the response so far, which makes events rarer.
+        `event(sample)` builds the event for a sample that has grown, or returns None to skip it. `end()` builds the
+        final events. `cumulative` says that each event repeats the whole response so far, so events are sent less
+        often.
         """
         for sample in samples:
             sample.decoder = tokenization.TextStream(self.tokens, sample.shown, self.client.architecture.eos_token_ids)
 
         def pause_s() -> float:
             repeated = max(len(sample.ids) for sample in samples) if cumulative else 0
-            each = _PAUSE_PER_STREAM_S + _PAUSE_PER_REPEATED_TOKEN_S * repeated
-            return min(self._streamed_samples * each, _MAX_PAUSE_S)
+            pause_per_sample_s = _PAUSE_PER_STREAM_S + _PAUSE_PER_REPEATED_TOKEN_S * repeated
+            return min(self._streamed_samples * pause_per_sample_s, _MAX_PAUSE_S)
 
         async def make_events() -> AsyncGenerator[list[Any]]:
             async with contextlib.aclosing(self._generate(request, call_id, samples, pause_s)) as groups:
                 async for group in groups:
-                    made = []
+                    group_events = []
                     async for sample in self._pacer.paced(group):
                         sample.decode()
-                        if (one := event(sample)) is not None:
-                            made.append(one)
+                        if (sample_event := event(sample)) is not None:
+                            group_events.append(sample_event)
                             sample.begun = True
                             sample.sent_tokens, sample.sent_characters = len(sample.ids), len(sample.text)
-                    yield made
+                    yield group_events
             yield end()
 
         events = make_events()
@@ -427,7 +438,7 @@ class Frontend:
             self.on_finished(output, sample.latency_s)
 
     def abort(self, request_id: str | None, *, prefix: bool = False) -> None:
-        """Abort a call, a prompt or a sample by its id, or all for None, in whatever stage. Any thread may call this."""
+        """Abort the call, prompt or sample with this id, or all if it is None, at any stage. Any thread may call this."""
         self.in_flight.abort(EVERYTHING if request_id is None else Abort(request_id, prefix))
 
     async def _abort_on_disconnect(self, request: Request, call_id: str, call: Call) -> None:

@@ -35,7 +35,7 @@ GROUP = "weight_update_group"
 
 
 async def health(frontend: Frontend, request: Request) -> Response:
-    """Answer 200 while the cell accepts requests, even if it holds them, without involving the step loop."""
+    """Answer 200 while the server accepts requests, even if it only queues them. The step loop is not involved."""
     frontend.check_serving()
     status = frontend.client.status()
     return JSONReply({"status": status.state, "weight_version": status.weight_version})
@@ -56,7 +56,10 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
 
 
 async def model_info(frontend: Frontend, request: Request) -> Response:
-    """Like `server_info`, with more about the model. slime would compare these fields of that route with its options."""
+    """Handle `/model_info`: the fields of `/server_info`, plus the model's type, parsers and load format.
+
+    The added fields are left out of `/server_info`, because slime would compare them with its own options there.
+    """
     settings = frontend.settings
     reasoning = "auto" if settings.separate_reasoning else None  # The tokenizer decides on the tags.
     parsers = {"tool_call_parser": settings.tool_call_parser, "reasoning_parser": reasoning}
@@ -89,7 +92,7 @@ def _server_facts(frontend: Frontend) -> dict[str, Any]:
         "preferred_sampling_params": None,
         "tp_size": spec.tp,
         "pp_size": spec.pp,
-        "dp_size": 1,  # A router would choose among more, but the server places requests itself.
+        "dp_size": 1,  # With more, a router would pick a DP rank, but this server does that itself.
         "attention_dp_size": spec.attention_dp,
         "ep_size": 1,
         "num_gpus": spec.tp * spec.pp,
@@ -121,20 +124,20 @@ async def get_weight_version(frontend: Frontend, request: Request) -> Response:
 
 
 async def parallelism_config(frontend: Frontend, request: Request) -> Response:
-    """Describe the position of `?rank=` in the cell, with Miles' field names."""
-    spec, given = frontend.client.spec, request.query_params.get("rank", "0")
+    """Handle `/parallelism_config`: return the TP, PP and EP coordinates of `?rank=`, with Miles' field names."""
+    spec, rank_text = frontend.client.spec, request.query_params.get("rank", "0")
     world = spec.tp * spec.pp
-    if not (given.isascii() and given.isdecimal() and int(given) < world):
-        raise bad_field("rank", f"must be one of the cell's {world} ranks, got {short_repr(given)}")
-    rank = int(given)
-    place = {"world_size": world, "global_rank": rank, "local_rank": rank}
-    for name, size, own in (("tp", spec.tp, rank % spec.tp), ("pp", spec.pp, rank // spec.tp), ("ep", 1, 0)):
-        place |= {f"{name}_size": size, f"{name}_rank": own}
-    return JSONReply(place)
+    if not (rank_text.isascii() and rank_text.isdecimal() and int(rank_text) < world):
+        raise bad_field("rank", f"must be one of the cell's {world} ranks, got {short_repr(rank_text)}")
+    rank = int(rank_text)
+    coordinates = {"world_size": world, "global_rank": rank, "local_rank": rank}
+    for name, size, group_rank in (("tp", spec.tp, rank % spec.tp), ("pp", spec.pp, rank // spec.tp), ("ep", 1, 0)):
+        coordinates |= {f"{name}_size": size, f"{name}_rank": group_rank}
+    return JSONReply(coordinates)
 
 
 async def loads(frontend: Frontend, request: Request) -> Response:
-    """Answer `/v1/loads` with its core section."""
+    """Handle SGLang's `/v1/loads`. The reply has only the "core" section: counts of requests and tokens."""
     return JSONReply({"timestamp": datetime.now(UTC).isoformat(), "version": "megatron", "loads": [_load(frontend)]})
 
 
@@ -179,10 +182,10 @@ def _decoded(text: Any) -> bytes:
 def _below_working_directory(path: str) -> str:
     """Resolve `path`. Clients may write only below the server's working directory."""
     root = Path.cwd().resolve()
-    found = (root / path).resolve()
-    if not found.is_relative_to(root):
+    resolved = (root / path).resolve()
+    if not resolved.is_relative_to(root):
         raise ValueError(f"must be below this server's working directory {root}")
-    return str(found)
+    return str(resolved)
 
 
 Version = Annotated[int, BeforeValidator(_version)]
@@ -208,7 +211,10 @@ class InitGroup(RequestModel):
 
 
 class Update(RequestModel):
-    """The common fields of weight updates. `flush_cache` is ignored: the server decides when to drop its cache."""
+    """The fields that all weight update requests share.
+
+    SGLang's `flush_cache` field is ignored, because the server decides when to drop its prefix cache.
+    """
 
     load_format: str | None = None
     abort_all_requests: bool = False
@@ -216,7 +222,7 @@ class Update(RequestModel):
 
 
 class Bucket(RequestModel):
-    """Tensors by Hugging Face names, broadcast over `group_name` in this order."""
+    """The part of a request body that lists tensors, by Hugging Face name, in the order of their broadcast."""
 
     names: list[str]
     dtypes: list[str]
@@ -271,14 +277,14 @@ def command(path: str, *parts: type[RequestModel], name: str = "", **fields: Any
         arguments = (await frontend.body(request, model)).model_dump()
         if arguments.pop("abort_all_requests", False) or (name, arguments.get("mode")) == ("pause", "abort"):
             frontend.abort(None)
-        found = await frontend.control(name, **arguments)
-        return JSONReply({"success": True, "status": "ok", "message": f"{name}: done", **(found or {})})
+        result = await frontend.control(name, **arguments)
+        return JSONReply({"success": True, "status": "ok", "message": f"{name}: done", **(result or {})})
 
     return "POST", path, handler
 
 
 class AbortRequest(RequestModel):
-    """The body of `/abort_request`. With `prefix`, `rid` stands for all ids that begin with it."""
+    """The body of `/abort_request`. With `prefix`, every request whose id begins with `rid` is aborted."""
 
     rid: str = ""
     prefix: bool = False
@@ -320,17 +326,17 @@ class CheckWeights(RequestModel):
 
 
 async def check_weights(frontend: Frontend, request: Request) -> Response:
-    """Run a weight check. Checksums cover whole tensors, so `ranks` has a single entry."""
+    """Handle `/weights_checker`. Checksums cover whole tensors, not shards, so `ranks` has a single entry."""
     action = (await frontend.body(request, CheckWeights)).action
-    found = await frontend.control("check_weights", action=action.removeprefix("raw_"))
-    if "checksums" in found:
-        place = {"role": "target", "rank": 0}
-        found["ranks"] = [{"parallelism_info": [place], "checksums": found["checksums"]}]
-    return JSONReply({"success": True, "message": f"check_weights: {action} done", **found})
+    result = await frontend.control("check_weights", action=action.removeprefix("raw_"))
+    if "checksums" in result:
+        parallelism = {"role": "target", "rank": 0}
+        result["ranks"] = [{"parallelism_info": [parallelism], "checksums": result["checksums"]}]
+    return JSONReply({"success": True, "message": f"check_weights: {action} done", **result})
 
 
 async def post_process_weights(frontend: Frontend, request: Request) -> Response:
-    """Acknowledge SGLang's post-processing of quantized weights, which are already dequantized here."""
+    """Handle `/post_process_weights` as a no-op: this server converts quantized weights as they arrive."""
     return JSONReply({"success": True, "message": "weights are not quantized: nothing to process"})
 
 

@@ -1,7 +1,7 @@
-"""Encode long replies in small pieces, with rests in which the step loop gets the GIL.
+"""Encode long JSON replies in small pieces, with pauses in which the step loop gets the GIL.
 
-An answer of 32k tokens with routed experts is 66 MB of JSON. Handlers therefore put `Rows` and `Base64` into their
-replies in place of lists and strings. These are formatted only while the reply is sent, and only once.
+A response of 32k tokens with routed experts is 66 MB of JSON. Handlers therefore put `Rows` and `Base64` into their
+replies in place of lists and strings. These objects are formatted only while the reply is sent, and only once.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from starlette.types import Message, Receive, Scope, Send
 
 logger = logging.getLogger(__name__)
 
-#: All replies together work for this long, and then rest for as long. The step loop needs the GIL again after each
-#: call into torch, and without the rests it would wait 5 ms each time.
+#: The time slice: all replies together are encoded for this long, and then pause for as long. The step loop needs the
+#: GIL again after each call into torch, and without the pauses it would wait 5 ms each time.
 _SLICE_S = 1e-3
-#: Pieces of these sizes take a fraction of a slice.
+#: Encoding a piece of these sizes takes a fraction of a time slice.
 _ROWS_BYTES, _BINARY_BYTES = 8 << 10, 192 << 10
 #: Smaller pieces are sent together.
 _CHUNK_BYTES = 64 << 10
 #: A reply up to this size is sent whole, with a Content-Length.
 _WHOLE_BYTES = 1 << 20
-#: Valid JSON never contains this byte.
+#: Marks where a `Rows` or `Base64` is inserted later. Valid JSON never contains this byte.
 _GAP = b"\0"
 
 
 class Rows:
-    """A JSON array whose items are made on demand. They may contain further `Rows` and `Base64`."""
+    """A JSON array whose items are generated only while the reply is sent. They may contain `Rows` and `Base64`."""
 
     def __init__(self, rows: Iterable[Any]) -> None:
         self._rows = iter(rows)
@@ -57,7 +57,10 @@ class Rows:
 
 
 class Base64:
-    """A JSON string with the base64 of `parts` end to end. Each takes a turn, so small ones should be `joined`."""
+    """A JSON string with the base64 of the concatenated `parts`, which is encoded only while the reply is sent.
+
+    Each part is encoded in a separate step, so combine small parts with `joined` first.
+    """
 
     def __init__(self, parts: Iterable[Buffer]) -> None:
         self._parts = parts
@@ -115,7 +118,10 @@ def _filled(text: bytes, postponed: list[Rows | Base64]) -> Iterator[bytes]:
 
 
 class Pacer:
-    """Lets the replies of one event loop take turns. They rest only while `is_stepping` says that the engine is at work."""
+    """Throttles the encoding of one event loop's replies, so that it starves neither the step loop nor other calls.
+
+    After each time slice, encoding yields to the event loop. It also sleeps if `is_stepping()` says the engine is busy.
+    """
 
     def __init__(self, is_stepping: Callable[[], bool] = lambda: False) -> None:
         self._is_stepping = is_stepping
@@ -123,7 +129,7 @@ class Pacer:
         self._turn = asyncio.Lock()
 
     async def paced[T](self, items: Iterable[T]) -> AsyncGenerator[T]:
-        """Yield the items. The time to make and to use each one counts as work."""
+        """Yield the items, pausing after each time slice. Both producing and consuming an item count toward the slice."""
         remaining = iter(items)
         while True:
             if self._spent_s >= _SLICE_S:
@@ -140,7 +146,7 @@ class Pacer:
             self._spent_s += time.perf_counter() - started
 
     async def chunks(self, pieces: Iterable[bytes]) -> AsyncGenerator[bytes]:
-        """Join pieces into chunks that are worth a system call."""
+        """Join small pieces into chunks that are large enough to be worth a system call."""
         pending: list[bytes] = []
         size = 0
         async for piece in self.paced(pieces):
@@ -172,7 +178,10 @@ class Pacer:
 
 
 class TimedStream(StreamingResponse):
-    """Sends `chunks` until the client has left or has not read for `timeout_s`. It always closes `source`, their origin."""
+    """A streaming response that stops when the client disconnects or has not read for `timeout_s`.
+
+    `source` is the generator from which `chunks` are made. It is always closed at the end.
+    """
 
     def __init__(
         self, chunks: AsyncGenerator[bytes], source: AsyncGenerator[Any], timeout_s: float, **options: Any

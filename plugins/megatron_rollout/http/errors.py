@@ -48,8 +48,8 @@ def error_body(error: HTTPException) -> dict[str, Any]:
     """Return an OpenAI error body, with `message` repeated at the top level for SGLang clients."""
     kind = "invalid_request_error" if error.status_code < 500 else "api_error"
     param, code = (error.param, error.code) if isinstance(error, RequestError) else (None, error.status_code)
-    about = {"message": error.detail, "type": kind, "param": param, "code": code}
-    return {"error": about, "message": error.detail}
+    details = {"message": error.detail, "type": kind, "param": param, "code": code}
+    return {"error": details, "message": error.detail}
 
 
 def short_repr(value: Any) -> str:

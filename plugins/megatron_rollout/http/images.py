@@ -18,7 +18,10 @@ _NOT_SUPPORTED = ("resized_height", "resized_width", "max_long_side_pixel")
 
 
 class ImageLoader:
-    """A server's `ImageProcessor`, loaded for the first image. It has its own threads, so text never waits for images."""
+    """Decodes and preprocesses a server's images in a separate thread pool, so that text never waits for images.
+
+    The `ImageProcessor` is loaded when the first image arrives.
+    """
 
     def __init__(self, spec: RolloutSpec) -> None:
         self._spec = spec
@@ -36,7 +39,7 @@ class ImageLoader:
     ) -> tuple[list[int], tuple[PromptImage, ...]]:
         """Return the prompt with expanded placeholders, and its images. Raises RequestError 400, naming `field`.
 
-        `options` is the request's `mm_processor_kwargs`. An image's own limits take precedence.
+        `options` is the request's `mm_processor_kwargs`. Pixel limits that are set on an image take precedence.
         """
         if not sources:
             return ids, ()
@@ -74,7 +77,10 @@ def _limits(fields: dict[str, Any], where: str) -> dict[str, int]:
 
 
 def images_per_prompt(image_data: Any, prompts: int, batched: bool) -> list[list[Any]]:
-    """Split `image_data`. A batch has one entry per prompt, or one image for all. An entry is an image or a list."""
+    """Split a request's `image_data` into one list of images per prompt.
+
+    A batch has one entry per prompt, or one image for all prompts. An entry is an image or a list of images.
+    """
     entries = image_data if batched and image_data and isinstance(image_data, list) else [image_data] * prompts
     if len(entries) != prompts:
         raise bad_field("image_data", f"{len(entries)} values for {prompts} prompts")

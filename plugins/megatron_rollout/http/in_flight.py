@@ -1,4 +1,4 @@
-"""The generation calls of a server from their arrival to their end: what aborts reach, and what ends a wait.
+"""Track a server's HTTP generation calls from arrival to completion, so that they can be aborted or timed out.
 
 A call is *arriving* while its body is read, its text tokenized and its images decoded. It then goes to the engine, which
 queues it while the server is paused, asleep or being updated.
@@ -19,13 +19,13 @@ from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.types import GenerationOutput, GenerationRequest, TokenDelta
 
-#: Seconds between two checks for a failed update and for the time limit.
+#: Seconds between two checks for a failed weight update and for the request timeout.
 _WATCH_S = 0.25
 
 
 @dataclass(frozen=True)
 class Abort:
-    """Selects the samples that have the name `rid`, or with `prefix` a name that begins with it."""
+    """An abort request. It selects the samples whose id is `rid` or, with `prefix`, begins with `rid`."""
 
     rid: str = ""
     prefix: bool = True
@@ -35,12 +35,12 @@ EVERYTHING = Abort()
 
 
 class Call:
-    """One generation call.
+    """The state of one HTTP generation call, which may have many samples.
 
     Attributes:
         futures: The result of each sample, by request id, from the call's submission on.
-        aborts: The aborts since its arrival, until its samples have names.
-        fail: Ends its wait with an error.
+        aborts: The aborts that came before the call's submission. They are applied when it is submitted.
+        fail: Makes the call's handler stop waiting and raise the given error.
     """
 
     def __init__(self) -> None:
@@ -54,16 +54,16 @@ class Call:
         self._samples_named: dict[str, list[str]] = {}
 
     def read(self, body: dict[str, Any]) -> None:
-        """Take the fields that all routes share. Raises RequestError 400 unless `lora_path` names one adapter or none."""
+        """Read `rid` and `lora_path` from the body. Raises RequestError 400 if the prompts name different adapters."""
         self._rid = body.get("rid")
-        wanted = body.get("lora_path")
-        names = [name or "" for name in (wanted if isinstance(wanted, list) and wanted else [wanted])]
+        lora_path = body.get("lora_path")
+        names = [name or "" for name in (lora_path if isinstance(lora_path, list) and lora_path else [lora_path])]
         if not all(isinstance(name, str) and name == names[0] for name in names):
-            raise bad_field("lora_path", f"must name the same adapter for all prompts, got {short_repr(wanted)}")
+            raise bad_field("lora_path", f"must name the same adapter for all prompts, got {short_repr(lora_path)}")
         self.adapter = str(names[0])
 
     def name(self, call_id: str, requests: Sequence[GenerationRequest]) -> None:
-        """Give each sample its names: its own id, its prompt's, the call's, and the client's `rid`."""
+        """Record the ids by which each sample can be aborted: its own, its prompt's, the call's and the client's `rid`."""
         prompts: dict[str | None, int] = {}
         for request in requests:
             position = prompts.setdefault(request.group, len(prompts))
@@ -76,7 +76,12 @@ class Call:
         """Return the request ids of the samples that `abort` selects."""
         if not abort.prefix:
             return set(self._samples_named.get(abort.rid, ()))
-        return {one for name, samples in self._samples_named.items() if name.startswith(abort.rid) for one in samples}
+        return {
+            request_id
+            for name, samples in self._samples_named.items()
+            if name.startswith(abort.rid)
+            for request_id in samples
+        }
 
     @property
     def unfinished(self) -> list[str]:
@@ -84,7 +89,7 @@ class Call:
 
 
 class InFlight:
-    """The calls of one server. Any thread may call `abort`, and the event loop everything else."""
+    """The registry of a server's unfinished HTTP calls. Any thread may call `abort`; only the event loop may do more."""
 
     def __init__(self, client: LeaderClient) -> None:
         self._client = client
@@ -95,7 +100,7 @@ class InFlight:
 
     @property
     def arriving(self) -> int:
-        """The number of calls that the engine does not know yet."""
+        """The number of calls that have arrived, but have not been submitted to the engine yet."""
         return len(self._arriving)
 
     @contextlib.contextmanager
@@ -117,7 +122,10 @@ class InFlight:
         requests: Sequence[tuple[GenerationRequest, Callable[[TokenDelta], None] | None]],
         stall_limit_s: float,
     ) -> Iterator[None]:
-        """Submit the samples of a named call, each with its streaming callback, and abort the unfinished ones on exit."""
+        """Submit a call's samples to the engine, each with its streaming callback, and abort unfinished ones on exit.
+
+        `Call.name` must have been called first.
+        """
         try:
             with self._lock:
                 self._arriving.discard(call)
@@ -145,7 +153,7 @@ class InFlight:
             self._client.abort(name)
 
     def abort(self, abort: Abort) -> None:
-        """Abort the selected samples of all calls that have arrived, and those that the Python API submitted."""
+        """Abort the samples that `abort` selects, in arriving and submitted calls and among the Python API's requests."""
         with self._lock:
             for call in self._arriving:
                 call.aborts.append(abort)
@@ -157,10 +165,10 @@ class InFlight:
                 self._client.abort(name)
 
     async def _watch(self, stall_limit_s: float) -> None:
-        """Fail the calls that wait in vain.
+        """Fail waiting calls while the server cannot serve (503), or once it has stalled for `stall_limit_s` (504).
 
-        After a failed update, those that no step has touched get a 503, so that a router tries another server. The others
-        may have tokens, and keep them until an update succeeds.
+        After a failed weight update, calls submitted since the last engine step get the 503, so that a router tries
+        another server. Older calls may have tokens already, and keep them until an update succeeds.
         """
         while self._submitted:
             await asyncio.sleep(min(_WATCH_S, stall_limit_s))

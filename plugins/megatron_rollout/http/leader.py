@@ -32,7 +32,7 @@ CAPTURED = 1 << 16
 
 @dataclass(frozen=True)
 class EngineStatus:
-    """A cheap snapshot of a cell.
+    """A snapshot of a server's state and load, which is cheap to take.
 
     Attributes:
         reason: Why the cell rejects requests, or "" if it accepts them. A cell that is paused, asleep or being updated
@@ -42,9 +42,9 @@ class EngineStatus:
         generated_tokens, prompt_tokens: Totals since the start.
         adapter: The name of the loaded LoRA adapter.
         stepped_at: The `time.monotonic()` of the last engine step.
-        counters: All that the engine counts. `generated_tokens`, `drafts` and `prefill` are parts of it.
+        counters: All of the engine's counters, which include `generated_tokens`, `drafts` and `prefill`.
         max_draft_tokens: The most draft tokens per step of the running engine, or 0 without speculative decoding.
-        drafts_off_reason: Why the engine has dropped its default drafts, or "".
+        drafts_off_reason: Why the engine has turned off speculative decoding that was on by default, or "".
     """
 
     state: str
@@ -91,7 +91,7 @@ class LeaderClient:
 
     @property
     def max_request_tokens(self) -> int:
-        """The most tokens of prompt plus response that fit in the KV cache."""
+        """The maximum length of a prompt plus its response that fits in the KV cache."""
         return self._rollout.engine.max_request_tokens
 
     def submit(
@@ -131,7 +131,10 @@ class LeaderClient:
         self._rollout.engine.grammars.check(sampling)
 
     def capture(self, media: bool = False) -> list[GenerationOutput]:
-        """Return the outputs served since the last call, and record from now on, with images if `media` is set."""
+        """Return the outputs served since the previous call, and keep recording. The first call starts the recording.
+
+        With `media`, the recorded outputs include their images.
+        """
         with self._lock:
             self._captures_media = media
             captured, self._captured = self._captured, collections.deque(maxlen=CAPTURED)
@@ -181,19 +184,19 @@ class LeaderClient:
         )
 
     def _state(self) -> tuple[str, str]:
-        """Return the cell's state and `EngineStatus.reason`."""
+        """Return the server's state, and the reason why it rejects requests, which is "" if it accepts them."""
         if (error := self._loop.error) is not None:
             return "failed", str(error)
         if not self._loop.is_alive():
             return "stopped", "the step loop has ended"
         if self.stopping:
             return "stopping", "the server finishes its requests and then exits"
-        lacking, expected = self._rollout.updates.outlook(self._rollout.paused)
-        if lacking and not expected:
-            return "waiting for weights", lacking
+        weights_problem, update_expected = self._rollout.updates.outlook(self._rollout.paused)
+        if weights_problem and not update_expected:
+            return "waiting for weights", weights_problem
         if (version := self._rollout.engine.version) < self.expected_version:
             return "stale", f"the weights have version {version}, the run is at {self.expected_version}"
-        if lacking and not self._rollout.updates.released:
+        if weights_problem and not self._rollout.updates.released:
             return "updating", ""
         if self._rollout.engine.suspended:
             return "asleep", ""

@@ -27,12 +27,12 @@ _TokenIds = Annotated[list[int], AfterValidator(tuple)]
 
 
 class SamplerFields(RequestModel):
-    """The fields of `/generate` and of chats that ask for the distribution from which each token was drawn.
+    """The fields of `/generate` and chat requests that ask for the distribution from which each token was sampled.
 
     Attributes:
         return_sampling_mask: Report each generated token's nucleus and its logprob within it.
         sampling_logprobs_mode: With "support", report the logprobs of the whole nucleus.
-        return_flat_raw_sampling_mask: Report these as flat arrays, with `..._b64` in base64.
+        return_flat_raw_sampling_mask: Report the nuclei as flat arrays, which `..._b64` encodes in base64.
         return_flat_raw_output_top_logprobs: Report the response's top logprobs as flat arrays.
         return_flat_raw_top_logprobs_b64: Report flat top logprobs in base64.
     """
@@ -71,7 +71,10 @@ class LogprobFields(SamplerFields):
 
 
 def logprob_counts(asked: LogprobFields, length: int, vocab_size: int) -> dict[str, int]:
-    """Return the arguments of `CallSize.add` for a prompt of `length` tokens. The fields may still be invalid."""
+    """Count the logprobs requested for a prompt of `length` tokens, as keyword arguments for `CallSize.add`.
+
+    This runs before the fields are validated, so it tolerates invalid values.
+    """
     if not asked.return_logprob:
         return dict(top_k=0, scored=0)
     scored = length - asked.logprob_start_len - 1 if 0 <= asked.logprob_start_len < length else 0
@@ -85,7 +88,10 @@ def logprob_counts(asked: LogprobFields, length: int, vocab_size: int) -> dict[s
 def prompt_scoring(
     asked: LogprobFields, length: int, vocab_size: int, max_new_tokens: int, *, use_temperature: bool = True
 ) -> PromptScoring | None:
-    """Return what to compute for a prompt of `length` tokens, if anything. Raises RequestError 400 naming the field."""
+    """Return which logprobs to compute for a prompt of `length` tokens, or None if none are requested.
+
+    Raises RequestError 400, naming the field, if the request's logprob fields are invalid.
+    """
     if not 0 <= asked.top_logprobs_num <= vocab_size:
         problem = "is negative" if asked.top_logprobs_num < 0 else f"is more than the vocabulary of {vocab_size}"
         raise bad_field("top_logprobs_num", f"{asked.top_logprobs_num} {problem}")
@@ -126,7 +132,7 @@ def prompt_scoring(
 def logprob_fields(
     sample: Sample, asked: LogprobFields, tokens: TokenText, *, top_p_ids: bool, score_centering: bool = False
 ) -> dict[str, Any]:
-    """Return the logprobs and nuclei of a sample's `meta_info`.
+    """Return the fields of a sample's `meta_info` that hold its logprobs and its top-p token sets (nuclei).
 
     `top_p_ids` adds the nuclei in slime's format, and with `score_centering` top logprobs have slime's format too.
     """
@@ -160,12 +166,15 @@ def logprob_fields(
 
 
 def entries(row: Row, texts: TokenText | None) -> list[tuple[float | None, int, str | None]]:
-    """Format pairs as SGLang's `[logprob, token id, text or null]`."""
+    """Format (token id, logprob) pairs as SGLang's `[logprob, token id, text or null]` entries."""
     return [(logprob, token, None if texts is None else texts.text(token)) for token, logprob in row]
 
 
 def _long_entries(ids: Sequence[int], logprobs: Iterable[float | None], texts: TokenText | None) -> Rows:
-    """Like `entries`, for each token of a prompt or a response. No Python code runs per token without `texts`."""
+    """Lazily format a prompt's or a response's tokens as SGLang's `[logprob, token id, text or null]` entries.
+
+    Without `texts`, no Python code runs per token.
+    """
     return Rows(zip(logprobs, ids, repeat(None, len(ids)) if texts is None else map(texts.text, ids), strict=True))
 
 
@@ -187,7 +196,10 @@ def _chosen_rows(output: GenerationOutput, scoring: PromptScoring) -> Iterator[R
 def lazy_prompt_fields(
     output: GenerationOutput, scoring: PromptScoring, asked: LogprobFields, texts: TokenText | None
 ) -> dict[str, Any]:
-    """Return the `input_*` fields. They are empty if the prompt was not scored, as after an early abort."""
+    """Return the prompt's logprobs as SGLang's `input_*` fields. They are empty if the prompt was never scored.
+
+    That happens after an early abort, for example.
+    """
     scored = output.prompt_logprobs is not None
 
     def table(rows: Iterable[Row]) -> Rows:
@@ -195,8 +207,8 @@ def lazy_prompt_fields(
 
     fields: dict[str, Any] = {"input_token_logprobs": []}
     if output.prompt_logprobs is not None:
-        own = chain([None], map(json_logprob, output.prompt_logprobs[scoring.start :]))
-        fields["input_token_logprobs"] = _long_entries(output.prompt_ids[scoring.start - 1 :], own, texts)
+        prompt_logprobs = chain([None], map(json_logprob, output.prompt_logprobs[scoring.start :]))
+        fields["input_token_logprobs"] = _long_entries(output.prompt_ids[scoring.start - 1 :], prompt_logprobs, texts)
     if top_k := asked.top_logprobs_num:
         if asked.return_flat_raw_top_logprobs:
             flat = [output.prompt_top_ids], [output.prompt_top_logprobs]
@@ -244,30 +256,32 @@ def _packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[s
 
 
 def _final_mask_fields(output: GenerationOutput, asked: SamplerFields) -> dict[str, Any]:
-    """Return the forms of the sampling mask that only a finished response has: flat, or with whole distributions."""
+    """Return the sampling mask in the formats that need a finished response: flat arrays, or whole distributions."""
     whole = asked.sampling_logprobs_mode == "support"
     if not asked.return_flat_raw_sampling_mask:
         rows = Rows(array("f", row).tolist() for row in output.nucleus_distributions)
         return lazy_sampling_mask_fields(list(output.nucleus)) | {"output_token_sampling_logprobs": rows}
     logprobs = joined(output.nucleus_distributions) if whole else packed("f", output.nucleus_logprobs)
-    lengths, same = (packed("i", (len(nucleus) // 4 for nucleus in output.nucleus)) for _ in range(2))
+    lengths, lengths_copy = (packed("i", (len(nucleus) // 4 for nucleus in output.nucleus)) for _ in range(2))
     base64 = asked.return_flat_raw_sampling_mask_b64
     return {
         "output_token_sampling_mask_length": len(output.nucleus),
         **_flat_array("output_token_sampling_mask_flat", "i", joined(output.nucleus), base64),
         **_flat_array("output_token_sampling_mask_row_lengths", "i", lengths, base64),  # This is SGLang's name.
-        **_flat_array("output_token_sampling_mask_lengths", "i", same, base64),  # This is the one that Miles reads.
+        **_flat_array(
+            "output_token_sampling_mask_lengths", "i", lengths_copy, base64
+        ),  # This is the one that Miles reads.
         **_flat_array("output_token_sampling_logprobs_flat", "f", logprobs, base64),
     }
 
 
 def lazy_top_p_fields(nuclei: list[bytes]) -> dict[str, Any]:
-    """Return nuclei in slime's format: all ids end to end, and n + 1 offsets, both as base64 of int32."""
+    """Return each token's top-p set (nucleus) in slime's format: concatenated ids and n + 1 offsets, as base64 int32."""
     offsets = packed("i", accumulate((len(nucleus) // 4 for nucleus in nuclei), initial=0))
     return {"top_p_token_ids": Base64(joined(nuclei)), "top_p_token_offsets": Base64(offsets)}
 
 
 def lazy_sampling_mask_fields(nuclei: list[bytes]) -> dict[str, Any]:
-    """Return nuclei in SGLang's format, as a list of ids per token."""
+    """Return each token's top-p set (nucleus) as SGLang's sampling mask, with one list of ids per token."""
     masks = Rows(array("i", nucleus).tolist() for nucleus in nuclei)
     return {"output_token_sampling_mask": masks, "output_token_sampling_mask_length": len(nuclei)}

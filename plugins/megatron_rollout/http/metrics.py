@@ -20,12 +20,12 @@ from megatron_rollout.types import GenerationOutput
 
 _BUCKETS_S = (0.01, 0.05, 0.1, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800)
 _TOKEN_BUCKETS_S = (0.002, 0.005, 0.01, 0.015, 0.02, 0.03, 0.05, 0.1, 0.2, 0.5, 1)
-#: The throughput covers the time since an earlier scrape, which is at least so many seconds ago.
+#: Throughput is measured since an earlier scrape that is at least this many seconds old.
 _THROUGHPUT_S = 1.0
 
 
 class _Scrape(NamedTuple):
-    """The state of the server from which one reply is read."""
+    """A snapshot of the server from which all metrics of one `/metrics` reply are read."""
 
     status: EngineStatus
     frontend: Frontend
@@ -102,13 +102,13 @@ _LATENCIES = (
 
 def all_series() -> list[tuple[str, str, str, tuple[str, ...]]]:
     """Return the type, name, description and labels of every series."""
-    found: list[tuple[str, str, str, tuple[str, ...]]] = [
+    series: list[tuple[str, str, str, tuple[str, ...]]] = [
         ("counter" if name.endswith("_total") else "gauge", prefix + name, text, ())
         for prefix, table in _TABLES.items()
         for name, text, _ in table
     ]
-    found += [("counter", *_SAMPLES), ("counter", *_REQUESTS), ("histogram", *_SECONDS)]
-    return found + [("histogram", f"sglang:{name}_seconds", text, ()) for name, text, _ in _LATENCIES]
+    series += [("counter", *_SAMPLES), ("counter", *_REQUESTS), ("histogram", *_SECONDS)]
+    return series + [("histogram", f"sglang:{name}_seconds", text, ()) for name, text, _ in _LATENCIES]
 
 
 class Metrics(Collector):

@@ -74,7 +74,7 @@ class _Body(SamplingFields):
     @model_validator(mode="before")
     @classmethod
     def _with_sampling_params(cls, data: Any) -> Any:
-        """Take the fields that the body lacks from `sampling_params`, as a client of `/generate` sends them."""
+        """Use a nested `sampling_params`, as clients of `/generate` send it, to fill in the fields that the body lacks."""
         if not isinstance(data, dict) or not isinstance(nested := data.get("sampling_params"), dict):
             return data
         return nested | {name: value for name, value in data.items() if value is not None}
@@ -140,11 +140,11 @@ async def models(frontend: Frontend, request: Request) -> Response:
         "root": frontend.client.spec.hf_checkpoint,
         "max_model_len": min(frontend.client.spec.engine.max_sequence_length, frontend.client.max_request_tokens),
     }
-    wanted = request.path_params.get("model")
-    if wanted is None:
+    requested_model = request.path_params.get("model")
+    if requested_model is None:
         return JSONReply({"object": "list", "data": [card]})
-    if wanted != frontend.model_name:
-        problem = f"the model {wanted!r} does not exist; this server has {frontend.model_name!r}"
+    if requested_model != frontend.model_name:
+        problem = f"the model {requested_model!r} does not exist; this server has {frontend.model_name!r}"
         raise RequestError(404, problem, "model")
     return JSONReply(card)
 
@@ -181,22 +181,24 @@ async def chat_completions(frontend: Frontend, request: Request) -> Response:
 
 
 async def chat_ids(frontend: Frontend, body: ChatRequest, limit: int, *, is_context: bool = True) -> list[int]:
-    """Render and tokenize a chat. The other arguments are those of `encode`."""
-    tokenizer, begun = frontend.tokens.tokenizer, ""
+    """Render a chat with its template and tokenize it. `limit` and `is_context` are passed to `encode`."""
+    tokenizer, answer_prefix = frontend.tokens.tokenizer, ""
     if frontend.settings.openai_as_sglang and body.messages:
-        body, begun = _with_sglangs_ending(
+        body, answer_prefix = _with_sglangs_ending(
             body, frontend.settings.chat_template or getattr(tokenizer, "chat_template", "")
         )
     prompt = await chat_prompt(frontend, body)
     ids = await encode(tokenizer, prompt, limit, "messages", body.add_special_tokens, is_context=is_context)
-    return ids + await encode(tokenizer, begun, limit, "messages", is_context=is_context) if begun else ids
+    return (
+        ids + await encode(tokenizer, answer_prefix, limit, "messages", is_context=is_context) if answer_prefix else ids
+    )
 
 
 def _with_sglangs_ending(body: ChatRequest, template: object) -> tuple[ChatRequest, str]:
-    """Return the chat that SGLang would render, and the beginning of the answer that it would append to that.
+    """Handle a chat's final assistant message as SGLang does. Return the chat to render, and the text to append.
 
-    A continued message thus follows the generation prompt, where the model would have written it. A template may show a
-    finished message differently, as Qwen3's does with an empty thought.
+    A message that is to be continued is appended after the generation prompt, where the model would have written it. A
+    template may render a finished message differently: Qwen3's adds an empty reasoning block.
     """
     *earlier, last = body.messages
     body.continue_final_message &= last.get("role") == "assistant"
@@ -224,9 +226,9 @@ async def chat_prompt(frontend: Frontend, body: ChatRequest) -> str:
 async def _read_prompts(
     frontend: Frontend, body: Body, prompts: dict[str, Prompt], limit: int | None, top_logprobs: int, *, scores: bool
 ) -> list[tuple[list[int], tuple[PromptImage, ...]]]:
-    """Return the ids and the images of each prompt. Raises RequestError 400 as soon as the call is too large."""
+    """Return the token ids and the images of each prompt. Raises RequestError 400 as soon as the call is too large."""
     size = CallSize(frontend.max_call_bytes)
-    read = []
+    loaded_prompts = []
     async for where, prompt in in_turns(prompts.items()):
         ids = await frontend.prompt_ids(prompt, where, body.add_special_tokens)
         images: tuple[PromptImage, ...] = ()
@@ -234,8 +236,8 @@ async def _read_prompts(
             ids, images = await frontend.images.load(ids, chat_images(body.messages), where, body.mm_processor_kwargs)
         budget = frontend.token_budget(len(ids), limit)
         size.add(body, len(ids), budget, images, top_k=top_logprobs, scored=len(ids) - 1 if scores else 0)
-        read.append((ids, images))
-    return read
+        loaded_prompts.append((ids, images))
+    return loaded_prompts
 
 
 async def _answer(
@@ -243,12 +245,12 @@ async def _answer(
 ) -> Response:
     """Generate n choices per prompt, in prompt order. The keys of `prompts` name them in error messages."""
     constraint = Constraint(body, body.response_format, body.structured_outputs, body.guided_choice)
-    if len(prompts) * body.n > (most := frontend.max_samples_per_call):
-        raise bad_field("n", f"{len(prompts)} prompts times n={body.n} are more than the {most} samples of one call")
+    if len(prompts) * body.n > (maximum := frontend.max_samples_per_call):
+        raise bad_field("n", f"{len(prompts)} prompts times n={body.n} are more than the {maximum} samples of one call")
     vocabulary = frontend.client.architecture.vocab_size
     flat = isinstance(body, ChatRequest) and body.return_flat_raw_output_top_logprobs
-    if top_logprobs > (most := vocabulary if flat else min(MAX_TOP_LOGPROBS, vocabulary)):
-        raise bad_field("top_logprobs", f"{top_logprobs} is more than {most}")
+    if top_logprobs > (maximum := vocabulary if flat else min(MAX_TOP_LOGPROBS, vocabulary)):
+        raise bad_field("top_logprobs", f"{top_logprobs} is more than {maximum}")
     schemas: dict[str, dict[str, Any]] = {}
     budget = body.thinking_token_budget
     options: dict[str, Any] = {"top_logprobs": top_logprobs, "prompt_logprobs": False}
@@ -268,15 +270,17 @@ async def _answer(
     call_id = f"{name}-{uuid.uuid4().hex}"
     # Any model name is accepted, because RL code sends its own.
     head = {"id": call_id, "object": kind, "created": int(time.time()), "model": body.model or frontend.model_name}
-    read = await _read_prompts(frontend, body, prompts, limit, top_logprobs, scores=options["prompt_logprobs"])
+    loaded_prompts = await _read_prompts(
+        frontend, body, prompts, limit, top_logprobs, scores=options["prompt_logprobs"]
+    )
     samples: list[Sample] = []
     thinking = None
-    async for position, (ids, images) in in_turns(enumerate(read)):
+    async for position, (ids, images) in in_turns(enumerate(loaded_prompts)):
         if isinstance(body, ChatRequest):  # It has only one prompt.
             check_experts(frontend, body, len(ids))
             options.update(sampler_outputs(body, body), images=images)
             thinking = _starts_in_reasoning(frontend, body, ids)
-            if frontend.tokens.hides_reasoning_tags:  # Either we or the client split the response at them.
+            if frontend.tokens.hides_reasoning_tags:  # We or the client split the response at these tags.
                 body.skip_special_tokens = False
         grammar = await constraint.compiled(frontend, ids, budget, reasons=thinking is not None, thinking=thinking)
         frontend.add_samples(samples, f"{call_id}-{position}", ids, body, limit, **options, **grammar)
@@ -293,8 +297,8 @@ async def _answer(
         return {**head, "choices": [_choice(frontend, body, sample, readers[sample.index])]}
 
     def last_chunk() -> list[dict[str, Any]]:
-        wanted = body.stream_options.include_usage
-        return [{**head, "choices": [], "usage": _usage(samples, body.n)}] if wanted else []
+        includes_usage = body.stream_options.include_usage
+        return [{**head, "choices": [], "usage": _usage(samples, body.n)}] if includes_usage else []
 
     if body.stream:
         return await frontend.stream(request, call_id, samples, chunk, last_chunk)
@@ -333,7 +337,10 @@ def _reader(
 
 
 def _choice(frontend: Frontend, body: Body, sample: Sample, reader: MessageReader | None) -> dict[str, Any]:
-    """Format the unsent part of a sample. The text is cut at the stop, but ids and logprobs cover every token."""
+    """Build an OpenAI `choice` from the part of a sample that has not been sent yet.
+
+    The text is cut at the stop string or token, but the ids and logprobs cover every token.
+    """
     choice: dict[str, Any] = {"index": sample.index, "finish_reason": None, "logprobs": None}
     if isinstance(body, ChatRequest):
         choice |= _message(frontend, body, sample, reader)
@@ -371,7 +378,7 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
         is_nested = body.top_logprobs and not body.return_flat_raw_output_top_logprobs
         tops = sample.tops[start:] if is_nested else repeat(())
         content = Rows(
-            {**entry(token, logprob), "top_logprobs": [entry(*other) for other in top]}
+            {**entry(token, logprob), "top_logprobs": [entry(*candidate) for candidate in top]}
             for token, logprob, top in zip(sample.ids[start:], sample.logprobs[start:], tops, strict=False)
         )
         choice["logprobs"] = {"content": content, "refusal": None}
@@ -409,7 +416,7 @@ def _completion(tokens: TokenText, body: CompletionRequest, sample: Sample) -> d
     tables = Rows(
         None
         if logprob is None
-        else {**{tokens.text(other): value for other, value in top}, tokens.text(token): logprob}
+        else {**{tokens.text(candidate): value for candidate, value in top}, tokens.text(token): logprob}
         for token, logprob, top in zip(ids, logprobs, tops, strict=False)
     )
     offsets = accumulate((len(tokens.text(token)) for token in ids), initial=offset)
@@ -437,7 +444,7 @@ def _usage(samples: list[Sample], n: int) -> dict[str, Any]:
 
 
 def _versions(frontend: Frontend, sample: Sample) -> dict[str, Any]:
-    """Return the weight version of the last token or of the scores, and the spans of all versions."""
+    """Return a reply's weight version fields: the sample's latest version, and which version generated which tokens."""
     spans = () if sample.output is None else sample.output.weight_versions
     versions = {"weight_version": frontend.version_of(sample), "weight_versions": spans}
     oldest = None if sample.output is None else sample.output.cache_version

@@ -20,16 +20,23 @@ from megatron_rollout.types import TokenDelta
 
 
 class PartialResponsesRequest(RequestModel):
-    """`known` has, by request id, the `arrival` of an earlier reply and how many tokens the client has."""
+    """The body of `/partial_responses`.
+
+    `known` maps a request id to its `arrival` number from an earlier reply and the number of tokens that the client
+    has.
+    """
 
     known: dict[str, Annotated[list[NonNegativeInt], Field(min_length=2, max_length=2)]] = Field(default_factory=dict)
 
 
 async def partial_responses(frontend: Frontend, request: Request) -> Response:
-    """Return the tokens of every unfinished request from `start` on, which is 0 unless the client knows that arrival."""
+    """Handle `/partial_responses`: return the tokens that each unfinished request has generated so far.
+
+    Tokens that the client lists in `known` are skipped if the request's `arrival` number still matches.
+    """
     body = await frontend.body(request, PartialResponsesRequest)
-    found = await frontend.control("partial_responses", timeout_s=frontend.ping_timeout_s, known=body.known)
-    return await frontend.reply({delta.request_id: _entry(arrival, start, delta) for arrival, start, delta in found})
+    partials = await frontend.control("partial_responses", timeout_s=frontend.ping_timeout_s, known=body.known)
+    return await frontend.reply({delta.request_id: _entry(arrival, start, delta) for arrival, start, delta in partials})
 
 
 def _entry(arrival: int, start: int, delta: TokenDelta) -> dict[str, Any]:

@@ -71,7 +71,7 @@ async def read_json_object(request: Request, limit: int, timeout_s: float) -> di
 
 
 class RequestModel(BaseModel):
-    """A JSON object in a request. Null means the default.
+    """The base class of the JSON objects in requests. A null value selects the field's default.
 
     Unknown fields are ignored, because routers and clients add their own, unless they ask for something unsupported.
     """
@@ -127,7 +127,7 @@ def _token_id_keys(value: Any) -> Any:
 
 #: A JSON schema, as an object or as text.
 SchemaText = Annotated[str | None, BeforeValidator(_schema_text)]
-#: The most tokens of reasoning, under vLLM's and SGLang's name. -1 means no limit.
+#: The maximum number of reasoning tokens, under vLLM's or SGLang's name. -1 means no limit.
 ThinkingBudget = Annotated[
     int, Field(ge=-1, validation_alias=AliasChoices("thinking_token_budget", "max_thinking_tokens"))
 ]
@@ -169,7 +169,10 @@ class SamplingFields(RequestModel):
 
     @property
     def sglang_applies_top_p_first(self) -> bool:
-        """On a GPU, SGLang applies top-k and top-p to the whole distribution, but with `min_p` one after the other."""
+        """Whether SGLang would compute this request's top-p on the whole distribution, and not on the top-k tokens.
+
+        It does so on a GPU, unless `min_p` is set, in which case it applies the filters one after the other.
+        """
         return self.top_k > 0 and self.top_p < 1 and not self.min_p
 
 

@@ -57,7 +57,10 @@ class SGLangSampling(SamplingFields):
 
 
 class RoutingReplayFields(RequestModel):
-    """The fields of routing and indexer replay. A response has records by default, as sglang-router 0.3.2 drops these."""
+    """The request fields for routing replay and indexer replay.
+
+    A server that records experts or keys returns them by default, because sglang-router 0.3.2 drops these fields.
+    """
 
     return_routed_experts: bool | None = None
     routed_experts_start_len: int = 0
@@ -86,7 +89,7 @@ class GenerateRequest(RequestModel):
 
 
 class _Prompt(NamedTuple):
-    """One prompt of a call. `budget` is the most tokens of each response."""
+    """One prompt of a `/generate` call, with its request fields. `budget` is the maximum length of each response."""
 
     asked: PromptFields
     ids: list[int]
@@ -99,25 +102,25 @@ async def _read_prompts(
 ) -> list[_Prompt]:
     """Tokenize the prompts in the field `param`. Raises RequestError 400 as soon as the call is too large."""
     sources = images_per_prompt(body.pop("image_data", None), len(prompts), listed)
-    places = [f"{param}[{i}]" if listed else "" for i in range(len(prompts))]
+    prompt_names = [f"{param}[{i}]" if listed else "" for i in range(len(prompts))]
     size, samples = CallSize(frontend.max_call_bytes), 0
-    read = []
-    async for i, (params, one) in in_turns(enumerate(_per_prompt(body, places))):
-        _check_placement(body, one.sampling_params)
-        if (n := one.sampling_params.n) > (limit := frontend.max_samples_per_call):
+    loaded_prompts = []
+    async for i, (params, asked) in in_turns(enumerate(_per_prompt(body, prompt_names))):
+        _check_placement(body, asked.sampling_params)
+        if (n := asked.sampling_params.n) > (limit := frontend.max_samples_per_call):
             raise bad_field("sampling_params.n", f"{n} is more than the {limit} samples of one call")
         samples += n
         if samples > limit:
             raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
-        ids = await frontend.prompt_ids(prompts[i], places[i] or param)
+        ids = await frontend.prompt_ids(prompts[i], prompt_names[i] or param)
         image_field = f"image_data[{i}]" if listed else "image_data"
         ids, images = await frontend.images.load(ids, sources[i], image_field, body.get("mm_processor_kwargs"))
         is_unlimited = (params or {}).get("max_new_tokens", 0) is None  # As in SGLang.
-        budget = frontend.token_budget(len(ids), None if is_unlimited else one.sampling_params.max_new_tokens)
-        counts = logprob_counts(one, len(ids), frontend.client.architecture.vocab_size)
-        size.add(one.sampling_params, len(ids), budget, images, **counts)
-        read.append(_Prompt(one, ids, images, budget))
-    return read
+        budget = frontend.token_budget(len(ids), None if is_unlimited else asked.sampling_params.max_new_tokens)
+        counts = logprob_counts(asked, len(ids), frontend.client.architecture.vocab_size)
+        size.add(asked.sampling_params, len(ids), budget, images, **counts)
+        loaded_prompts.append(_Prompt(asked, ids, images, budget))
+    return loaded_prompts
 
 
 async def generate(frontend: Frontend, request: Request) -> Response:
@@ -126,32 +129,34 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     call = parse(GenerateRequest, body)
     param, prompts, listed = _prompts(call)
     call_id, names = _request_ids(call.rid, len(prompts))
-    read = await _read_prompts(frontend, body, param, prompts, listed)
+    loaded_prompts = await _read_prompts(frontend, body, param, prompts, listed)
     own_seeds = isinstance(body.get("sampling_params"), list)
     vocab_size, scaled = frontend.client.architecture.vocab_size, frontend.settings.scale_prompt_logprobs
     samples: list[Sample] = []
     asked: list[PromptFields] = []  # There is one entry per sample.
-    async for name, (one, ids, images, budget) in in_turns(zip(names, read, strict=True)):
-        constraint = Constraint(one.sampling_params)
-        grammar = await constraint.compiled(frontend, ids, one.thinking_token_budget, reasons=one.require_reasoning)
-        check_experts(frontend, one, len(ids))
-        scoring = prompt_scoring(one, len(ids), vocab_size, budget, use_temperature=scaled)
+    async for name, (prompt_fields, ids, images, budget) in in_turns(zip(names, loaded_prompts, strict=True)):
+        constraint = Constraint(prompt_fields.sampling_params)
+        grammar = await constraint.compiled(
+            frontend, ids, prompt_fields.thinking_token_budget, reasons=prompt_fields.require_reasoning
+        )
+        check_experts(frontend, prompt_fields, len(ids))
+        scoring = prompt_scoring(prompt_fields, len(ids), vocab_size, budget, use_temperature=scaled)
         frontend.add_samples(
             samples,
             name,
             ids,
-            one.sampling_params,
+            prompt_fields.sampling_params,
             budget,
-            top_logprobs=one.top_logprobs_num if one.return_logprob else 0,
+            top_logprobs=prompt_fields.top_logprobs_num if prompt_fields.return_logprob else 0,
             prompt_logprobs=scoring is not None,
             scoring=scoring,
             own_seed=own_seeds,
-            top_p_first=one.sampling_params.sglang_applies_top_p_first,
+            top_p_first=prompt_fields.sampling_params.sglang_applies_top_p_first,
             images=images,
-            **_generate_outputs(frontend, one),
+            **_generate_outputs(frontend, prompt_fields),
             **grammar,
         )
-        asked += [one] * one.sampling_params.n
+        asked += [prompt_fields] * prompt_fields.sampling_params.n
     batch = listed or len(samples) > 1
 
     def whole() -> Any:
@@ -160,10 +165,10 @@ async def generate(frontend: Frontend, request: Request) -> Response:
 
     def event(sample: Sample) -> dict[str, Any] | None:
         """Return the response so far, at most once per `stream_interval` tokens."""
-        one = asked[sample.index]
-        if sample.output is None and len(sample.ids) - sample.sent_tokens < one.sampling_params.stream_interval:
+        fields = asked[sample.index]
+        if sample.output is None and len(sample.ids) - sample.sent_tokens < fields.sampling_params.stream_interval:
             return None
-        reply = _reply(frontend, sample, one)
+        reply = _reply(frontend, sample, fields)
         return {**reply, "index": sample.index} if batch else reply
 
     if call.stream:
@@ -172,7 +177,10 @@ async def generate(frontend: Frontend, request: Request) -> Response:
 
 
 def _wants_top_p_ids(frontend: Frontend, asked: PromptFields) -> bool:
-    """Return whether to answer in slime's top-p format. sglang-router drops `custom_params`, hence the server option."""
+    """Return whether the reply should list each token's top-p set in slime's format.
+
+    slime asks for that in `custom_params`. sglang-router drops that field, so a server option can also turn it on.
+    """
     params = asked.sampling_params
     if params.custom_params.return_top_p_token_ids is not None:
         return params.custom_params.return_top_p_token_ids
@@ -182,7 +190,10 @@ def _wants_top_p_ids(frontend: Frontend, asked: PromptFields) -> bool:
 
 
 def sampler_outputs(asked: SamplerFields, params: SamplingFields, top_p_ids: bool = False) -> dict[str, bool]:
-    """Return what the engine must record. Raises RequestError 400 if each nucleus would be the whole vocabulary."""
+    """Return the `SamplingParams` flags that make the engine record each token's top-p set (nucleus), if requested.
+
+    Raises RequestError 400 if sampling is unfiltered, so that each nucleus would be the whole vocabulary.
+    """
     wanted = {
         "return_top_p_token_ids": top_p_ids,
         "return_sampling_mask": asked.return_sampling_mask,
@@ -200,7 +211,10 @@ def sampler_outputs(asked: SamplerFields, params: SamplingFields, top_p_ids: boo
 
 
 def _generate_outputs(frontend: Frontend, asked: PromptFields) -> dict[str, Any]:
-    """Like `sampler_outputs`, with what slime asks for in `custom_params` or by a server option."""
+    """Return the `SamplingParams` flags that record top-p sets for `/generate`.
+
+    This adds to `sampler_outputs` what slime requests through `custom_params` or a server option.
+    """
     params = asked.sampling_params
     top_p_ids = _wants_top_p_ids(frontend, asked)
     centering = frontend.settings.score_centering
@@ -210,13 +224,16 @@ def _generate_outputs(frontend: Frontend, asked: PromptFields) -> dict[str, Any]
 
 
 def _check_placement(fields: dict[str, Any], params: SGLangSampling) -> None:
-    """Raise RequestError 400 for a sampling parameter that stands only outside `sampling_params`, and would matter."""
+    """Raise RequestError 400 if a sampling parameter was put outside `sampling_params`, where it would be ignored.
+
+    It is tolerated if `sampling_params` sets it too, or if it would change nothing.
+    """
     for name in sorted(fields.keys() & _MISPLACED.keys()):
-        given, default = fields[name], getattr(params, _MISPLACED[name])
-        if given is None or _MISPLACED[name] in params.model_fields_set:
+        value, default = fields[name], getattr(params, _MISPLACED[name])
+        if value is None or _MISPLACED[name] in params.model_fields_set:
             continue
-        if given != default and (given or default or name.endswith("seed")):
-            raise bad_field(name, f"belongs in sampling_params, got {short_repr(given)}")
+        if value != default and (value or default or name.endswith("seed")):
+            raise bad_field(name, f"belongs in sampling_params, got {short_repr(value)}")
 
 
 def _prompts(body: GenerateRequest) -> tuple[str, list[Prompt], bool]:
@@ -251,7 +268,7 @@ def _is_batched(value: Any, depth: int) -> bool:
 
 
 def _per_prompt(body: dict[str, Any], places: list[str]) -> Iterator[tuple[Any, PromptFields]]:
-    """Yield each prompt's `sampling_params` as they were sent, and its fields. `places` name the prompts in errors.
+    """Yield each prompt's raw `sampling_params` and its validated fields. `places` are the prompts' names for errors.
 
     The fields that the prompts share are validated once, and are not copied.
     """
@@ -263,12 +280,12 @@ def _per_prompt(body: dict[str, Any], places: list[str]) -> Iterator[tuple[Any, 
         if len(values) != count:
             raise bad_field(name, f"{len(values)} values for {count} prompts")
     shared = parse(PromptFields, {name: value for name, value in body.items() if name not in lists}, places[0])
-    for i, place in enumerate(places):
+    for i, prompt_name in enumerate(places):
         sent = {name: values[i] for name, values in lists.items()}
         fields = shared
         if sent:
-            own = parse(PromptFields, sent, place)
-            fields = shared.model_copy(update={name: getattr(own, name) for name in sent})
+            prompt_fields = parse(PromptFields, sent, prompt_name)
+            fields = shared.model_copy(update={name: getattr(prompt_fields, name) for name in sent})
         yield sent.get("sampling_params", body.get("sampling_params")), fields
 
 
@@ -278,16 +295,19 @@ def _reply(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str,
 
 
 def _wants_record(asked: bool | None, output: GenerationOutput) -> bool:
-    """Return whether to send a record. Scores have one only on request, since it is far larger than they are."""
+    """Return whether a reply should include the routed experts or the indexer's top-k keys.
+
+    By default, only replies with generated tokens do, because such a record is far larger than a prompt's logprobs.
+    """
     return bool(output.output_ids) if asked is None else asked
 
 
 def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
     """Build the `meta_info` of a running or finished sample.
 
-    `weight_version` is that of the last token, or without one that of the scores. `routed_experts` is base64 of int32
-    [prompt + output - 1 - routed_experts_start_len, layers, top_k], with zeros for dense layers. `indexer_topk` is
-    alike, but starts at 0.
+    `weight_version` is the version of the last token or, if there is none, the version that scored the prompt.
+    `routed_experts` is base64 of int32 [prompt + output - 1 - routed_experts_start_len, layers, top_k], with zeros for
+    dense layers. `indexer_topk` has the same layout, but always starts at position 0.
     """
     output, prompt_ids = sample.output, sample.request.prompt_ids
     cached = 0 if output is None else output.cached_tokens
@@ -331,7 +351,7 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
 
 
 def _speculation_fields(drafts: DraftCounts, tokens: int) -> dict[str, float]:
-    """Report acceptance under SGLang's names, including the older ones that slime and Miles read."""
+    """Return speculative decoding's statistics under SGLang's names, including older ones that slime and Miles read."""
     return {
         "spec_verify_ct": drafts.steps,
         "spec_accept_rate": drafts.accept_rate,
@@ -342,13 +362,13 @@ def _speculation_fields(drafts: DraftCounts, tokens: int) -> dict[str, float]:
 
 
 def check_experts(frontend: Frontend, asked: RoutingReplayFields, prompt_length: int) -> None:
-    """Raise RequestError 400 if a request asks for routed experts or selected keys that are not recorded."""
-    start, noted = asked.routed_experts_start_len, frontend.client.spec.engine.return_routed_experts
-    if asked.return_routed_experts and not noted:
+    """Raise RequestError 400 if a request asks for routed experts or indexer keys that the server does not record."""
+    start, records_experts = asked.routed_experts_start_len, frontend.client.spec.engine.return_routed_experts
+    if asked.return_routed_experts and not records_experts:
         raise bad_field("return_routed_experts", "this cell does not record them; use --use-rollout-routing-replay")
     if asked.return_indexer_topk and not frontend.client.spec.engine.return_indexer_topk:
         raise bad_field("return_indexer_topk", "this cell does not record them; use --use-rollout-indexer-replay")
-    if noted and not 0 <= start <= prompt_length:
+    if records_experts and not 0 <= start <= prompt_length:
         raise bad_field("routed_experts_start_len", f"{start} is outside the prompt of {prompt_length} tokens")
 
 

@@ -52,12 +52,13 @@ class StructuredOutputs(RequestModel):
 
 
 class Constraint:
-    """What a request demands of its responses. Raises RequestError 400 if it has two grammars.
+    """The structured-output constraint of one request: a JSON schema, regex, grammar or forced tool call.
 
-    The arguments are the request's fields, and `choice` is vLLM's `guided_choice`.
+    The arguments are the request's fields, and `choice` is vLLM's `guided_choice`. The constructor raises RequestError
+    400 if they specify more than one grammar.
 
     Attributes:
-        enforces_calls: Whether the grammar gives the format of tool calls.
+        enforces_calls: Whether the grammar enforces the format of tool calls.
     """
 
     def __init__(
@@ -69,23 +70,27 @@ class Constraint:
     ) -> None:
         self._asked = asked
         self.enforces_calls = False
-        found: list[tuple[str, str, str | None]] = [(kind, kind, getattr(asked, kind)) for kind in _KINDS]
-        found.append(("guided_choice", "grammar", _one_of(choice)))
+        candidates: list[tuple[str, str, str | None]] = [(kind, kind, getattr(asked, kind)) for kind in _KINDS]
+        candidates.append(("guided_choice", "grammar", _one_of(choice)))
         if structured is not None:
-            found += [("structured_outputs", kind, getattr(structured, kind)) for kind in _KINDS]
-            found.append(("structured_outputs", "grammar", _one_of(structured.choice)))
-            found.append(("structured_outputs", "json_schema", _ANY_OBJECT if structured.json_object else None))
+            candidates += [("structured_outputs", kind, getattr(structured, kind)) for kind in _KINDS]
+            candidates.append(("structured_outputs", "grammar", _one_of(structured.choice)))
+            candidates.append(("structured_outputs", "json_schema", _ANY_OBJECT if structured.json_object else None))
         if response_format is not None:
-            found.append(("response_format", "json_schema", _schema_of(response_format)))
-        given = [entry for entry in found if entry[2]]
-        if len(given) > 1:
-            raise bad_field(given[1][0], f"cannot be combined with {given[0][0]}; a response has one grammar")
-        self._field, self._kind, self._text = given[0] if given else ("thinking_token_budget", "grammar", None)
+            candidates.append(("response_format", "json_schema", _schema_of(response_format)))
+        specified = [entry for entry in candidates if entry[2]]
+        if len(specified) > 1:
+            raise bad_field(specified[1][0], f"cannot be combined with {specified[0][0]}; a response has one grammar")
+        self._field, self._kind, self._text = specified[0] if specified else ("thinking_token_budget", "grammar", None)
 
     def allow_tools(
         self, frontend: Frontend, schemas: Mapping[str, Mapping[str, Any]], choice: Any, parallel: bool
     ) -> None:
-        """Force a call if `tool_choice` asks for one. Otherwise, let a response with a JSON schema be a call instead."""
+        """Extend the grammar for tool calls. Raises RequestError 400 if the tools or `tool_choice` cannot be enforced.
+
+        If `tool_choice` demands a call, the grammar forces one. Otherwise, a response that must match a JSON schema may
+        be a tool call instead.
+        """
         forced = choice not in (None, "auto", "none")
         if not forced and not (schemas and self._kind == "json_schema"):
             return
@@ -115,7 +120,7 @@ class Constraint:
 
         Args:
             ids: The prompt.
-            budget: The most tokens of reasoning, or -1.
+            budget: The maximum number of reasoning tokens, or -1 for no limit.
             reasons: Whether the grammar leaves room for reasoning. With a budget it always does.
             thinking: Whether the prompt ends inside reasoning, if the caller knows.
         """
@@ -125,7 +130,7 @@ class Constraint:
         if self._text is None and not limited:
             return fields
         tags = frontend.tokens.reasoning
-        if self._text and frontend.tokens.hides_reasoning_tags:  # A grammar may ask for them.
+        if self._text and frontend.tokens.hides_reasoning_tags:  # A grammar may require these tags in the text.
             self._asked.skip_special_tokens = False
         if reasons or limited:
             if frontend.tokens.ends_in_thought(ids) if thinking is None else thinking:

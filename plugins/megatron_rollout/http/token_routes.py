@@ -14,7 +14,7 @@ from megatron_rollout.http.openai import ChatRequest, chat_ids
 from megatron_rollout.http.protocol import RequestModel, parse
 from megatron_rollout.http.tokenization import encode, is_token_ids
 
-#: The most tokens of one call. Its texts may be longer than the context, because clients ask in order to shorten them.
+#: The maximum number of tokens in one call. Texts may exceed the context, since clients tokenize in order to truncate.
 MAX_TOKENS = 1 << 21
 
 

@@ -24,7 +24,8 @@ LONG_RESPONSE = 1024
 #: An upper estimate, used to size the prefix by which an overlong text is detected.
 _CHARACTERS_PER_TOKEN = 8
 _REPLACEMENT = "\ufffd"
-#: Added tokens that separate turns although they may not be special, and those that occur within a turn although they are.
+#: `_ROLE_TAG` matches added tokens that separate chat turns even if they are not special tokens. `_INNER_TAG` matches
+#: tokens that occur within a turn even if they are special.
 _ROLE_TAG = re.compile("(?i)user|assistant|output|response|observation")
 _INNER_TAG = re.compile(r"think|call|arg|sep|THINK|channel|<\|message\|>")
 
@@ -81,14 +82,17 @@ class TokenText:
         return self.decode(ids[start:], skip_special_tokens=False)
 
     def ends_in_thought(self, ids: Sequence[int]) -> bool:
-        """Return whether a prompt ends with the opening tag, or within a thought that opens the assistant's turn."""
+        """Return whether a prompt ends inside reasoning: after the opening tag, or in a block that began the last turn."""
         rest = self.last_turn(ids).rpartition(self.reasoning.close)[2]
         opened = rf"(?:\A|assistant|\Amodel)\W{{0,16}}{re.escape(self.reasoning.opening)}"
         return ends_in_reasoning(rest, tags=self.reasoning) or re.search(opened, rest) is not None
 
     def reasoning_length(self, ids: Sequence[int]) -> int:
-        """Return how many tokens of a response that begins with reasoning belong to that, with its closing tag."""
-        close = self.reasoning.close  # It may have several tokens.
+        """Return how many leading tokens of a response are reasoning, including the closing tag.
+
+        The response must begin with reasoning. Without a closing tag, all of its tokens count.
+        """
+        close = self.reasoning.close  # The closing tag may be several tokens long.
         return bisect.bisect_left(range(len(ids)), True, key=lambda end: close in self.decode(ids[:end], False))
 
     def text(self, token_id: int) -> str:
@@ -127,10 +131,10 @@ def cut_at_stop(text: str, stop: Sequence[str], keep_stop: bool, early: int = 0)
 
     A stop string that ends within the first `early` characters does not count.
     """
-    found = [(start, -len(s)) for s in stop if (start := text.find(s, max(early - len(s) + 1, 0))) >= 0]
-    if not found:
+    matches = [(start, -len(s)) for s in stop if (start := text.find(s, max(early - len(s) + 1, 0))) >= 0]
+    if not matches:
         return text, False
-    start, negative_length = min(found)
+    start, negative_length = min(matches)
     return text[: start - negative_length if keep_stop else start], True
 
 
@@ -151,7 +155,8 @@ class TextStream:
         self._pending: list[int] = []
         self._tail = ""
         self._begun = self._ended = False
-        self._early_tokens = max(shown.min_new_tokens - 1, 0)  # So many more tokens cannot complete a stop string.
+        # The next this many tokens cannot complete a stop string.
+        self._early_tokens = max(shown.min_new_tokens - 1, 0)
 
     def push(self, ids: Sequence[int]) -> str:
         """Add sampled tokens and return the text that can be sent now."""

@@ -29,7 +29,7 @@ class PackedRow:
 
 
 def with_unpacked_tops(output: GenerationOutput) -> GenerationOutput:
-    """Return an output that has its packed top logprobs in `top_logprobs` too."""
+    """Return `output` with its packed top logprobs also unpacked into `top_logprobs`."""
     if not output.packed_top_logprobs:
         return output
     rows = (tuple(zip(*_columns(row), strict=True)) for row in output.packed_top_logprobs)

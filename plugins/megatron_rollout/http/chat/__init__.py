@@ -1,1 +1,1 @@
-"""The text of chats: templates, the history that they are given, and the formats of tool calls."""
+"""Chat text handling: rendering templates, adapting earlier messages to them, and parsing and forcing tool calls."""

@@ -1,8 +1,8 @@
 """Grammars that force tool calls, in llguidance's Lark syntax. `tool_formats` parses everything that they allow.
 
-llguidance checks each tool's schema and enforces all that a format writes as JSON. What is left for this module is the
-notation around it, and strings without escapes. The lexer does not backtrack, so text that may continue a terminal must
-belong to it.
+llguidance checks each tool's schema and enforces every part that a format writes as JSON. This module adds the notation
+around those parts, and strings without escapes. llguidance's lexer does not backtrack, so any text that could continue
+a terminal must belong to that terminal.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from megatron_rollout.reasoning_tags import reasoning_tags
 
 _NUMBERS = {"integer", "number"}
 _NUMBER_KEYWORDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "const", "enum")
-#: A part with only these keywords says nothing itself.
+#: A subschema with only these keywords adds no constraint of its own.
 _ANNOTATIONS = {"title", "description", "default", "examples", "$ref", "allOf", "anyOf"}
 
 
@@ -42,7 +42,7 @@ def tool_grammar(
     parallel: bool,
     answer: Any = None,
 ) -> str:
-    """Return a grammar of one or more calls.
+    """Return a Lark grammar that forces a response to be one or more tool calls.
 
     Args:
         layouts: The notations that the calls may have.
@@ -77,14 +77,20 @@ def tool_grammar(
 
 
 def _closed(schema: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a tool's schema with only the parameters that it names, unless it says otherwise or has further parts."""
-    own = Alternative({0: schema})
-    is_complete = not own.each(*COMBINING) and own.keys() == list(schema.get("properties", ()))
+    """Return a tool's schema, changed to forbid the parameters that it does not name.
+
+    Such parameters stay allowed if the schema allows them explicitly, combines subschemas, or requires unlisted keys.
+    """
+    alternative = Alternative({0: schema})
+    is_complete = not alternative.each(*COMBINING) and alternative.keys() == list(schema.get("properties", ()))
     return {**({"additionalProperties": False} if is_complete else {}), **schema, "type": "object"}
 
 
 def _json_call(rules: _Rules, layout: Layout, name: str, schema: Mapping[str, Any]) -> str:
-    """Return the rule for a call without tags as JSON, because the lexer could not tell its fixed text from an answer."""
+    """Return a JSON schema rule for a whole tool call, for formats that write a call as plain JSON without tags.
+
+    If the call's opening were fixed text in the grammar, the lexer could not tell it from a JSON answer.
+    """
     keys = list(json.loads(filled(layout.call, ARGUMENTS="{}")))
     members = dict(zip(keys, ({"const": name}, {"$id": "tool"} | _closed(schema)), strict=True))
     return rules.add(json_rule(_closed({"properties": members, "required": keys})))
@@ -120,24 +126,27 @@ class _Rules:
         return self.lines[body, terminal].partition(":")[0]
 
     def define(self, key: object, line: str) -> None:
-        """Add a line, or replace the one with this key."""
+        """Add a line to the grammar, or replace the line with this key. Raises ValueError if the grammar gets too large."""
         self.lines[key] = line
         self._size += len(line)
         if self._size > MAX_BYTES:
             raise ValueError(f"the grammar has more than {MAX_BYTES} bytes; use fewer or simpler tools")
 
     def require(self, label: str, body: str) -> None:
-        """Have the grammar rejected unless llguidance accepts `body` and some text matches it."""
+        """Add a check that makes the grammar fail to compile unless `body` is valid and some text can match it."""
         self.define(body, f"// requires {json.dumps([label, body], ensure_ascii=False)}")
 
     def text(self, text: str, **values: str) -> str:
-        """Return the expression for a text of a layout. `values` are the regexes of its placeholders."""
+        """Return the Lark expression for one of a `Layout`'s strings. `values` are the regexes of its placeholders."""
         pieces = self._pieces(text, {"INDEX": "/[0-9]{1,4}/", "ID": f"/{CALL_ID}/"} | values)
         runs = ((is_token, " ".join(piece for piece, _ in run)) for is_token, run in groupby(pieces, lambda x: x[1]))
         return " ".join(run if is_token else self.add(run, terminal=True) for is_token, run in runs)
 
     def _pieces(self, text: str, values: Mapping[str, str]) -> list[tuple[str, bool]]:
-        """Return expressions, and for each whether it has a token, which no terminal may."""
+        """Split a `Layout`'s string into Lark expressions, each with a flag for whether it contains an added token.
+
+        Expressions with such a token cannot be part of a terminal.
+        """
         pieces = []
         for part in PARTS.split(text):
             if part.startswith("«"):
@@ -151,7 +160,7 @@ class _Rules:
 
 
 class _Arguments:
-    """The arguments of one tool, in a format that has its own notation for them."""
+    """Builds the grammar rules for one tool's arguments, in a format that does not write them as a JSON object."""
 
     def __init__(self, rules: _Rules, layout: Layout, name: str, schema: Mapping[str, Any]) -> None:
         self._rules = rules
@@ -163,57 +172,65 @@ class _Arguments:
 
     def expression(self) -> str:
         objects = self._alternatives([self._schema.root], "object")
-        return self._rules.add(" | ".join(self._members(one, top=True) for one in objects))
+        return self._rules.add(" | ".join(self._members(alternative, top=True) for alternative in objects))
 
     def _alternatives(self, schemas: Sequence[Any], kind: str) -> list[Alternative]:
-        """Return the alternatives for arrays or objects, with each constant as one of its own."""
-        found = []
-        for one in self._schema.alternatives(*schemas):
-            values = [value for value in (one.values or {}).values() if TYPE_NAMES[type(value)] == kind]
+        """Return the ways for an array or object (`kind`) to satisfy `schemas`, with one for each constant."""
+        matching = []
+        for option in self._schema.alternatives(*schemas):
+            values = [value for value in (option.values or {}).values() if TYPE_NAMES[type(value)] == kind]
             parts = [part for value in values for part in self._schema.alternatives(schema_of(value))]
-            found += [one._replace(values=None).both(part) for part in parts]
-            found += [one] if one.values is None and kind in one.types else []
+            matching += [option._replace(values=None).both(part) for part in parts]
+            matching += [option] if option.values is None and kind in option.types else []
         if kind == "array":
-            return found
-        return [one for one in found if all(self._schema.types(*one.member(key)) for key in one.required())]
+            return matching
+        return [
+            option for option in matching if all(self._schema.types(*option.member(key)) for key in option.required())
+        ]
 
     def _members(self, one: Alternative, *, top: bool) -> str:
-        """Return a rule for the members of an object. A call has unnamed ones only where its schema asks for them."""
+        """Return a rule for the members of an object that satisfies `one`.
+
+        With `top`, the object is a call's arguments. It then has undeclared keys only if its schema asks for them.
+        """
         if one.each("patternProperties"):
             raise ValueError("this model's format cannot enforce patternProperties")
         required = set(one.required())
         keys = sorted(one.keys(), key=str.lower) if self._layout.sorted_keys else one.keys()
-        least = max((0, *one.each("minProperties"))) - len(required)
-        most = min(one.each("maxProperties"), default=None)
+        min_optional = max((0, *one.each("minProperties"))) - len(required)
+        max_members = min(one.each("maxProperties"), default=None)
         members = []
         for key in keys:
             if not re.fullmatch(f"{self._layout.key_character}+", key) or key != key.strip():
                 raise ValueError(f"the parameter name {key!r:.80} cannot be written in this model's format")
             if self._schema.types(*one.member(key)):
                 members.append((self._member(lark_string(key), key, one.member(key)), "" if key in required else "?"))
-        others = []
-        if self._schema.types(*one.member(None)) and (not top or least > 0 or one.each("additionalProperties")):
+        undeclared = []
+        if self._schema.types(*one.member(None)) and (not top or min_optional > 0 or one.each("additionalProperties")):
             named = dict.fromkeys((*keys, *(self._read_as if top else ())))
             taken = " | ".join([r"/\s.*|.*\s/", *map(lark_string, named)])
             other_key = f"/{self._layout.key_character}+/ & ~({taken})"
-            others = [(self._member(other_key, OTHER_KEYS, one.member(None)), "*")]
-        if least > int(bool(others) or len(members) > len(required)):
+            undeclared = [(self._member(other_key, OTHER_KEYS, one.member(None)), "*")]
+        if min_optional > int(bool(undeclared) or len(members) > len(required)):
             raise ValueError("this model's format cannot enforce minProperties here")
-        if most is not None and (others or most < len(members)):
+        if max_members is not None and (undeclared or max_members < len(members)):
             raise ValueError("this model's format cannot enforce maxProperties here")
-        if least == 1:
+        if min_optional == 1:
             choices = [
-                self._sequence([*members[:i], (rule, ""), *members[i + 1 :], *others])
-                for i, (rule, count) in enumerate([*members, *others])
+                self._sequence([*members[:i], (rule, ""), *members[i + 1 :], *undeclared])
+                for i, (rule, count) in enumerate([*members, *undeclared])
                 if count
             ]
             return self._rules.add(" | ".join(choices))
         if self._layout.sorted_keys:
-            members = [entry for member in members for entry in (*others, member)]
-        return self._sequence(members + others)
+            members = [entry for member in members for entry in (*undeclared, member)]
+        return self._sequence(members + undeclared)
 
     def _sequence(self, members: list[tuple[str, str]]) -> str:
-        """Return a rule for members in this order, with joiners. Each is a rule, and "", "?" or "*" for how many."""
+        """Return a rule for an object's members in the given order, separated by the format's joiner.
+
+        Each member is a pair of its rule and its quantifier: "", "?" or "*".
+        """
         joiner = self._rules.text(self._layout.joiner)
         first = later = self._rules.add("")
         for rule, count in reversed(members):
@@ -237,37 +254,43 @@ class _Arguments:
             value = [text("$VALUE" + after, VALUE=body)] if body else []
             if as_json and is_string == "false":
                 value.append(f"{self._json(alternatives, as_json)} {text(after)}")
-            choices += [f"{text(before, KEY=key_regex, STRING=lark_string(is_string))} {one}" for one in value]
+            choices += [
+                f"{text(before, KEY=key_regex, STRING=lark_string(is_string))} {value_rule}" for value_rule in value
+            ]
         return self._rules.add(" | ".join(choices))
 
     def _unquoted_value(
         self, key: str, alternatives: list[Alternative], closing: str, read_as: set[str]
     ) -> tuple[str, str, set[str]]:
-        """Return the regexes for a value's strings and other words, and the types that are left to llguidance.
+        """Describe an argument's value in a format that writes strings without quotes.
+
+        Return a regex for its strings, a regex for its other literals, and the types that llguidance enforces as JSON.
 
         The parser reads text as one of the types `read_as` if it can, so no string may look like them.
         """
-        types = {name for one in alternatives for name in one.types}
+        types = {name for option in alternatives for name in option.types}
         words = constants(alternatives)
         as_json = types & {*_NUMBERS, "array", "object"}
         if "string" not in types:
             return "", " | ".join(words), as_json
-        if read_as and any(all(part.keys() <= _ANNOTATIONS for part in one.parts.values()) for one in alternatives):
+        if read_as and any(
+            all(part.keys() <= _ANNOTATIONS for part in option.parts.values()) for option in alternatives
+        ):
             return without("/(?s:.*)/", closing), "", set()
-        if read_as and not any(one.each(*_NUMBER_KEYWORDS) for one in alternatives if one.types & _NUMBERS):
+        if read_as and not any(option.each(*_NUMBER_KEYWORDS) for option in alternatives if option.types & _NUMBERS):
             words += [f"/{LOOKS_LIKE[name]}/" for name in sorted(as_json & _NUMBERS)]
             as_json -= _NUMBERS
         # The lexer would take the start of JSON for the start of a string.
         starts = [f"{STARTS[name]}.*" for name in sorted(as_json) if read_as]
-        others = [LOOKS_LIKE[name] for name in sorted(read_as & LOOKS_LIKE.keys())]
-        strings = without(string_regex(alternatives, starts, others), closing)
+        other_types = [LOOKS_LIKE[name] for name in sorted(read_as & LOOKS_LIKE.keys())]
+        strings = without(string_regex(alternatives, starts, other_types), closing)
         if not (read_as and (words or as_json)):
             self._require_string(key, alternatives, strings)
         return strings, " | ".join(words), as_json
 
     def _require_string(self, key: str, alternatives: list[Alternative], strings: str) -> None:
-        """Reject a parameter after whose key the mask would allow nothing."""
-        if any(one.each("pattern", "minLength", "format") or one.values for one in alternatives):
+        """Make the grammar fail to compile if no string can satisfy this parameter, since generation would get stuck."""
+        if any(option.each("pattern", "minLength", "format") or option.values for option in alternatives):
             label = f"the pattern, enum or lengths of {key or 'a parameter'} of {self._name}, in this model's format"
             self._rules.require(label, f"TEXT\nTEXT: {strings}")
 
@@ -275,9 +298,9 @@ class _Arguments:
         return self._rules.add(json_rule(self._schema.standalone(alternatives, types)))
 
     def _quoted_value(self, key: str, schemas: Sequence[Any]) -> str:
-        """Return a rule for a value in a format with quotes."""
+        """Return a rule for an argument's value, in a format that puts quotes around strings."""
         alternatives = self._schema.alternatives(*schemas)
-        types = {name for one in alternatives for name in one.types}
+        types = {name for option in alternatives for name in option.types}
         quote = self._layout.quote
         if quote == '"':
             return self._json(alternatives, types)
@@ -293,8 +316,8 @@ class _Arguments:
             strings = without(string_regex(alternatives), quote)
             self._require_string(key, alternatives, strings)
             choices.append(f"{self._rules.text(quote)} {self._rules.text('$VALUE' + quote, VALUE=strings)}")
-        choices += [f'"[" {self._items(key, one)} "]"' for one in self._alternatives(schemas, "array")]
-        choices += [f'"{{" {self._members(one, top=False)} "}}"' for one in self._alternatives(schemas, "object")]
+        choices += [f'"[" {self._items(key, option)} "]"' for option in self._alternatives(schemas, "array")]
+        choices += [f'"{{" {self._members(option, top=False)} "}}"' for option in self._alternatives(schemas, "object")]
         if not choices:
             raise ValueError(f"no value of {key or 'a parameter'} matches its schema")
         self._rules.define(name, f"{name}: {' | '.join(choices)}")
@@ -308,16 +331,16 @@ class _Arguments:
                 tables.append([*items, part.get("additionalItems", True)])
             else:
                 tables.append([*part.get("prefixItems", ()), items])
-        least = max((0, *one.each("minItems")))
-        most = min(one.each("maxItems"), default=None)
+        min_items = max((0, *one.each("minItems")))
+        max_items = min(one.each("maxItems"), default=None)
         last = max((2, *map(len, tables))) - 1
         rule = ""
         for i in reversed(range(last + 1)):
             schemas = [table[min(i, len(table) - 1)] for table in tables]
-            if i >= least and (not self._schema.types(*schemas) or (most is not None and i >= most)):
+            if i >= min_items and (not self._schema.types(*schemas) or (max_items is not None and i >= max_items)):
                 rule = ""
                 continue
             item = f"{'","' * bool(i)} {self._quoted_value(key, schemas)}"
-            repeats = f"{{{max(least - i, 0)},{'' if most is None else most - i}}}"
-            rule = self._rules.add(f"({item}){repeats}" if i == last else f"({item} {rule}){'?' * (i >= least)}")
+            repeats = f"{{{max(min_items - i, 0)},{'' if max_items is None else max_items - i}}}"
+            rule = self._rules.add(f"({item}){repeats}" if i == last else f"({item} {rule}){'?' * (i >= min_items)}")
         return rule

@@ -26,16 +26,17 @@ _RECIPIENT = re.compile(r"\bto=([^\s<]+)")
 
 
 def message_reader(tools: Tools, *, parser: str, tags: ReasoningTags, **options: Any) -> MessageReader:
-    """Return the reader for a model with these reasoning tags. See `MessageReader` for the arguments."""
+    """Return the chat response parser for a model: gpt-oss's Harmony reader, or else a plain `MessageReader`."""
     if tags is HARMONY or parser == HARMONY_FORMAT:
         return _HarmonyReader(tools, **options | {"prefix": ""})
     return MessageReader(tools, parser=parser, tags=tags, **options)
 
 
 class _HarmonyReader(MessageReader):
-    """Reasoning is always separated, and text without a header continues the prompt's last message.
+    """Parses a gpt-oss response in the Harmony format into reasoning, content and tool calls.
 
-    A message to a recipient is held until it ends. Unless it is a valid call, it then joins the content with its header.
+    Reasoning is always separated from the content, and text without a header continues the prompt's last message. A
+    message with a recipient is buffered until it ends. If it is no valid call, it becomes content, header included.
     """
 
     _in_message = False
@@ -46,12 +47,12 @@ class _HarmonyReader(MessageReader):
         while self._in_message:
             # Outside reasoning, a tag that no header follows may be part of a JSON string.
             follow = ("",) if self._thinking else _NEXT
-            found = re.search(f"(?:{_END})(?={'|'.join(map(re.escape, follow))}{r'|\Z' * end})", text)
+            end_tag = re.search(f"(?:{_END})(?={'|'.join(map(re.escape, follow))}{r'|\Z' * end})", text)
             undecided = 0 if end else partial_match_length(text, [tag + start for tag in _ENDS for start in follow])
-            decided = found.start() if found else len(text) - undecided
+            decided = end_tag.start() if end_tag else len(text) - undecided
             self._add_text(text[:decided])
-            text = text[found.end() if found else decided :]
-            if not found:
+            text = text[end_tag.end() if end_tag else decided :]
+            if not end_tag:
                 break
             self._parse_held(truncated=False)
             self._thinking = False
@@ -65,13 +66,13 @@ class _HarmonyReader(MessageReader):
             if not lead.startswith(_HEADER_STARTS):
                 self._in_message = (end and bool(text)) or not any(start.startswith(lead) for start in _HEADER_STARTS)
                 return text
-            found = re.search(f"{re.escape(_MESSAGE)}|{_END}", text)
-            if not found:  # A response that ends within a header loses it, unless it may be plain text.
+            header_end = re.search(f"{re.escape(_MESSAGE)}|{_END}", text)
+            if not header_end:  # A response that ends within a header loses it, unless it may be plain text.
                 self._in_message = end and not lead.startswith("<|")
                 return text
-            header = text[: found.start()]
-            text = text[found.end() :]
-            if found[0] == _MESSAGE:  # Otherwise the header has no message.
+            header = text[: header_end.start()]
+            text = text[header_end.end() :]
+            if header_end[0] == _MESSAGE:  # Otherwise the header has no message.
                 break
         self._in_message = True
         if recipient := _RECIPIENT.search(header):

@@ -1,6 +1,7 @@
-"""Puts the messages that we have returned into the form that a chat template shows as the model wrote them.
+"""Adapt a chat's earlier assistant messages, so that the chat template renders them exactly as the model wrote them.
 
-Templates differ in what they take. Their traits are found by rendering small chats, so no model family is named here.
+Templates differ in the inputs that they accept. Their traits are detected by rendering small probe chats, so no model
+family is named here.
 """
 
 from __future__ import annotations
@@ -27,17 +28,17 @@ _SYSTEM, _QUESTION, _THOUGHT, _CONTENT, _RESULT, _FIRST, _SECOND = (f"probe{lett
 
 @dataclass(frozen=True)
 class Traits:
-    """What a template does with a tool loop.
+    """How a chat template renders tool calls, their results and reasoning, as `probe_template` has detected it.
 
     Attributes:
-        calls: How many of a message's two calls it shows.
+        calls: How many tool calls it renders for a message that has two.
         arguments: Whether it takes a call's arguments as JSON "text", as an "object", or in "both" forms.
         reasoning: Where it takes reasoning: in a "field" or in a "part" of the content. Empty if it shows none.
         content_beside_call: Whether it shows a message's content before the result of its call, also with reasoning.
         system_stays: Whether it still shows the system message after a result.
-        empty: The content that it takes for a message that has nothing.
+        empty: The content to use for an empty message: "", or " " if the template rejects that.
         prompt: The end of a prompt, from the user's text on.
-        turn: The same after a call and its result.
+        turn: The end of a prompt after a tool call and its result, from the user's text on.
         gap: The whitespace that it writes between content and a call, or None if it does not keep the content's own.
         padding: The whitespace that it writes before reasoning, after it, and before the content that follows.
     """
@@ -58,7 +59,11 @@ class Traits:
 def probe_template(
     tokenizer: Any, template: str | None, source: str, has_tools: bool, switches: tuple[tuple[str, bool], ...]
 ) -> Traits:
-    """Return the traits of `template` or the tokenizer's own, which is `source`, with these variables for thinking."""
+    """Detect a chat template's `Traits` by rendering small probe chats.
+
+    If `template` is None, the tokenizer's own is used. `source` is the template's text, and `switches` are the template
+    variables that turn thinking on or off.
+    """
     schema = {"type": "object", "properties": {"a": {"type": "string", "description": "A."}}, "required": ["a"]}
     tools = [{"type": "function", "function": {"name": "f", "description": "F.", "parameters": schema}}]
 
@@ -76,7 +81,9 @@ def probe_template(
     def turn(*values: str, write: Callable[[Any], Any] = dict, **fields: Any) -> Messages:
         # A template may show only a call's name, or an id in its place.
         functions = [{"name": value, "arguments": write({"a": value})} for value in values]
-        calls = [{"id": f"call0000{i}", "type": "function", "function": one} for i, one in enumerate(functions)]
+        calls = [
+            {"id": f"call0000{i}", "type": "function", "function": function} for i, function in enumerate(functions)
+        ]
         results = [{"role": "tool", "tool_call_id": call["id"], "content": _RESULT} for call in calls]
         return [{"role": "assistant", "content": "", "tool_calls": calls} | fields, *results]
 
@@ -88,17 +95,21 @@ def probe_template(
         arguments = "text"
         turn = functools.partial(turn, write=json.dumps)
     # A template for text would print the parts as Python's or JSON's strings.
-    shown = (one for one in ("field", "part") if re.search(f"{_THOUGHT}[^'\"]", render(*turn(_FIRST, **_fields(one)))))
-    place = next(shown, "")
-    thought = render(*turn(_FIRST, **_fields(place))).partition(_THOUGHT)
-    content = render(*turn(_FIRST, **_fields(place, _THOUGHT, _CONTENT))).partition(_RESULT)[0].partition(_CONTENT)
+    shown = (
+        form for form in ("field", "part") if re.search(f"{_THOUGHT}[^'\"]", render(*turn(_FIRST, **_fields(form))))
+    )
+    reasoning_form = next(shown, "")
+    thought = render(*turn(_FIRST, **_fields(reasoning_form))).partition(_THOUGHT)
+    content = (
+        render(*turn(_FIRST, **_fields(reasoning_form, _THOUGHT, _CONTENT))).partition(_RESULT)[0].partition(_CONTENT)
+    )
     gap = re.search(rf"{_CONTENT}\n (\s*)", render(*turn(_FIRST, content=f"{_CONTENT}\n ")).partition(_FIRST)[0])
     calls = (_FIRST in as_object + as_text) + (_SECOND in render(*turn(_FIRST, _SECOND)).partition(_RESULT)[0])
     prompt = render()
     return Traits(
         calls=calls,
         arguments=arguments,
-        reasoning=place,
+        reasoning=reasoning_form,
         content_beside_call=bool(content[1]),
         system_stays=_SYSTEM in render(*turn(_FIRST), system=True) or _SYSTEM not in render(system=True),
         empty="" if render({"role": "assistant", "content": ""}, {"role": "user", "content": _RESULT}) else " ",
@@ -118,14 +129,17 @@ def _trailing_space(text: str) -> str:
 
 
 def _fields(place: str, reasoning: str = _THOUGHT, content: str = "") -> Message:
-    """Return the fields of a message with reasoning, for a template that takes it in this place."""
+    """Return the fields of an assistant message with reasoning, as a content "part" or else as separate fields."""
     if place == "part":
         return {"content": [{"type": "thinking", "thinking": reasoning}, {"type": "text", "text": content}]}
     return {"content": content} | dict.fromkeys(_REASONING_FIELDS, reasoning)
 
 
 def adapt_history(messages: Messages, traits: Traits, tags: ReasoningTags, layout: Layout) -> Messages:
-    """Return the normalized messages for a template. `layout` writes the calls if the template does not."""
+    """Rewrite normalized chat messages into the form that a template with these `traits` renders faithfully.
+
+    If the template does not render tool calls, they are written into the content with `layout`.
+    """
     adapted: Messages = []
     starts = [i for i, message in enumerate(messages) if i == 0 or message["role"] != "tool"]
     for start, end in pairwise([*starts, len(messages)]):
@@ -164,7 +178,7 @@ def _with_reasoning(message: Message, traits: Traits, tags: ReasoningTags) -> Me
 
 
 def _with_results(message: Message, results: Messages, traits: Traits, layout: Layout) -> Messages:
-    """Return a message and the results that follow it, such that the template shows every call with its result."""
+    """Adapt an assistant message and the tool results after it, so that the template renders each call and result."""
     if "tool_calls" not in message:
         return [message | {"content": message["content"] or traits.empty}, *results]
     calls = []
@@ -191,7 +205,7 @@ def _with_results(message: Message, results: Messages, traits: Traits, layout: L
 
 
 def _written_calls(layout: Layout, functions: list[Message]) -> str:
-    """Write calls as the model does."""
+    """Format tool calls as text, in the notation that the model itself writes."""
     calls = []
     for index, function in enumerate(functions):
         arguments = json.dumps(function["arguments"], ensure_ascii=False)

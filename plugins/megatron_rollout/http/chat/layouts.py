@@ -1,7 +1,8 @@
 """How each model family writes tool calls. Its parser, its grammar and its stop tokens are all derived from this.
 
-In the texts, `«...»` is optional. `$NAME` is the tool's name, `$INDEX` a number, and `$ID` nine letters or digits. `$STRING`
-is `true` for a string and `false` for any other value. A parser also accepts other whitespace between tags.
+In a `Layout`'s strings, `«...»` is optional. `$NAME` is the tool's name, `$INDEX` a number, and `$ID` nine letters or
+digits. `$STRING` is `true` for a string and `false` for any other value. A parser also accepts other whitespace between
+tags.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ HARMONY_FORMAT = "gpt-oss"
 
 @dataclass(frozen=True)
 class Layout:
-    """One notation of calls.
+    """The notation in which a model family writes tool calls, as strings with placeholders.
 
     Attributes:
-        marks: The texts by which a chat template shows that it teaches this notation.
-        block: What stands around a call.
+        marks: The substrings by which a chat template that uses this notation is recognized.
+        block: The text before and after a call.
         call: One call.
-        separator: What stands between two calls.
+        separator: The text between two calls.
         shared: Whether all calls are in one block.
         parallel: Whether the model writes several calls in one message.
-        section: What stands around all blocks. A parser can do without it.
+        section: The text before and after all blocks. The parser does not require it.
         parameter: One argument. Without this, `$ARGUMENTS` is a JSON object.
-        joiner: What stands between two arguments.
-        quote: What stands around a string. With JSON's quote, values are JSON. With another, nothing is escaped, and
+        joiner: The text between two arguments.
+        quote: The delimiter of a string. With JSON's quote, values are JSON. With another, nothing is escaped, and
             objects have the notation of the arguments. Without one, strings are written as they are, and the rest as JSON.
         sorted_keys: Whether the model writes keys in alphabetical order.
         stops: The tokens that end a message, which a checkpoint may not list among its EOS tokens.
@@ -72,7 +73,7 @@ class Layout:
 
     @property
     def key_character(self) -> str:
-        """A regex for the characters of a key."""
+        """A regex for one character that an argument's name may contain."""
         before, after = self.around_arguments
         reserved = self.around_value[0][-1] + before[-1] + after[0] + r",{}\[\]'" if self.quote else ""
         return rf'[^<>"\x00-\x1f{reserved}]'
@@ -82,7 +83,7 @@ _TOOL_CALL = "<tool_call>\n", "\n</tool_call>"
 _DEEPSEEK_CALL = "<｜tool▁call▁begin｜>", "<｜tool▁call▁end｜>"
 _DEEPSEEK_SECTION = "<｜tool▁calls▁begin｜>", "<｜tool▁calls▁end｜>"
 # fmt: off
-#: The notations of each format, by SGLang's name for `--tool-call-parser`. The first with a template's marks counts.
+#: The notations of each format, by SGLang's name for `--tool-call-parser`. A template uses the first that matches.
 LAYOUTS: dict[str, tuple[Layout, ...]] = {
     "qwen3_coder": (Layout(
         ("<function=",), _TOOL_CALL, "<function=$NAME>\n$ARGUMENTS</function>", section=("", "«\n»"),
@@ -148,9 +149,9 @@ ALIASES = {"glm45": "glm", "glm47": "glm", "kimi_k2_raw_id": "kimi_k2", "qwen": 
 
 
 def taught_layouts(parser: str, template: str) -> list[Layout]:
-    """Return the notations of `--tool-call-parser`, or for "auto" of any format, that a chat template teaches.
+    """Return the tool call notations that a chat template uses, among those of `parser` (of all formats for "auto").
 
-    If it teaches none, they are the parser's last or Hermes'.
+    If the template uses none of them, this falls back on the parser's last notation, or on Hermes' for "auto".
     """
     named = LAYOUTS["hermes" if parser == "auto" else ALIASES.get(parser, parser)]
     known = [layout for layouts in LAYOUTS.values() for layout in layouts] if parser == "auto" else named
@@ -159,11 +160,14 @@ def taught_layouts(parser: str, template: str) -> list[Layout]:
 
 
 def stop_token_ids(template: str, added_tokens: Mapping[str, int]) -> list[int]:
-    """Return the tokens that end a message in the format of a chat template. gpt-oss is known by its tokens."""
+    """Return the ids of the tokens that end a message in a chat template's tool call format.
+
+    gpt-oss is recognized by its added tokens instead of its template.
+    """
     parser = HARMONY_FORMAT if reasoning_tags(added_tokens) is HARMONY else "auto"
     return [added_tokens[stop] for stop in taught_layouts(parser, template)[0].stops if stop in added_tokens]
 
 
 def filled(text: str, **values: str) -> str:
-    """Return a text of a layout without its optional parts, and with these values for its placeholders."""
+    """Fill the placeholders in one of a `Layout`'s strings with `values`, and drop its optional parts."""
     return PARTS.sub(lambda part: values.get(part[0][1:], ""), text)

@@ -1,4 +1,4 @@
-"""The alternatives that a tool's JSON schema allows, for the formats whose arguments are not JSON."""
+"""Expand a tool's JSON schema into flat alternatives, for tool call formats whose arguments are not JSON."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ TYPE_NAMES = {
     type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object",
 }  # fmt: skip
 COMBINING = ("$ref", "allOf", "anyOf", "oneOf")
-#: A part that is taken out of its schema leaves these behind.
+#: These keywords are dropped when a subschema is copied into a standalone schema.
 _LEFT_BEHIND = {*COMBINING, "$defs", "definitions", "$id", "id", "$schema", "x-guidance"}
-#: The most parts that are combined for one tool, which takes a fraction of a second.
+#: The maximum number of subschemas that are combined for one tool. That many take a fraction of a second.
 _MAX_WORK = 200_000
 
 
 class Alternative(NamedTuple):
-    """Schemas that apply together. What they combine or refer to is among them.
+    """One way to satisfy a JSON schema: a set of subschemas that all apply, with `$ref`, `allOf` and `anyOf` resolved.
 
     Attributes:
         parts: The schemas, by their identity.
@@ -34,21 +34,25 @@ class Alternative(NamedTuple):
     values: dict[str, Any] | None = None
 
     def each(self, *keywords: str) -> list[Any]:
-        """Return all that the parts say with these keywords."""
+        """Return the values of these JSON schema keywords in all of the subschemas."""
         return [part[keyword] for part in self.parts.values() for keyword in keywords if keyword in part]
 
     def both(self, other: Alternative) -> Alternative:
-        """Return the alternative that allows what this and the other allow."""
+        """Return the intersection of two alternatives, which allows only the values that both allow."""
         values = other.values if self.values is None else self.values
         types = self.types & other.types
         if values is not None:
             shared = values if other.values is None else other.values
-            values = {text: one for text, one in values.items() if text in shared and TYPE_NAMES[type(one)] in types}
+            values = {
+                text: constant
+                for text, constant in values.items()
+                if text in shared and TYPE_NAMES[type(constant)] in types
+            }
             types = frozenset(TYPE_NAMES[type(value)] for value in values.values())
         return Alternative(self.parts | other.parts, types, values)
 
     def keys(self) -> list[str]:
-        """Return the keys that an object's schemas name."""
+        """Return the property names that the subschemas declare or require."""
         named = [key for table in self.each("properties") if isinstance(table, dict) for key in table]
         return list(dict.fromkeys((*named, *self.required())))
 
@@ -57,19 +61,20 @@ class Alternative(NamedTuple):
         return [key for keys in self.each("required") for key in several(keys) if isinstance(key, str)]
 
     def member(self, key: str | None) -> list[Any]:
-        """Return the schemas of an object's value for `key`, or for the keys without a name."""
-        found = []
+        """Return the subschemas for an object's property `key`, or for its undeclared properties if `key` is None."""
+        schemas = []
         for part in self.parts.values():
             named = part["properties"] if isinstance(part.get("properties"), dict) else {}
-            found.append(named.get(key, part.get("additionalProperties", True)))
-        return found
+            schemas.append(named.get(key, part.get("additionalProperties", True)))
+        return schemas
 
 
 class ToolSchema:
-    """The schema of one tool. Its methods raise ValueError or RecursionError for what they cannot follow.
+    """Expands one tool's JSON schema into alternatives.
 
-    They raise OverflowError once they have done too much work.
-    It takes `oneOf` for `anyOf`, and ignores unknown keywords. llguidance rejects a schema where that matters.
+    Its methods raise ValueError or RecursionError for a reference that they cannot follow, and OverflowError if the
+    schema has too many combinations. `oneOf` is treated as `anyOf`, and unknown keywords are ignored. llguidance
+    rejects a schema where that matters.
     """
 
     def __init__(self, root: Any) -> None:
@@ -78,41 +83,45 @@ class ToolSchema:
         self._known: dict[int, tuple[Any, list[Alternative]]] = {}
 
     def alternatives(self, *schemas: Any) -> list[Alternative]:
-        """Return the ways to satisfy all of these parts of the schema."""
-        found = [Alternative({})]
+        """Return the alternatives that satisfy all of the given subschemas at once."""
+        combined = [Alternative({})]
         for schema in schemas:
             if id(schema) not in self._known:
                 self._known[id(schema)] = (schema, self._expand(schema))
-            found = self._product(found, self._known[id(schema)][1])
-        return found
+            combined = self._product(combined, self._known[id(schema)][1])
+        return combined
 
     def types(self, *schemas: Any) -> set[str]:
-        """Return the types that these parts allow together."""
+        """Return the JSON types that satisfy all of the given subschemas at once."""
         return {name for alternative in self.alternatives(*schemas) for name in alternative.types}
 
     def _expand(self, schema: Any) -> list[Alternative]:
         if not isinstance(schema, dict):
             return [] if schema is False else [Alternative({})]
-        own = Alternative({id(schema): schema})
+        base = Alternative({id(schema): schema})
         if declared := {name for name in several(schema.get("type")) if isinstance(name, str)}:
-            own = own._replace(types=frozenset(declared | ({"integer"} if "number" in declared else set())))
-        for values in (*([value] for value in own.each("const")), *own.each("enum")):
-            own = own.both(Alternative({}, values={json.dumps(one, sort_keys=True): one for one in several(values)}))
-        found = self._product(
-            [own], self.alternatives(*map(self._target, own.each("$ref")), *several(schema.get("allOf")))
+            base = base._replace(types=frozenset(declared | ({"integer"} if "number" in declared else set())))
+        for values in (*([value] for value in base.each("const")), *base.each("enum")):
+            base = base.both(
+                Alternative({}, values={json.dumps(constant, sort_keys=True): constant for constant in several(values)})
+            )
+        expanded = self._product(
+            [base], self.alternatives(*map(self._target, base.each("$ref")), *several(schema.get("allOf")))
         )
-        for choices in own.each("anyOf", "oneOf"):
-            found = self._product(found, [one for choice in several(choices) for one in self.alternatives(choice)])
-        return found
+        for choices in base.each("anyOf", "oneOf"):
+            expanded = self._product(
+                expanded, [option for choice in several(choices) for option in self.alternatives(choice)]
+            )
+        return expanded
 
     def _product(self, first: list[Alternative], second: list[Alternative]) -> list[Alternative]:
-        self._work += len(second) * sum(1 + len(one.parts) for one in first) + 1
+        self._work += len(second) * sum(1 + len(left.parts) for left in first) + 1
         if self._work > _MAX_WORK:
             raise OverflowError("its anyOf, oneOf and allOf combine in too many ways; simplify the schema")
-        return [both for one in first for other in second if (both := one.both(other)).types]
+        return [both for left in first for right in second if (both := left.both(right)).types]
 
     def _target(self, reference: Any) -> Any:
-        """Return the part that a JSON pointer such as `#/$defs/Year` names. Nothing is ever fetched."""
+        """Return the subschema that a JSON pointer such as `#/$defs/Year` refers to. Remote references are not fetched."""
         start, *keys = unquote(str(reference)).split("/")
         target = self.root if start == "#" else None
         for key in keys:
@@ -125,7 +134,7 @@ class ToolSchema:
         return target
 
     def standalone(self, alternatives: list[Alternative], types: set[str]) -> dict[str, Any]:
-        """Return a schema, complete in itself, for the values of these types in these alternatives."""
+        """Return a self-contained JSON schema for the values that have one of `types` and satisfy one of `alternatives`."""
         names: dict[str, str] = {}
         definitions: dict[str, Any] = {}
 
@@ -134,15 +143,15 @@ class ToolSchema:
                 return [copy(item) for item in value]
             if not isinstance(value, dict):
                 return value
-            made = {
+            copied = {
                 key: copy(item) for key, item in value.items() if not (key in ("$id", "$schema") and type(item) is str)
             }
             if isinstance(reference := value.get("$ref"), str):
                 if reference not in names:
                     names[reference] = str(len(names))
                     definitions[names[reference]] = copy(self._target(reference))
-                made["$ref"] = f"#/$defs/{names[reference]}"
-            return made
+                copied["$ref"] = f"#/$defs/{names[reference]}"
+            return copied
 
         choices = []
         for alternative in alternatives:

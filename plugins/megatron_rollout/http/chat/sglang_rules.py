@@ -1,4 +1,4 @@
-"""How SGLang reads the messages of a chat where the template leaves a choice, so that both servers get the same prompt."""
+"""SGLang's preprocessing of chat messages, reproduced so that both servers render the same prompt."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Any
 
 from megatron_rollout.http.chat.history import TEMPLATE_ERRORS, Message, Messages
 
-#: SGLang takes a template to read lists of parts if it names a medium, or loops over a message's content.
+#: SGLang assumes that a template accepts lists of content parts if it mentions a media type or loops over the content.
 _READS_PARTS = re.compile(
     r"""image|audio|video|vision|\bfor\s[\w\s,]+\sin\s+\(*(message|msg|m)(\.content\b|\[\s*['"]content['"]\s*\])"""
 )
 
 
 def with_joined_parts(messages: Messages, tokenizer: Any, template: str | None) -> Messages:
-    """Return the messages with each list of text parts as one text, unless the template is to join them itself."""
+    """Join each message's list of text parts into one string, as SGLang does, unless the template handles such lists."""
     source = str(template or tokenizer.chat_template)
     joined = []
     for message in messages:
@@ -42,9 +42,10 @@ def text_parts(message: Message) -> list[str] | None:
 
 
 def with_last_turn_of_user(messages: Messages, source: str) -> Messages:
-    """Give the text of a final assistant's message to the user. SGLang leaves a list that the template reads as it is.
+    """Turn a chat's final assistant message into a user message, as SGLang does.
 
-    A message with calls stays too, because SGLang's rule would drop them.
+    Like SGLang, this keeps a message whose content parts the template reads as a list. It also keeps a message with
+    tool calls, which SGLang's rule would drop.
     """
     *earlier, last = messages
     texts = text_parts(last)
@@ -56,7 +57,7 @@ def with_last_turn_of_user(messages: Messages, source: str) -> Messages:
 
 @functools.lru_cache(64)
 def _shows_parts(tokenizer: Any, template: str | None, source: str) -> bool:
-    """Return whether a template shows the texts of parts. Others would fail, drop them, or print the list."""
+    """Return whether a chat template renders a list of text parts properly. Others fail, drop them or print the list."""
     parts = [{"type": "text", "text": text} for text in ("probeA", "probeB")]
     with contextlib.suppress(*TEMPLATE_ERRORS):
         shown = tokenizer.apply_chat_template(

@@ -27,7 +27,7 @@ from megatron_rollout.reasoning_tags import THINK, ReasoningTags
 
 logger = logging.getLogger(__name__)
 
-#: A shorter text may occur in a prompt by chance.
+#: A text with fewer characters may occur in a prompt by chance.
 _DISTINCT = 32
 
 
@@ -82,13 +82,14 @@ async def render_chat(
     if body.tools and "tools" not in source:
         _warn_of_hidden_tools(source)
     # Only template variables may be set. The method's own arguments, such as padding, could exhaust the memory.
-    own = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
-    if reserved := sorted(own & body.chat_template_kwargs.keys()):
+    method_arguments = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
+    if reserved := sorted(method_arguments & body.chat_template_kwargs.keys()):
         raise bad_field("chat_template_kwargs", f"{', '.join(reserved)} may not be set")
-    given = with_joined_parts(body.messages, tokenizer, template) if as_sglang else body.messages
+    input_messages = with_joined_parts(body.messages, tokenizer, template) if as_sglang else body.messages
     try:
         plain = [
-            _template_message(message, f"messages.{position}", as_sglang) for position, message in enumerate(given)
+            _template_message(message, f"messages.{position}", as_sglang)
+            for position, message in enumerate(input_messages)
         ]
     except ValueError as error:
         raise RequestError(400, str(error), str(error).partition(":")[0]) from None
@@ -124,14 +125,14 @@ async def render_chat(
         return prompt
 
     try:
-        long = sum(len(str(message["content"])) for message in plain) > LONG_TEXT
-        return escape_surrogates(await asyncio.to_thread(render) if long else render())
+        is_long = sum(len(str(message["content"])) for message in plain) > LONG_TEXT
+        return escape_surrogates(await asyncio.to_thread(render) if is_long else render())
     except TEMPLATE_ERRORS as error:
         raise bad_field("messages", f"the chat template rejected them: {error}") from error
 
 
 def template_traits(tokenizer: Any, body: TemplateFields, template: str | None) -> Traits:
-    """Return what `template`, or the tokenizer's own, does with the history of this chat."""
+    """Return how `template`, or the tokenizer's own, renders earlier messages with this request's tools and switches."""
     variables = _variables(body)
     switches = tuple((name, bool(variables[name])) for name in ("enable_thinking", "thinking") if name in variables)
     has_tools = bool(body.tools) and body.tool_choice != "none"
@@ -140,12 +141,15 @@ def template_traits(tokenizer: Any, body: TemplateFields, template: str | None) 
 
 @functools.cache
 def _warn_of_hidden_tools(template: str) -> None:
-    """Warn once. It is no error, because the messages themselves may describe the tools."""
+    """Warn once that a chat template ignores `tools`. It is no error, because the messages may describe the tools."""
     logger.warning("the chat template does not show `tools` to the model; see --chat-template")
 
 
 def _variables(body: TemplateFields) -> dict[str, Any]:
-    """Return the template's variables. Clients have several ways to switch thinking, and templates two names for it."""
+    """Return the chat template's variables for a request, such as `enable_thinking` and `reasoning_effort`.
+
+    Clients have several ways to turn thinking on or off, and templates have two names for that switch.
+    """
     variables: dict[str, Any] = {"documents": body.documents} if body.documents else {}
     if effort := body.thinking.effort or body.reasoning.effort or body.reasoning_effort:
         variables["reasoning_effort"] = effort
@@ -172,7 +176,9 @@ def _check_all_shown(messages: Messages, prompt: str, apply: Callable[[Messages]
     if not markers:
         return
     with contextlib.suppress(*TEMPLATE_ERRORS):  # A template that reads a marker and fails has not skipped it.
-        marked = apply([one | {"content": markers[i]} if i in markers else one for i, one in enumerate(messages)])
+        marked = apply(
+            [original | {"content": markers[i]} if i in markers else original for i, original in enumerate(messages)]
+        )
         for position, marker in markers.items():
             if marker not in marked:
                 role = short_repr(messages[position]["role"])
@@ -181,7 +187,10 @@ def _check_all_shown(messages: Messages, prompt: str, apply: Callable[[Messages]
 
 
 def _template_message(message: dict[str, Any], where: str, keep_parts: bool) -> dict[str, Any]:
-    """Like `plain_message`, but each call keeps its text as `written`, and with images or `keep_parts` a list stays one."""
+    """Normalize a message for the chat template as `plain_message` does, but keep more of the original.
+
+    Each tool call keeps its raw arguments as `written`. List content stays a list with images or `keep_parts`.
+    """
     if isinstance(message.get("reasoning"), str) and message.get("reasoning_content") is None:  # This is vLLM's name.
         message = message | {"reasoning_content": message["reasoning"]}
     if chat_images([message]) or (keep_parts and text_parts(message)):
@@ -194,8 +203,8 @@ def _template_message(message: dict[str, Any], where: str, keep_parts: bool) -> 
         plain = plain_message(message | {"content": ""}, where) | {"content": parts}
     else:
         plain = plain_message(message, where)
-    for call, given in zip(plain.get("tool_calls", ()), message.get("tool_calls") or (), strict=True):
-        text = given["function"].get("arguments")
+    for call, original_call in zip(plain.get("tool_calls", ()), message.get("tool_calls") or (), strict=True):
+        text = original_call["function"].get("arguments")
         call["written"] = (text or "{}") if isinstance(text, str) else None
         # Some templates print this object, so it has the model's order, and nothing that a client has added.
         call["function"] = {key: call["function"].get(key) for key in ("name", "arguments")}
@@ -203,7 +212,7 @@ def _template_message(message: dict[str, Any], where: str, keep_parts: bool) -> 
 
 
 def continued_text(message: dict[str, Any], where: str) -> str:
-    """Return the text of the message that a chat continues. Raises RequestError 400 if it has anything else."""
+    """Return the text of the assistant message that a chat continues. Raises RequestError 400 for non-text content."""
     try:
         texts = text_parts(message)
         return escape_surrogates(" ".join(texts) if texts else plain_message(message, where)["content"])

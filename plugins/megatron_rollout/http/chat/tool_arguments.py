@@ -37,7 +37,8 @@ def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 #: Rejects NaN, infinities and repeated keys.
 STRICT_JSON = json.JSONDecoder(parse_float=_finite_float, parse_constant=_finite_float, object_pairs_hook=unique_keys)
-#: For text that a grammar has enforced, which cannot rule out a repeated key or an overflow. The first value counts.
+#: Decodes JSON that a grammar has enforced. A grammar cannot rule out a repeated key, whose first value is kept, or a
+#: float overflow, which is clamped.
 ENFORCED_JSON = json.JSONDecoder(
     parse_float=lambda text: max(-sys.float_info.max, min(float(text), sys.float_info.max)),
     parse_constant=_finite_float,
@@ -55,9 +56,9 @@ def parameter_types(parameters: Mapping[str, Any]) -> dict[str, Any]:
     schema = ToolSchema(parameters)
     types: dict[str, set[str]] = {}
     with contextlib.suppress(ValueError, RecursionError, OverflowError):
-        for one in schema.alternatives(parameters):
-            for key in (*one.keys(), *([None] if one.each("additionalProperties", "minProperties") else ())):
-                types.setdefault(key or OTHER_KEYS, set()).update(_allowed_types(schema, one.member(key)))
+        for option in schema.alternatives(parameters):
+            for key in (*option.keys(), *([None] if option.each("additionalProperties", "minProperties") else ())):
+                types.setdefault(key or OTHER_KEYS, set()).update(_allowed_types(schema, option.member(key)))
     return {key: {"type": sorted(names)} for key, names in types.items() if key or names}
 
 
@@ -79,7 +80,7 @@ def typed_value(text: str, schema: Any, *, decoder: json.JSONDecoder = STRICT_JS
 
 
 def read_leniently(text: str) -> Any:
-    """Read a constant in any case, a number in any notation, or a Python list or dict."""
+    """Parse a tool argument that is not strict JSON: true, false or null in any case, a number, or a Python literal."""
     if text.lower() in _CONSTANTS:
         return _CONSTANTS[text.lower()]
     if not text.startswith(("[", "{")):
@@ -89,7 +90,7 @@ def read_leniently(text: str) -> Any:
 
 
 def quoted_string(text: str) -> str:
-    """Read a string in quotes, with JSON's escapes or else Python's. Raises ValueError if it is neither."""
+    """Parse a quoted string with JSON's escapes or, failing that, Python's. Raises ValueError if both fail."""
     try:
         return json.loads(text, strict=False)
     except ValueError:
@@ -99,9 +100,9 @@ def quoted_string(text: str) -> str:
 
 
 def _allowed_types(schema: ToolSchema, parts: list[Any]) -> set[str]:
-    """Return the types that these parts of a schema allow, or none if it cannot be followed."""
+    """Return the JSON types that the subschemas `parts` allow, or an empty set if their references cannot be resolved."""
     try:
-        nullable = any(True in one.each("nullable") for one in schema.alternatives(*parts))
+        nullable = any(True in option.each("nullable") for option in schema.alternatives(*parts))
         return schema.types(*parts) | ({"null"} if nullable else set())
     except (ValueError, RecursionError):
         return set()

@@ -41,7 +41,7 @@ class ToolCall:
 
 
 class _Scanner:
-    """A position in a response. Methods raise ValueError where the text does not continue as required.
+    """A cursor for parsing tool calls in a response. Its methods raise ValueError if the expected text does not follow.
 
     Attributes:
         enforced: Whether the text matches the format's grammar, which leaves nothing ambiguous.
@@ -67,13 +67,13 @@ class _Scanner:
         return match
 
     def items[T](self, read: Callable[[_Scanner], T], closer: str) -> list[T]:
-        """Consume items that commas separate, and the pattern `closer` after them."""
-        found: list[T] = []
+        """Consume a comma-separated list, parsing each item with `read`, and then the pattern `closer`."""
+        parsed: list[T] = []
         while not self.accept(closer):
-            if found:
+            if parsed:
                 self.expect(",")
-            found.append(read(self))
-        return found
+            parsed.append(read(self))
+        return parsed
 
     def until(self, pattern: str) -> str:
         """Consume everything up to and including `pattern`, and return the text before it."""
@@ -103,7 +103,7 @@ def _call(name: Any, arguments: str, call_id: str | None = None) -> ToolCall:
 
 
 def json_call(name: str, arguments: str, *, enforced: bool = False) -> ToolCall:
-    """Return a call whose arguments are all of a text. Raises ValueError unless that is a JSON object."""
+    """Return a tool call whose arguments are the JSON text `arguments`. Raises ValueError unless that is one object."""
     scanner = _Scanner(arguments, 0, enforced)
     call = _call(name, scanner.json_text())
     scanner.expect(r"\Z")
@@ -123,7 +123,7 @@ _PLACEHOLDERS = {
 
 @functools.cache
 def _pattern(text: str) -> str:
-    """Return the regex for a text of a layout, with any whitespace around its tags and in place of its own."""
+    """Convert one of a `Layout`'s strings to a regex that tolerates any whitespace around tags and between words."""
     pieces = []
     for part in PARTS.split(text):
         if part.startswith("«"):
@@ -141,13 +141,13 @@ def _unnamed(pattern: str) -> str:
 
 
 def _first_tag(text: str) -> str:
-    """Return the fixed text with which a text of a layout begins, up to the end of its first tag."""
+    """Return the first tag of one of a `Layout`'s strings or, if it begins with none, its leading fixed text."""
     fixed = text.replace("«", "").partition("$")[0].strip()
     return tag[0] if (tag := re.match(_TAG, fixed)) else fixed
 
 
 class _Parser:
-    """Reads the calls of one notation. Its attributes are those of `ToolFormat`, or regexes for the layout's texts."""
+    """Parses the tool calls of one `Layout`. Its attributes are those of `ToolFormat`, or regexes for the layout's parts."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
@@ -176,7 +176,7 @@ class _Parser:
         self.header = rf"{section}{opening}(?=\s*+{_unnamed(start)})"
 
     def calls(self, scanner: _Scanner, tools: Tools) -> list[ToolCall]:
-        """Read the calls between header and footer."""
+        """Parse the tool calls between a block's header and its footer."""
         calls: list[ToolCall] = []
         while not calls or not scanner.accept(f"(?={self.footer})"):
             calls.append(self._call(scanner, tools))
@@ -232,7 +232,7 @@ class _Parser:
         return arguments
 
     def _unquoted_value(self, scanner: _Scanner, schema: Any) -> Any:
-        """Read a value and its closing tag."""
+        """Parse an unquoted argument value and its closing tag, and convert the value to a type that `schema` allows."""
         start = scanner.position
         with contextlib.suppress(ValueError, RecursionError):  # JSON's strings may hold any tag.
             scanner.expect(r"(?=[\[{])")
@@ -246,7 +246,10 @@ class _Parser:
         return typed_value(text, schema, decoder=scanner.decoder)
 
     def _unambiguous_text(self, scanner: _Scanner) -> str:
-        """Read a value and its closing tag. Raises ValueError if either the value holds a tag or another tag is missing."""
+        """Consume an argument's raw text and its closing tag. Raises ValueError if it is unclear where the value ends.
+
+        That is the case if the value contains a tag, or if a tag is missing.
+        """
         before, after = self._layout.around_value
         opening, closing, call = map(
             _first_tag, (before, after, self._layout.call if self._tail else self._layout.block[0])
@@ -294,7 +297,7 @@ class _Parser:
 
 @dataclass(frozen=True)
 class ToolFormat:
-    """The grammar of one format.
+    """The patterns and the parser that find one model family's tool calls in a response.
 
     Attributes:
         openers: The literal tags that a call can start with. Streaming holds back the text from there on.
@@ -314,11 +317,13 @@ class ToolFormat:
 
 
 def _format(layouts: Sequence[Layout]) -> ToolFormat:
-    """Return the format that reads all of these notations."""
+    """Return a `ToolFormat` that parses tool calls in any of these notations."""
     parsers = [_Parser(layout) for layout in layouts]
 
     def parse(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-        parser = next(one for one in parsers if re.compile(one.header).match(scanner.text, header.start()))
+        parser = next(
+            candidate for candidate in parsers if re.compile(candidate.header).match(scanner.text, header.start())
+        )
         return parser.calls(scanner, tools)
 
     header = "|".join(parser.header for parser in parsers)
@@ -334,9 +339,10 @@ FORMATS |= {alias: FORMATS[name] for alias, name in ALIASES.items()}
 def split_calls(
     text: str, formats: Sequence[ToolFormat], tools: Tools, *, enforced: bool = False
 ) -> list[str | ToolCall]:
-    """Split the rest of a finished response into text and calls, in order. `enforced` says that a grammar has shaped them.
+    """Split the rest of a finished response into text and tool calls, in order.
 
-    Of several `formats`, the one whose header comes first applies to the whole response.
+    Of several `formats`, the one whose header comes first applies to the whole response. `enforced` says that a grammar
+    has constrained the calls.
     """
     starts = {form: match.start() for form in formats if (match := re.search(form.header, text))}
     for form in sorted(starts, key=starts.__getitem__):

@@ -34,7 +34,7 @@ class MessageReader:
         thinking: Whether the prompt ends inside reasoning. None leaves reasoning in the content.
         parser: One of `FORMATS`, or "auto" to detect the format from the response.
         parallel: Whether the message may have several calls. Otherwise it has only the first.
-        tags: What stands around reasoning.
+        tags: The tags that enclose reasoning.
         prefix: Text that is read before the response.
         enforced: Whether a grammar has enforced the format of the calls.
         gap: The whitespace that the chat template writes between content and a call. The content keeps any more than
@@ -66,7 +66,7 @@ class MessageReader:
         self._openers = tuple({opener for form in self._formats for opener in form.openers})
         # These count only before the first word of the content.
         self._leading_marks = [self._open] * (thinking is not None) + ["{" for form in self._formats if form.bare]
-        self._pending = prefix  # May be the start of a tag.
+        self._pending = prefix  # This text may be the start of a tag.
         self._held: list[str] = []  # Everything since a possible call began.
         self._space = ""  # Trailing whitespace of the content, which is dropped if a call follows.
         self._message: dict[str, Any] = {}
@@ -85,7 +85,7 @@ class MessageReader:
         return self._message
 
     def _marks(self) -> tuple[str, ...]:
-        """Return the tags that would change the state now."""
+        """Return the tags to search for next: those that open or close reasoning or start a tool call, given the state."""
         if self._thinking:
             return (self._close,) if self._held else (self._close, *self._openers)
         return () if self._held else (*self._openers, *self._leading_marks)
@@ -93,10 +93,10 @@ class MessageReader:
     def _scan(self, text: str, end: bool) -> None:
         position = 0
         while (marks := self._marks()) and (
-            found := re.compile("|".join(map(re.escape, marks))).search(text, position)
+            match := re.compile("|".join(map(re.escape, marks))).search(text, position)
         ):
-            self._add_text(text[position : found.start()])
-            mark, position = found[0], found.end()
+            self._add_text(text[position : match.start()])
+            mark, position = match[0], match.end()
             if mark not in self._marks():  # A leading mark that came after content.
                 self._add_text(mark)
             elif mark in (self._open, self._close):

@@ -39,40 +39,43 @@ _STRING_FORMATS = {
 
 
 def constants(alternatives: Sequence[Alternative]) -> list[str]:
-    """Return the literals of the booleans and the null that some alternative allows."""
+    """Return the Lark literals, in JSON's and Python's spelling, for the booleans and null that `alternatives` allow."""
     return [
         lark_string(word)
         for value, text in ((True, "true"), (False, "false"), (None, "null"))
-        if any(TYPE_NAMES[type(value)] in one.types and text in (one.values or [text]) for one in alternatives)
+        if any(TYPE_NAMES[type(value)] in option.types and text in (option.values or [text]) for option in alternatives)
         for word in (text, str(value))
     ]
 
 
 def without(regex: str, tag: str) -> str:
-    """Return a regex for the matches of another that do not contain a tag."""
+    """Return a Lark regex for the texts that match `regex` and do not contain `tag`."""
     return f"({regex}) & ~({_ANYTHING} {lark_string(tag)} {_ANYTHING})"
 
 
 def string_regex(alternatives: Sequence[Alternative], not_free: Sequence[str] = (), never: Sequence[str] = ()) -> str:
-    """Return a regex for the strings that some alternative allows. Raises ValueError for what it cannot enforce.
+    """Return a Lark regex for the strings that any of a schema's `alternatives` allows.
 
-    No string matches one of `never`, whatever whitespace surrounds it. Only constants may match one of `not_free`.
+    No string may match a regex in `never`, whatever whitespace surrounds it. Only `const` and `enum` values may match a
+    regex in `not_free`. Raises ValueError for a constraint that cannot be enforced.
     """
     choices = []
-    for one in alternatives:
-        if "string" not in one.types:
+    for option in alternatives:
+        if "string" not in option.types:
             continue
-        lengths = f"{max((0, *one.each('minLength')))},{min(one.each('maxLength'), default='')}"
+        lengths = f"{max((0, *option.each('minLength')))},{min(option.each('maxLength'), default='')}"
         if not re.fullmatch(r"\d+,\d*", lengths):
             raise ValueError("minLength and maxLength must be integers >= 0")
-        conditions = [f"/(?s:.{{{lengths}}})/", *map(_search, one.each("pattern"))]
-        for name in one.each("format"):
+        conditions = [f"/(?s:.{{{lengths}}})/", *map(_search, option.each("pattern"))]
+        for name in option.each("format"):
             if name not in _STRING_FORMATS:
                 raise ValueError(f"this model's format cannot enforce the format {name!r:.80} of a string")
             conditions.append(f"/{_STRING_FORMATS[name]}/")
-        if one.values is not None:
-            conditions.append(f"({' | '.join(lark_string(text) for text in one.values.values() if type(text) is str)})")
-        excluded = [*never, *(not_free if one.values is None else ())]
+        if option.values is not None:
+            conditions.append(
+                f"({' | '.join(lark_string(text) for text in option.values.values() if type(text) is str)})"
+            )
+        excluded = [*never, *(not_free if option.values is None else ())]
         conditions += [f"~/(?s:{_SPACE}({'|'.join(excluded)}){_SPACE})/"] * bool(excluded)
         choices.append(" & ".join(conditions))
     return " | ".join(dict.fromkeys(choices))
