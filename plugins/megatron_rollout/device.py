@@ -51,7 +51,7 @@ def to_device(tensor: torch.Tensor, target: torch.device) -> torch.Tensor:
 
 
 def to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Start a copy into pinned host memory. It may be read once the current stream has got that far."""
+    """Start copying a tensor to pinned host memory. The result is valid once the current stream has finished the copy."""
     return tensor.to("cpu", non_blocking=True)
 
 
@@ -84,7 +84,7 @@ def nccl_version() -> int | None:
 
 
 def nccl_backend() -> str:
-    """Return which of torch's two backends "nccl" means in this process."""
+    """Return which of torch's two NCCL backends, `FORMER_NCCL` or `NEW_NCCL`, the name "nccl" selects in this process."""
     torch.distributed.BackendConfig("nccl")  # Newer releases register a backend on its first use.
     plugin = torch.distributed.Backend._plugins.get("NCCL")
     return NEW_NCCL if plugin and NEW_NCCL in plugin.creator_fn.__name__ else FORMER_NCCL
@@ -96,7 +96,7 @@ def release_cached_memory() -> None:
 
 
 def gpu_contexts() -> list[int]:
-    """Return the GPUs on which this process has a CUDA context, which takes several hundred MB. Asking creates none."""
+    """Return the GPUs on which this process has a CUDA context, which takes several hundred MB. This call creates none."""
     return [index for index in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(index)]
 
 

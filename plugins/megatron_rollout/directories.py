@@ -50,7 +50,7 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
             os.fsync(file.fileno())
         os.replace(partial, path)
     except BaseException:
-        partial.unlink(missing_ok=True)  # It would hold the last blocks of a full disk.
+        partial.unlink(missing_ok=True)  # On a full disk, the partial file would hold the last free blocks.
         raise
 
 
@@ -72,9 +72,9 @@ def claim(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     if (directory / _RECORD).exists():
         return
-    if found := sorted(path.name for path in directory.iterdir() if path.name not in _IGNORED):
+    if existing := sorted(path.name for path in directory.iterdir() if path.name not in _IGNORED):
         raise ValueError(
-            f"{directory} is neither empty nor written by a run: it contains {', '.join(found[:3])}; "
+            f"{directory} is neither empty nor written by a run: it contains {', '.join(existing[:3])}; "
             "choose an empty directory"
         )
     _write_record(directory, [])
@@ -128,14 +128,14 @@ def versions(root: str | Path) -> list[int]:
     """List the complete weight versions under `root` in ascending order."""
     if not Path(root).is_dir():
         return []
-    found = [_NUMBER.match(path.name) for path in Path(root).iterdir() if path.is_dir()]
-    return sorted(int(match[1]) for match in found if match)
+    matches = [_NUMBER.match(path.name) for path in Path(root).iterdir() if path.is_dir()]
+    return sorted(int(match[1]) for match in matches if match)
 
 
 def remove_old(root: str | Path, kept: int = _KEPT) -> None:
-    """Remove all but the newest `kept` versions. Each disappears at once: it is renamed before it is emptied."""
-    there = versions(root)
-    for version in there[: len(there) - kept]:
+    """Remove all but the newest `kept` weight versions. Each is renamed first, so readers never see a partial one."""
+    on_disk = versions(root)
+    for version in on_disk[: len(on_disk) - kept]:
         path = directory_of(root, version)
         hidden = path.with_name(f"{path.name}.removed")
         shutil.rmtree(hidden, ignore_errors=True)

@@ -20,14 +20,14 @@ class ConfigError(ValueError):
         super().__init__("; ".join(self.problems))
 
     def __reduce__(self) -> tuple[object, ...]:
-        """By default, another process would get each character of the message as a problem."""
+        """Pickle the list of problems. By default, unpickling would turn each character of the message into a problem."""
         return type(self), (self.problems,), vars(self)
 
 
 def raise_if(problems: Iterable[str]) -> None:
     """Raise a ConfigError with all `problems`, if there are any."""
-    if found := list(problems):
-        raise ConfigError(found)
+    if problem_list := list(problems):
+        raise ConfigError(problem_list)
 
 
 def one_of(name: str, value: object, choices: Iterable[object]) -> Iterator[str]:
@@ -74,7 +74,9 @@ def option_group(parser: argparse.ArgumentParser, title: str) -> Callable[..., N
     That function's `name` may be several names with spaces between them. Its `kind` is a `Kind` or an argparse type. Its
     `needs` names the option, or "option value", without which the new option has no effect.
     """
-    group = next((one for one in parser._action_groups if one.title == title), None) or parser.add_argument_group(title)
+    group = next(
+        (existing for existing in parser._action_groups if existing.title == title), None
+    ) or parser.add_argument_group(title)
 
     def add(name: str, kind: Any, text: str, default: Any = None, *, needs: str = "", **more: Any) -> None:
         names = name.split()
@@ -102,7 +104,9 @@ def _with_default(text: str, default: object) -> str:
 
 @dataclass(frozen=True)
 class Flag:
-    """How the entry points offer an option. The launchers pass each of their flags on to the servers.
+    """The command-line flag of a configuration field, and how each entry point offers it.
+
+    The launchers pass each of their flags on to the servers.
 
     Attributes:
         server_names: The server's names, if it has SGLang's too. The first names the attribute of the parsed options.
@@ -110,7 +114,7 @@ class Flag:
         trainer_default: The default in all trainers. None leaves the field's own.
         server_default: The default in the server. None leaves the field's own.
         server_kind: The server's values, if it takes SGLang's and translates them.
-        needs: What a trainer must also be given. See `option_group`.
+        needs: The option without which this flag has no effect in a trainer. See `option_group`.
         basic: Whether the help lists the flag before the advanced ones.
         always_passed: Whether the launchers pass the value on even if it is the server's default.
         implies: For a switch without a field, the values that it gives to fields whose own flags are not given.
@@ -156,10 +160,10 @@ class Flag:
 def option(
     default: object, kind: Kind, name: str = "", help: str = "", *, exact: bool | None = None, **settings: Any
 ) -> Any:
-    """Declare a dataclass field with its values and, if `name` is given, its flag. `settings` are those of `Flag`.
+    """Declare a dataclass field with its allowed values (`kind`) and, if `name` is given, its command-line flag.
 
-    A switch turns its field on, or off if `default` is True. `exact` says whether `--true-on-policy` accepts other values
-    of an engine's option than its default.
+    `settings` are further fields of `Flag`. A switch turns its field on, or off if `default` is True. `exact` says
+    whether `--true-on-policy` allows an engine option to differ from its default.
     """
     flag = Flag(name, kind, help, **settings) if name else None
     return field(default=default, metadata={"kind": kind, "flag": flag, "exact": exact})
@@ -168,24 +172,26 @@ def option(
 def flags_of(config: type) -> list[Flag]:
     """Return the flags that the fields of the dataclass `config` declare."""
     return [
-        replace(flag, sets=one.name, unset=one.default) for one in fields(config) if (flag := one.metadata.get("flag"))
+        replace(flag, sets=config_field.name, unset=config_field.default)
+        for config_field in fields(config)
+        if (flag := config_field.metadata.get("flag"))
     ]
 
 
 def field_values(flags: Iterable[Flag], args: argparse.Namespace, entry_point: EntryPoint) -> dict[str, Any]:
-    """Return the fields that the parsed flags set."""
+    """Return the values that parsed flags give to configuration fields, by field name, including implied values."""
     implied: dict[str, Any] = {}
-    given = {}
+    explicit = {}
     for flag in flags:
         if (value := flag.value(args, entry_point)) is not None:
             implied |= flag.implies
             if flag.sets:
-                given[flag.sets] = not flag.unset if flag.kind is None else value
-    return implied | given
+                explicit[flag.sets] = not flag.unset if flag.kind is None else value
+    return implied | explicit
 
 
 def server_words(flags: Iterable[Flag], args: argparse.Namespace) -> list[str]:
-    """Return the words that pass a launcher's parsed flags on to a server."""
+    """Return the command-line arguments that pass a launcher's parsed flags on to a server."""
     words = []
     for flag in flags:
         value = flag.value(args, "launcher")

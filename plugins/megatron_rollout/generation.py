@@ -121,9 +121,9 @@ class Generation:
 
     def _start_cells(self) -> None:
         """Start all cells in parallel, wait for all of them, and raise the first failure."""
-        limit = self.config.timeouts.start_s
+        timeout_s = self.config.timeouts.start_s
         with Threads(len(self.cells)) as pool:
-            list(pool.map(lambda cell: cell.start(self.spec, timeout_s=limit, seed=self.seed), self.cells.values()))
+            list(pool.map(lambda cell: cell.start(self.spec, timeout_s=timeout_s, seed=self.seed), self.cells.values()))
 
     def _router(self) -> Router | StaticRouter:
         engine = self.spec.engine
@@ -167,16 +167,16 @@ class Generation:
         limit = self.config.timeouts.generate_s if timeout_s is None else timeout_s
         end = time.monotonic() + limit
         until = ALL_COMPLETED if on_output is None else FIRST_COMPLETED
-        left = set(outputs)
+        pending = set(outputs)
         try:
-            while left:
-                done, left = wait(left, max(0.0, min(_POLL_S, end - time.monotonic())), until)
+            while pending:
+                done, pending = wait(pending, max(0.0, min(_POLL_S, end - time.monotonic())), until)
                 if on_output is not None:
                     for output in done:
                         on_output(output.result())
-                if left and time.monotonic() >= end:
-                    raise TimeoutError(f"{len(left)} of {len(requests)} samples not done in {limit:g} s")
-                if left and self.while_waiting is not None:
+                if pending and time.monotonic() >= end:
+                    raise TimeoutError(f"{len(pending)} of {len(requests)} samples not done in {limit:g} s")
+                if pending and self.while_waiting is not None:
                     self.while_waiting()
         except BaseException:
             self.dispatcher.abort(request.request_id for request in requests)
@@ -358,8 +358,8 @@ class Generation:
             The result, or the exception that was raised, for each cell index.
         """
         chosen = self.live_cells if cells is None else list(cells)
-        limit = deadline_s or self.config.timeouts.lifecycle_s
-        return _in_parallel(lambda index: self.cells[index].call(command, deadline_s=limit, **kw), chosen)
+        timeout_s = deadline_s or self.config.timeouts.lifecycle_s
+        return _in_parallel(lambda index: self.cells[index].call(command, deadline_s=timeout_s, **kw), chosen)
 
     def replace(self, index: int, actors: Sequence[Any], *, pids: Sequence[int] = ()) -> RolloutCell:
         """Register a replacement for a cell, and return its handle. It receives requests after its first refit.
@@ -399,8 +399,8 @@ class Generation:
         self._requested = State.AWAKE
 
     def _everywhere(self, command: str, *, deadline_s: float | None = None, **arguments: Any) -> None:
-        limit = deadline_s or self.config.timeouts.lifecycle_s
-        self._each(lambda cell: cell.call(command, deadline_s=limit, **arguments), list(self._living.values()))
+        timeout_s = deadline_s or self.config.timeouts.lifecycle_s
+        self._each(lambda cell: cell.call(command, deadline_s=timeout_s, **arguments), list(self._living.values()))
 
     def _each(self, action: Callable[[RolloutCell], Any], cells: Sequence[RolloutCell]) -> None:
         """Run `action` on `cells` in parallel. A cell that raises is marked dead, because its ranks may have diverged."""

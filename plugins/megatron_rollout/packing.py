@@ -96,8 +96,8 @@ def first_fit_decreasing(lengths: Sequence[int], budget: int) -> list[list[int]]
     order = sorted(range(len(lengths)), key=lambda i: (-lengths[i], i))
     oversize = [[i] for i in order if lengths[i] > budget]
     if oversize:
-        told = ", ".join(f"sample {i} with {lengths[i]}" for (i,) in oversize[:8])
-        logger.warning("samples above the cap of %d tokens each get their own micro-batch: %s", budget, told)
+        listed = ", ".join(f"sample {i} with {lengths[i]}" for (i,) in oversize[:8])
+        logger.warning("samples above the cap of %d tokens each get their own micro-batch: %s", budget, listed)
     bins: list[list[int]] = [[] for _ in lengths]  # At most one bin per sequence is needed.
     room = np.full(len(lengths), budget)
     for i in order[len(oversize) :]:

@@ -7,7 +7,10 @@ from collections.abc import Sequence
 
 
 def longest_first(costs: Sequence[float], order: Sequence[int], room: Sequence[int]) -> list[list[int]]:
-    """Add each sample to the lightest partition that has room. Ties go to the smallest, then to the first."""
+    """Partition samples greedily: in `order`, add each one to the partition with the lowest total cost that has room.
+
+    `room` is each partition's maximum sample count. Ties go to the partition with fewer samples, then to the first.
+    """
     parts: list[list[int]] = [[] for _ in room]
     lightest: list[tuple[float, int, int]] = [(0, 0, number) for number in range(len(room))]
     for i in order:
@@ -21,9 +24,10 @@ def longest_first(costs: Sequence[float], order: Sequence[int], room: Sequence[i
 
 
 def differencing(costs: Sequence[float], blocks: Sequence[Sequence[int]], k: int) -> list[list[int]]:
-    """Run Karmarkar-Karp, starting with one partial solution per block.
+    """Divide samples into `k` partitions of similar total cost, by the Karmarkar-Karp differencing method.
 
-    Each round merges the two solutions with the largest spread, pairing heavy partitions with light ones.
+    It starts with one partial solution per block of samples. Each round merges the two solutions with the largest
+    spread, pairing heavy partitions with light ones.
     """
     solutions = []
     for number, block in enumerate(blocks):
@@ -31,8 +35,8 @@ def differencing(costs: Sequence[float], blocks: Sequence[Sequence[int]], k: int
         solutions.append((parts[-1][0] - parts[0][0], number, parts))
     heapq.heapify(solutions)
     for number in range(len(blocks), 2 * len(blocks) - 1):
-        one, other = heapq.heappop(solutions)[2], heapq.heappop(solutions)[2]
-        parts = [(a + b, left + right) for (a, left), (b, right) in zip(one, reversed(other), strict=True)]
+        first, second = heapq.heappop(solutions)[2], heapq.heappop(solutions)[2]
+        parts = [(a + b, left + right) for (a, left), (b, right) in zip(first, reversed(second), strict=True)]
         parts.sort(key=lambda part: -part[0])
         heapq.heappush(solutions, (parts[-1][0] - parts[0][0], number, parts))
     return [samples for _, samples in solutions[0][2]]

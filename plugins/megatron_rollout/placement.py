@@ -26,7 +26,10 @@ _ATTEMPTS = 4
 
 
 def without_api_server() -> contextlib.AbstractContextManager[object]:
-    """Return the context in which every Ray node of ours must start."""
+    """Return a context manager that keeps Ray from starting its API server. Every Ray node must be started within it.
+
+    That server would query cloud metadata addresses.
+    """
     reason = "Ray's API server queries cloud metadata addresses, even without a dashboard."
     return patched("ray._private.node.Node", "start_api_server", lambda node, **_: None, reason=reason)
 
@@ -66,7 +69,7 @@ def start_ray(**options: Any) -> None:
 
 @contextlib.contextmanager
 def connected_ray() -> Iterator[None]:
-    """Be connected for the duration of a block: to the cluster that `ray.init()` would find, or else to a private node."""
+    """Connect to Ray for the duration of a block: to the cluster that `ray.init()` would find, or else to a new node."""
     if ray.is_initialized():
         yield
         return
@@ -100,7 +103,7 @@ class Cells:
     span: int = 1
 
     def pieces(self, node_ranks: int) -> list[int]:
-        """Return the cell's ranks per node, keeping TP x CP groups together, if a node fits `node_ranks` ranks."""
+        """Split a cell's ranks among nodes that fit `node_ranks` each, keeping TP x CP groups whole. Return the counts."""
         if self.ranks <= node_ranks:
             return [self.ranks]
         size = node_ranks // self.span * self.span or node_ranks
@@ -121,7 +124,7 @@ def place_cells(roles: Mapping[str, Cells], *, gpus: float, timeout_s: float = 1
     needs = {"CPU": 1.0} | ({"GPU": gpus} if gpus else {})
     nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
     node_ranks = max((int(min(node.get(kind, 0) / need for kind, need in needs.items())) for node in nodes), default=0)
-    places: dict[str, list[list[Any]]] = {role: [] for role in roles}
+    strategies: dict[str, list[list[Any]]] = {role: [] for role in roles}
     ready: dict[Any, list[int]] = {}
     try:
         # Place large cells first. Ray picks the emptiest node, so small cells would leave no node entirely free.
@@ -129,18 +132,18 @@ def place_cells(roles: Mapping[str, Cells], *, gpus: float, timeout_s: float = 1
             pieces = cells.pieces(node_ranks or cells.ranks)
             for _ in range(cells.count):
                 group = placement_group([{kind: need * size for kind, need in needs.items()} for size in pieces])
-                places[role].append(
+                strategies[role].append(
                     [PlacementGroupSchedulingStrategy(group, rank // pieces[0]) for rank in range(cells.ranks)]
                 )
                 ready[group.ready()] = pieces
         _, waiting = ray.wait(list(ready), num_returns=len(ready), timeout=timeout_s)
         if waiting:
-            sizes = [size for one in waiting for size in ready[one]]
+            sizes = [size for reference in waiting for size in ready[reference]]
             raise TimeoutError(_shortage(sizes, sum(map(len, ready.values())), needs, timeout_s))
     except BaseException:
-        give_back(cell[0].placement_group for cells in places.values() for cell in cells)
+        give_back(cell[0].placement_group for cells in strategies.values() for cell in cells)
         raise
-    return places
+    return strategies
 
 
 def _shortage(waiting: Sequence[int], total: int, needs: Mapping[str, float], timeout_s: float) -> str:
@@ -220,7 +223,7 @@ class Cluster:
 
     def shutdown(self, timeout_s: float = 30.0) -> None:
         """Release the placement groups, which kills their actors, and wait for that. The call is idempotent."""
-        places = self.reservation
+        strategies = self.reservation
         self.reservation = []
         if ray.is_initialized():  # Otherwise the groups are gone, and any Ray call would start a new cluster.
-            give_back((cell[0].placement_group for cell in places), timeout_s)
+            give_back((cell[0].placement_group for cell in strategies), timeout_s)

@@ -21,7 +21,7 @@ class _LazyRay:
         return getattr(importlib.import_module("ray"), name)
 
 
-#: Ray, for modules that commands without it import too. It is imported on first use.
+#: The `ray` module, imported on first use, so that commands which need no Ray can still import our modules.
 ray: Any = _LazyRay()
 
 
@@ -71,7 +71,7 @@ def start_actors(actors: Sequence[Any], *starts: Callable[[Any], Any], timeout_s
 
 
 class HostName(str):
-    """A host name, with the boot and the PID namespace that it stands for. Containers and cloned VMs may share a name."""
+    """A hostname that also records the machine's boot id and PID namespace, as containers and VMs may share a name."""
 
     namespace: tuple[str, int]
 
@@ -85,7 +85,10 @@ def own_host() -> HostName:
 
 
 def local_pids(identities: Sequence[tuple[str, int]]) -> list[int]:
-    """Return the pids of the (hostname, pid) pairs that this process can see. A plain name is taken at its word."""
+    """Return the pids, among (hostname, pid) pairs, that are in this process's PID namespace on this machine.
+
+    A hostname that is a plain string, and not a `HostName`, is compared by name only.
+    """
     here = own_host()
     return [
         pid
@@ -114,21 +117,21 @@ def kill_actors(actors: Sequence[Any], pids: Sequence[int], timeout_s: float = 1
         for actor in actors:
             ray.kill(actor, no_restart=True)
     began = time.monotonic()
-    while left := [one for pid in pids for one in _family(pid)]:
+    while survivors := [member for pid in pids for member in _family(pid)]:
         waited = time.monotonic() - began
-        for one in left:
-            if waited < _RAY_KILL_GRACE_S and one in pids and not _is_stopped(one):
+        for member in survivors:
+            if waited < _RAY_KILL_GRACE_S and member in pids and not _is_stopped(member):
                 continue
-            send_signal(one, signal.SIGKILL)
+            send_signal(member, signal.SIGKILL)
         if waited > timeout_s:
-            raise TimeoutError(f"processes {left} are still there {timeout_s} s after SIGKILL")
+            raise TimeoutError(f"processes {survivors} are still there {timeout_s} s after SIGKILL")
         time.sleep(0.02)
     for pid in pids:
         _remove_shared_memory(pid)
 
 
 def _remove_shared_memory(pid: int) -> None:
-    """Remove the files through which a dead process shared tensors. torch's own cleanup dies with a Ray worker.
+    """Remove the /dev/shm files in which a dead process shared tensors. torch's cleanup dies with a Ray worker.
 
     Another container may use the same pid and /dev/shm, so a file stays while any process has it open or mapped.
     """
@@ -164,7 +167,7 @@ def _is_worker(pid: int) -> bool:
 
 
 def proc_file(pid: int, name: str) -> str:
-    """Return a process's file in /proc, or "" if the process is gone."""
+    """Return the contents of /proc/PID/NAME, or "" if the process is gone."""
     with contextlib.suppress(OSError), open(f"/proc/{pid}/{name}", errors="replace") as file:
         return file.read()
     return ""

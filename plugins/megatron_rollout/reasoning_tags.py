@@ -1,4 +1,4 @@
-"""The tags around a model's reasoning. Its tokenizer shows which ones it writes. This module needs no torch."""
+"""The tags that enclose a model's reasoning, which are detected from its tokenizer. This module needs no torch."""
 
 from __future__ import annotations
 

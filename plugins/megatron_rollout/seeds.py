@@ -12,7 +12,7 @@ _INCREMENT = 0x9E3779B97F4A7C15
 
 
 def skip_draws(seed: int, count: int) -> int:
-    """Return the seed whose sequence is that of `seed` from number `count` on. A negative count goes back."""
+    """Return a seed whose random numbers are those of `seed` with the first `count` skipped. `count` may be negative."""
     return (seed + count * _INCREMENT) % (1 << 64)
 
 

@@ -255,7 +255,10 @@ def _fits(length: int, row: int, column: Any) -> bool:
 
 
 def _index_problems(data: Mapping[str, Any], num_samples: int) -> Iterator[str]:
-    """Yield sample indices that occur in two rollouts and would be trained twice. Segments may share an index."""
+    """Yield a problem for each sample index that occurs in two rollouts, since that sample would be trained twice.
+
+    Segments of one rollout may share an index.
+    """
     rollouts = _rollout_ids(data, num_samples)
     first: dict[Hashable, int] = {}
     for i, index in enumerate(_as_list(data.get("sample_indices"))):
@@ -306,12 +309,12 @@ def seqlen_balanced_partitions(costs: Sequence[float] | Any, k: int, *, sizes: s
     if sizes == "equal":
         room = [n // k + (part < n % k) for part in range(k)]
         blocks = [order[at : at + k] for at in range(0, n, k)]  # Each partition gets one sample per block.
-        found = [longest_first(values, order, room), differencing(values, blocks, k)]
+        candidates = [longest_first(values, order, room), differencing(values, blocks, k)]
     else:
-        found = [longest_first(values, order, [n] * k)]
+        candidates = [longest_first(values, order, [n] * k)]
         if n <= _DIFFERENCING_MAX:
-            found.append(differencing(values, [[i] for i in order], k))
-    best = min(found, key=lambda parts: (parts.count([]), max(sum(values[i] for i in part) for part in parts)))
+            candidates.append(differencing(values, [[i] for i in order], k))
+    best = min(candidates, key=lambda parts: (parts.count([]), max(sum(values[i] for i in part) for part in parts)))
     return sorted(map(sorted, best), key=lambda part: (-len(part), part[0]))
 
 

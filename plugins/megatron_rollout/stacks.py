@@ -1,4 +1,4 @@
-"""What a process that makes no progress is doing: whether it compiles, and the stacks of its threads."""
+"""Inspect a process that makes no progress: check whether it is compiling a kernel, and dump its threads' stacks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from megatron_rollout.ray_utils import send_signal
 
-#: Seconds that one compilation may take. A replacement would need the same time, so a false alarm would repeat.
+#: The timeout for one kernel compilation, in seconds. A replacement would take as long, so a false alarm would repeat.
 COMPILE_S = 1200.0
 #: Parts of the paths of the code that compiles or tunes kernels.
 _COMPILERS = (
@@ -45,7 +45,7 @@ def is_compiling(thread_id: int | None) -> bool:
 
 
 class StackFile(NamedTuple):
-    """A process, and its descriptor of the file into which it writes its stacks on a signal."""
+    """Where a process dumps its thread stacks on a signal: its pid, and its descriptor of an in-memory file."""
 
     pid: int
     descriptor: int
@@ -53,7 +53,10 @@ class StackFile(NamedTuple):
 
 @functools.cache
 def offer_stacks() -> StackFile:
-    """Let other processes on this node call `take_stacks`. That needs no GIL, so it works in a hung process."""
+    """Install a signal handler through which other processes on this node can get this process's stacks.
+
+    They call `take_stacks` with the result. The handler needs no GIL, so it works in a hung process.
+    """
     # A Python that was built for an old glibc, as conda's and uv's are, may lack `os.memfd_create`.
     descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"stacks", _MFD_CLOEXEC)
     if descriptor < 0:
@@ -63,7 +66,10 @@ def offer_stacks() -> StackFile:
 
 
 def take_stacks(files: Sequence[StackFile]) -> list[str]:
-    """Return the stacks of processes that are about to be killed. Stopped ones are continued for that."""
+    """Make processes that are about to be killed dump their thread stacks, and return one text per process.
+
+    Stopped processes are resumed with SIGCONT, so that they can respond.
+    """
     for file in files:
         send_signal(file.pid, _DUMP_SIGNAL)
         send_signal(file.pid, signal.SIGCONT)
@@ -74,7 +80,7 @@ def take_stacks(files: Sequence[StackFile]) -> list[str]:
 
 
 def _read(file: StackFile) -> str:
-    """Return the end of the file, which has the oldest threads."""
+    """Return the end of a process's stack dump, which has its oldest threads, or "" if it cannot be read."""
     try:
         return Path(f"/proc/{file.pid}/fd/{file.descriptor}").read_text(errors="replace")[-_MOST_CHARACTERS:]
     except OSError:

@@ -18,7 +18,8 @@ from megatron_rollout.seeds import derive_seed
 
 #: Lower temperatures mean greedy sampling, because dividing logits by them would overflow.
 GREEDY_BELOW = 1e-6
-#: A generation call with this `text` or `model` gets a 400 that lists the fields that have arrived.
+#: A generation call with this `text` or `model` gets a 400 that lists its fields, which shows what a router has
+#: dropped.
 FIELDS_PROBE = "megatron-rollout-fields:"
 
 
@@ -28,7 +29,7 @@ def several(value: Any) -> tuple[Any, ...]:
     if value is None:
         return ()
     values = value if isinstance(value, list | tuple | set | frozenset) else (value,)
-    return tuple(one.tolist() if hasattr(one, "tolist") else one for one in values)
+    return tuple(item.tolist() if hasattr(item, "tolist") else item for item in values)
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,7 @@ class PromptScoring:
         return self.token_ids[position if len(self.token_ids) > 1 else 0] if self.token_ids else ()
 
     def table_size(self, prompt_length: int) -> int:
-        """Return how many top and chosen-token logprobs a prompt of this length gets."""
+        """Return how many logprobs of top tokens and of `token_ids` are computed for a prompt of this length."""
         positions = max(0, prompt_length - self.start)
         if len(self.token_ids) > 1:
             return positions * self.top_k + sum(map(len, self.token_ids[self.start : prompt_length]))
@@ -60,7 +61,7 @@ class PromptScoring:
 
     @cached_property
     def _extremes(self) -> tuple[int, int, int]:
-        """The lowest and the highest chosen token, and the longest row. All samples of a prompt are checked by them."""
+        """The lowest and highest id in `token_ids`, and its longest row. Cached, since every sample is checked with them."""
         rows = [row for row in self.token_ids if row] or [(0,)]
         return min(map(min, rows)), max(map(max, rows)), max(map(len, rows))
 
@@ -110,7 +111,7 @@ class SamplingParams:
         reasoning_state: "open" if the prompt ends inside `<think>`, and "optional" if the response may begin with that tag.
             A grammar then applies only after `</think>`.
         thinking_token_budget: After so many tokens of reasoning, `</think>` is forced. It needs `reasoning_state`.
-        top_p_first: Whether `top_p` is a share of the whole distribution, as in SGLang. Otherwise it is a share of the
+        top_p_first: Whether `top_p` applies to the whole distribution, as in SGLang. Otherwise it applies to the
             `top_k` tokens, as in NeMo RL, vLLM and transformers, which keeps fewer.
     """
 
@@ -173,14 +174,14 @@ class SamplingParams:
             pair for pair in self.logit_bias if not (isinstance(pair[0], Integral) and -100 <= pair[1] <= 100)
         ]:
             yield f"logit_bias must map token ids to numbers in [-100, 100], got {wrong[0][0]!r}: {wrong[0][1]}"
-        given = [name for name in ("json_schema", "regex", "grammar") if getattr(self, name) is not None]
-        if len(given) > 1:
-            yield f"only one of {' and '.join(given)} may be set"
-        for name in given:
+        grammars = [name for name in ("json_schema", "regex", "grammar") if getattr(self, name) is not None]
+        if len(grammars) > 1:
+            yield f"only one of {' and '.join(grammars)} may be set"
+        for name in grammars:
             if not isinstance(getattr(self, name), str):
                 yield f"{name} must be a string, got {type(getattr(self, name)).__name__}"
-        if given and (self.min_new_tokens or self.ignore_eos):
-            yield f"{given[0]} decides where the response may end; leave out min_new_tokens and ignore_eos"
+        if grammars and (self.min_new_tokens or self.ignore_eos):
+            yield f"{grammars[0]} decides where the response may end; leave out min_new_tokens and ignore_eos"
         if self.reasoning_state not in ("none", "optional", "open"):
             yield f"reasoning_state must be 'none', 'optional' or 'open', got {self.reasoning_state!r}"
         if (budget := self.thinking_token_budget) is not None and (budget < 0 or self.reasoning_state == "none"):
@@ -204,7 +205,7 @@ class SamplingParams:
 
 @dataclass(frozen=True)
 class PromptImage:
-    """A resized image and its place in a prompt. `model.vision.processor.ImageProcessor` makes it.
+    """A resized image and its position in a prompt, as `model.vision.processor.ImageProcessor` produces it.
 
     Attributes:
         start: The index of its first placeholder in the prompt.
@@ -260,11 +261,11 @@ class GenerationRequest:
 
     @property
     def cost(self) -> int:
-        """The most tokens that this request can take. The dispatcher balances cells by it."""
+        """The maximum tokens of this request, prompt plus response. The dispatcher balances the load of cells by it."""
         return len(self.prompt_ids) + self.sampling.max_new_tokens
 
     def ended(self, finish_reason: str, **rest: Any) -> GenerationOutput:
-        """Return the output of this request without any new token. `rest` sets further fields."""
+        """Return an output that ends this request without any new tokens. `rest` sets further fields of the output."""
         return GenerationOutput(
             request_id=self.request_id,
             prompt_ids=self.prompt_ids,
@@ -293,7 +294,7 @@ class TokenDelta:
 
 @dataclass(frozen=True)
 class DraftCounts:
-    """The counts of speculative decoding: decode steps, proposed draft tokens, and accepted ones. They can be added."""
+    """Speculative decoding's counts of decode steps, proposed draft tokens and accepted draft tokens. Supports `+`."""
 
     steps: int = 0
     proposed: int = 0
@@ -304,7 +305,7 @@ class DraftCounts:
 
     @property
     def accept_rate(self) -> float:
-        """The share of the proposed tokens that were accepted."""
+        """The fraction of the proposed draft tokens that were accepted."""
         return self.accepted / max(1, self.proposed)
 
     @property
@@ -315,12 +316,12 @@ class DraftCounts:
 
 @dataclass(frozen=True)
 class PrefillCounts:
-    """The counts that show whether the prefix cache thrashes. They can be added.
+    """Prefill counters that show whether multi-turn conversations thrash the prefix cache. Supports `+`.
 
     Attributes:
         tokens: The tokens that were prefilled, without those from the prefix cache.
         repeated_tokens: Those of them that were computed before, for a previous turn or before a preemption.
-        held_requests: The requests that wait now, so that conversations keep their contexts.
+        held_requests: The requests that are being held back, so that running conversations stay cached.
         returned_turns, overdue_turns: The turns that continued a conversation, and those held for as long as allowed.
         episodes_that_fit: How many episodes could run at a time without evicting each other.
     """
@@ -333,7 +334,7 @@ class PrefillCounts:
     episodes_that_fit: int = 0
 
     def __add__(self, other: PrefillCounts) -> PrefillCounts:
-        return PrefillCounts(*(own + vars(other)[name] for name, own in vars(self).items()))
+        return PrefillCounts(*(count + vars(other)[name] for name, count in vars(self).items()))
 
 
 @old_arguments(order=_old.OUTPUT_ORDER)
@@ -360,8 +361,8 @@ class GenerationOutput:
         images: The images of the prompt, in outputs that were captured with `capture_media`.
         drafts: What speculative decoding did in this call. All counts are zero without it.
         cache_version: With `prefix_cache_versions`, the oldest weight version of the KV cache that this call used.
-        queue_s, decode_s: The seconds that it waited for its first step, and those from its first token to its end.
-        preemptions: How often it lost its KV blocks.
+        queue_s, decode_s: The seconds until the request's first step, and from its first token to its end.
+        preemptions: How often the request lost its KV blocks.
         prompt_version: The weight version that scored the prompt, or that computed it for a request without tokens.
     """
 

@@ -59,7 +59,7 @@ class RolloutCell:
         return self._ask(self.call_async(command, deadline_s=deadline_s, **arguments), deadline_s + 5)
 
     def call_async(self, command: str, /, *, deadline_s: float, **arguments: Any) -> Any:
-        """Like `call`, but return a Ray reference immediately."""
+        """Start a command on every rank, and immediately return a Ray reference to the leader's result."""
         return self.leader.call.remote(command, deadline_s, **arguments)
 
     def abort(self, request_ids: list[str] | None = None) -> None:

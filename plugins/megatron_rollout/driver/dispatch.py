@@ -18,7 +18,7 @@ from megatron_rollout.types import CellFailed, GenerationOutput, GenerationReque
 
 logger = logging.getLogger(__name__)
 
-#: The long-poll interval of `collect`, and the silence after which a leader counts as dead, in seconds.
+#: The long-poll interval of `collect`, and the timeout after which an unresponsive leader counts as dead, in seconds.
 _POLL_S, _SILENT_S = 2.0, 60.0
 
 
@@ -39,7 +39,7 @@ class _Sample:
         self.output.set_running_or_notify_cancel()  # Prevent cancellation, so that `set_result` always succeeds.
 
     def keep(self) -> None:
-        """Fold the received tokens into the request, so that it resumes after them."""
+        """Append the tokens received so far to the request, so that a retry on another cell continues after them."""
         if self.arrived:
             self.request = replace(
                 self.request,
@@ -110,7 +110,10 @@ class Dispatcher:
         return [sample.output for sample in samples]
 
     def _seeded(self, request: GenerationRequest) -> GenerationRequest:
-        """Give a request without a seed one that holds on every cell. A reused id gets another, and a rerun the same."""
+        """Give a request without a seed a derived one, so that it samples alike on whichever cell runs it.
+
+        A reused request id gets a new seed, and a rerun of the program gets the same seeds.
+        """
         if request.sampling.seed is not None:
             return request
         seed = derive_seed(request.request_id, next(self._unseeded))
@@ -121,10 +124,11 @@ class Dispatcher:
         with self._lock:
             by_cell: dict[int, list[GenerationRequest]] = {}
             for cell, request in self.router.take():
-                sample = self._samples.get(request.request_id)  # None if aborted but still part of a share.
+                # This is None for an aborted request that stays in its sub-batch (`StaticRouter`).
+                sample = self._samples.get(request.request_id)
                 by_cell.setdefault(cell, []).append(sample.request if sample else request)
             for cell, requests in by_cell.items():
-                streamed = any((one := self._samples.get(r.request_id)) and one.on_delta for r in requests)
+                streamed = any((pending := self._samples.get(r.request_id)) and pending.on_delta for r in requests)
                 self.cells[cell].submit(requests, stream=self._keep_partial or streamed)
 
     def abort(self, request_ids: Iterable[str]) -> None:
@@ -191,7 +195,7 @@ class Dispatcher:
             failed = self._take_down(cell.index, cause)
             del self.cells[cell.index]
             if self.router.up and not self.may_recover():
-                self.router.give_up(cell.index)  # Otherwise its shares would wait forever.
+                self.router.give_up(cell.index)  # Otherwise a `StaticRouter` would hold its requests forever.
         self._end(failed, "error", cell.index)
         self.pump()
         self.on_cell_down(cell.index, cause)

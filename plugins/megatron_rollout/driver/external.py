@@ -48,7 +48,8 @@ class ExternalEngine:
     def __init__(self, url: str, token: str | None = None) -> None:
         self.url = url if "://" in url else f"http://{url}"
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        # SGLang closes an idle connection after 5 s, and a request that reused it at that moment would count as its death.
+        # Keep-alive is off. SGLang closes an idle connection after 5 s, and a request that reused it at that moment
+        # would make the server look dead.
         limits = httpx.Limits(max_connections=None, max_keepalive_connections=0)
         self._client = httpx.Client(base_url=self.url, headers=headers, trust_env=False, limits=limits)
         self._samples = ThreadPoolExecutor(_MAX_CONCURRENT_REQUESTS)
@@ -58,7 +59,7 @@ class ExternalEngine:
         self._generating: set[str] = set()
         self._heard = time.monotonic()
         self._wants_experts = False
-        #: The seconds that the server's own watchdog allows one step, or 0 if it has not said so.
+        #: The server's `--watchdog-timeout` for one step, in seconds, or 0 if it is unknown.
         self._step_s = 0.0
         self._failing_since: float | None = None
 
@@ -84,11 +85,13 @@ class ExternalEngine:
                 if answer.status_code == 200:
                     self._read_step_limit()
                     return
-                found = f"{answer.status_code}: {answer.text[:200]}"
+                last_error = f"{answer.status_code}: {answer.text[:200]}"
             except httpx.TransportError as error:
-                found = f"{type(error).__name__}: {error}"
+                last_error = f"{type(error).__name__}: {error}"
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the SGLang server at {self.url} did not answer within {timeout_s:g} s: {found}")
+                raise TimeoutError(
+                    f"the SGLang server at {self.url} did not answer within {timeout_s:g} s: {last_error}"
+                )
             time.sleep(0.5)
 
     def _read_step_limit(self) -> None:
@@ -151,7 +154,11 @@ class ExternalEngine:
         return items
 
     def _may_be_in_a_step(self, failed_check: httpx.HTTPError) -> bool:
-        """SGLang answers its health check with an error after 20 s, but a step that compiles kernels takes longer."""
+        """Return whether a failed health check may only mean that the SGLang server is in a slow step.
+
+        SGLang fails the check after 20 s, but a step that compiles kernels takes longer. So error responses are
+        tolerated until the server's own watchdog timeout.
+        """
         self._failing_since = self._failing_since or time.monotonic()
         return isinstance(failed_check, httpx.HTTPStatusError) and time.monotonic() - self._failing_since < self._step_s
 

@@ -121,7 +121,7 @@ class Router:
         """Add the cell's current load to the heap, and drop the stale entries once they dominate it."""
         heapq.heappush(self._least, (self.tokens[cell], cell))
         if len(self._least) > 4 * len(self.tokens):
-            self._least[:] = sorted((self.tokens[one], one) for one in self.up)
+            self._least[:] = sorted((self.tokens[index], index) for index in self.up)
 
     def _open(self, cell: int) -> bool:
         """Return whether `cell` can accept another request."""
@@ -148,30 +148,32 @@ class Router:
 class StaticRouter:
     """The router for `--deterministic`: sample i of a batch belongs to cell i mod n, even while that cell is down.
 
-    Matmul results depend on the composition of a batch, so a cell's *share* of a batch always runs as a whole. The
-    caller must admit everything from one `take()` before the cell's next engine step. If a cell fails, its whole share
-    runs again when the cell is back, and the duplicate outputs are ignored. The interface is that of `Router`.
+    Matmul results depend on the composition of a batch, so a cell's sub-batch (`share` in this class) always runs as a
+    whole. The caller must admit everything from one `take()` before the cell's next engine step. If a cell fails, its
+    whole sub-batch runs again when the cell is back, and duplicate outputs are ignored. The interface is that of
+    `Router`.
     """
 
     def __init__(self, cells: Iterable[int]) -> None:
         self.up = set(cells)
         self._shares: dict[int, list[dict[str, GenerationRequest]]] = {cell: [] for cell in sorted(self.up)}
-        self._in_flight: dict[int, set[str]] = {cell: set() for cell in self.up}  # Ids in each cell's running share.
+        # The ids in each cell's running sub-batch.
+        self._in_flight: dict[int, set[str]] = {cell: set() for cell in self.up}
         self._wanted: set[str] = set()  # Ids that still need an output.
         self._given_up: set[int] = set()
-        self._where: dict[str, int] = {}  # The cell whose shares contain each request.
-        self._changed: set[int] = set()  # The cells that may be able to start a share.
+        self._where: dict[str, int] = {}  # The cell whose sub-batches contain each request.
+        self._changed: set[int] = set()  # The cells that may be able to start a sub-batch.
 
     def submit(self, *requests: GenerationRequest) -> None:
         """Queue one batch; a request's position in the call decides its cell."""
         _reject_duplicates(requests, self._where)
         for offset, cell in enumerate(self._shares):
-            if mine := {request.request_id: request for request in requests[offset :: len(self._shares)]}:
-                self._assign(self._runner_of(cell), mine)
-                self._wanted |= mine.keys()
+            if sub_batch := {request.request_id: request for request in requests[offset :: len(self._shares)]}:
+                self._assign(self._runner_of(cell), sub_batch)
+                self._wanted |= sub_batch.keys()
 
     def take(self) -> list[tuple[int, GenerationRequest]]:
-        """Return the next share of every idle cell that is up."""
+        """Return the (cell, request) pairs of the next sub-batch of every cell that is up and idle."""
         taken = []
         changed, self._changed = self._changed, set()
         for cell in sorted(changed & self.up):
@@ -189,7 +191,7 @@ class StaticRouter:
         return first
 
     def withdraw(self, *request_ids: str) -> None:
-        """Ignore the outputs of these requests. They stay in their share, to preserve its composition."""
+        """Ignore the outputs of these requests. They stay in their cell's sub-batch, so that other results do not change."""
         self._wanted.difference_update(request_ids)
         cells = {name: self._where[name] for name in request_ids if name in self._where}
         for name, cell in cells.items():
@@ -198,7 +200,7 @@ class StaticRouter:
             self._drop_finished_shares(cell)
 
     def cell_down(self, cell: int) -> dict[str, str]:
-        """Requeue the share that is running on `cell`."""
+        """Stop routing to `cell`. Its running sub-batch is sent again when the cell is back."""
         self.up.discard(cell)
         self._in_flight[cell].clear()
         self._drop_finished_shares(cell)
@@ -210,7 +212,7 @@ class StaticRouter:
         self._changed.add(cell)
 
     def give_up(self, cell: int) -> None:
-        """Permanently reassign the shares of `cell` to the next remaining cell. Raise RuntimeError if there is none."""
+        """Permanently move the sub-batches of `cell` to the next remaining cell. Raise RuntimeError if there is none."""
         self.cell_down(cell)
         self._given_up.add(cell)
         while self._shares[cell]:
@@ -229,7 +231,7 @@ class StaticRouter:
         self._changed.add(cell)
 
     def _drop_finished_shares(self, cell: int) -> None:
-        """Drop the cell's shares that are not running and whose outputs are no longer needed."""
+        """Drop the cell's sub-batches that are not running and whose outputs are no longer needed."""
         kept = self._shares[cell][:1] if self._in_flight[cell] else []
         for share in self._shares[cell][len(kept) :]:
             if self._wanted.isdisjoint(share):
@@ -241,13 +243,13 @@ class StaticRouter:
         self._changed.add(cell)
 
     def _runner_of(self, cell: int) -> int:
-        """Return the cell that runs the shares of `cell`."""
+        """Return the cell that runs the sub-batches of `cell`: itself, or the next cell if it will never come back."""
         if cell not in self._given_up:
             return cell
-        left = [other for other in self._shares if other not in self._given_up]
-        if not left:
+        remaining = [index for index in self._shares if index not in self._given_up]
+        if not remaining:
             raise RuntimeError(f"all rollout cells {list(self._shares)} were given up; nothing can be generated")
-        return next((other for other in left if other >= cell), left[0])
+        return next((index for index in remaining if index >= cell), remaining[0])
 
 
 def _reject_duplicates(requests: Iterable[GenerationRequest], known: Container[str]) -> None:

@@ -61,23 +61,23 @@ def requests_of(
     for i, (row, length) in enumerate(zip(ids.tolist(), lengths.tolist(), strict=True)):
         if not 0 < length <= width:
             raise ValueError(f"sample {i}: input_lengths is {length}, input_ids is {width} wide")
-        if wrong := [place for place in range(length, width) if row[place] != pad_token_id]:
+        if wrong := [position for position in range(length, width) if row[position] != pad_token_id]:
             raise ValueError(
                 f"sample {i}: input_ids must be right-padded with {pad_token_id} from its length {length} on, "
                 f"but position {wrong[0]} holds {row[wrong[0]]}"
             )
-        own = {name: column[i] for name, column in columns.items()}
-        overrides = {name: own[name] for name in _OVERRIDES if name in own}
+        row_values = {name: column[i] for name, column in columns.items()}
+        overrides = {name: row_values[name] for name in _OVERRIDES if name in row_values}
         sampling = replace(
             defaults,
-            stop=defaults.stop + several(own.get("stop_strings")),
-            stop_token_ids=defaults.stop_token_ids + several(own.get("stop_token_ids")),
-            seed=int(own.get("seeds", seeds[i])),
+            stop=defaults.stop + several(row_values.get("stop_strings")),
+            stop_token_ids=defaults.stop_token_ids + several(row_values.get("stop_token_ids")),
+            seed=int(row_values.get("seeds", seeds[i])),
             **{name: value.item() if isinstance(value, torch.Tensor) else value for name, value in overrides.items()},
         )
         prompt = tuple(row[:length])
         group = f"{prefix}-{first_row.setdefault(prompt, i)}"
-        partial, logprobs, versions = (tuple(own.get(name, ())) for name in _PARTIAL)
+        partial, logprobs, versions = (tuple(row_values.get(name, ())) for name in _PARTIAL)
         if len(partial) != len(logprobs):
             raise ValueError(f"sample {i}: partial_ids has {len(partial)} tokens, partial_logprobs {len(logprobs)}")
         spans = tuple((int(start), int(version)) for start, version in versions)

@@ -82,19 +82,25 @@ class MegatronGeneration(RefitGeneration):
         pad_token_id: int | None = None,
         **options: Any,
     ) -> None:
-        own = setup.config_of(cluster or policy, config)
+        rollout_config = setup.config_of(cluster or policy, config)
         self.cfg: Any = config
         if not isinstance(config, RolloutConfig):
             self.cfg = config["generation"]
             hf_checkpoint = hf_checkpoint or config.get("model_name")
             sampling = sampling or setup.sampling_of(config)
-        ports, leaders = reserved_http_server_ports, setup.frontend_ranks(cluster, own)
+        ports, leaders = reserved_http_server_ports, setup.frontend_ranks(cluster, rollout_config)
         rules = [
             (not hf_checkpoint, "no checkpoint: give hf_checkpoint, or model_name in the policy configuration"),
             (cluster is policy is None, "exactly one of cluster and policy must be given, got none"),
             (cluster and policy, "exactly one of cluster and policy must be given, got both"),
-            (policy and not own.colocate, "policy generates in the trainer's processes, so colocate must be set"),
-            (cluster and own.colocate, "cluster starts dedicated rollout cells, so colocate must not be set"),
+            (
+                policy and not rollout_config.colocate,
+                "policy generates in the trainer's processes, so colocate must be set",
+            ),
+            (
+                cluster and rollout_config.colocate,
+                "cluster starts dedicated rollout cells, so colocate must not be set",
+            ),
             (policy and skip_weight_load, "skip_weight_load needs cluster, because policy already has its weights"),
             (
                 weights_path and cluster and not skip_weight_load,
@@ -102,7 +108,7 @@ class MegatronGeneration(RefitGeneration):
             ),
             (processor is not None and not callable(processor), "processor must be a transformers processor"),
             (policy and ports is not None, "reserved_http_server_ports need cluster instead of policy"),
-            (ports and not own.expose_http, "reserved_http_server_ports need expose_http, which is not set"),
+            (ports and not rollout_config.expose_http, "reserved_http_server_ports need expose_http, which is not set"),
             (
                 ports is not None and sorted(ports) != leaders,
                 f"reserved_http_server_ports are for ranks {sorted(ports or ())}, the leaders are ranks {leaders}",
@@ -116,19 +122,23 @@ class MegatronGeneration(RefitGeneration):
             except ValueError as error:
                 raise ConfigError([f"processor: {error}"]) from error
         if skip_weight_load:
-            own = replace(own, skip_weight_load=True)
+            rollout_config = replace(rollout_config, skip_weight_load=True)
         self.sampling = sampling or SamplingParams()
         if pad_token_id is None:
             pad_token_id = getattr(tokenizer, "pad_token_id", None)
         self.pad_token_id = pad_token_id or 0
         self._calls = itertools.count()
         self._run = uuid.uuid4().hex[:8]
-        place: Any = cluster or policy
-        if not callable(place):
-            place = setup.actors_of(place, own) if policy else setup.actors_on(place, own, name_prefix)
+        placement: Any = cluster or policy
+        if not callable(placement):
+            placement = (
+                setup.actors_of(placement, rollout_config)
+                if policy
+                else setup.actors_on(placement, rollout_config, name_prefix)
+            )
         super().__init__(
-            own,
-            place,
+            rollout_config,
+            placement,
             hf_checkpoint=checkpoint,
             ports={cell: ports[rank] for cell, rank in enumerate(leaders)} if ports is not None else None,
             **options,
@@ -217,7 +227,10 @@ class MegatronGeneration(RefitGeneration):
         return self.config.colocate
 
     def wake_carries_weight_updates(self) -> bool:
-        """Return whether waking serves the latest weights without a refit, which needs tensors shared with training."""
+        """Return whether waking the engines is enough to serve the latest weights, without a separate weight update.
+
+        That is the case if generation and training share the same tensors.
+        """
         return not self.config.dedicated_model
 
     def invalidate_kv_cache(self) -> bool:
@@ -243,7 +256,7 @@ class MegatronGeneration(RefitGeneration):
         return {}
 
     def clear_logger_metrics(self) -> None:
-        """Do nothing (see `get_logger_metrics`)."""
+        """Do nothing, because this backend collects no metrics for NeMo RL's logger."""
 
     def start_gpu_profiling(self) -> None:
         """Start the CUDA profiler in every rollout process. When colocated, the trainer does this instead."""
@@ -289,8 +302,8 @@ class MegatronGeneration(RefitGeneration):
     def captured_tokens(self) -> list[GenerationOutput]:
         """Return the outputs that were served over HTTP since the last call."""
         cells = [cell for _, cell in sorted(self._living.items()) if cell.url]
-        limit = self.config.timeouts.lifecycle_s
-        return [replace(o, cell=c.index) for c in cells for o in c.captured(limit, self._captures_media)]
+        timeout_s = self.config.timeouts.lifecycle_s
+        return [replace(o, cell=c.index) for c in cells for o in c.captured(timeout_s, self._captures_media)]
 
     def set_rollout_weight_version(self, version: int) -> None:
         """Label all tokens sampled from now on with weight `version`. Later refits count up from it.

@@ -1,4 +1,4 @@
-"""NeMo RL's calls for refits, which `MegatronGeneration` inherits.
+"""NeMo RL's weight update (refit) methods, which `MegatronGeneration` inherits.
 
 NeMo RL calls a rollout cell a *shard*. Its trainer drives both sides of a refit:
 
@@ -34,8 +34,8 @@ def refit_group(ip: str, port: int, *, world_size: int, train_world_size: int, *
         train_world_size: Number of trainer ranks.
         **options: Further `ReshardTransfer` arguments, such as `backend`.
     """
-    place: dict[str, Any] = dict(host=ip, port=port, name=f"refit-{ip}-{port}")
-    return place | dict(world_size=world_size, source_ranks=train_world_size) | options
+    rendezvous: dict[str, Any] = dict(host=ip, port=port, name=f"refit-{ip}-{port}")
+    return rendezvous | dict(world_size=world_size, source_ranks=train_world_size) | options
 
 
 class RefitGeneration(Generation):
@@ -59,7 +59,7 @@ class RefitGeneration(Generation):
         """Map each cell of the next refit to the offset of its first rank among the rollout ranks."""
         if self._membership is not None:
             return dict(self._membership.shard_prefixes)
-        return {cell: place * self.config.ranks_per_cell for place, cell in enumerate(sorted(self._living))}
+        return {cell: position * self.config.ranks_per_cell for position, cell in enumerate(sorted(self._living))}
 
     def init_collective(
         self, ip: str, port: int, world_size: int, *, train_world_size: int, refit_backend: str | None = None
@@ -96,7 +96,7 @@ class RefitGeneration(Generation):
         return self._join(membership.shard_prefixes, ip, port, membership.train_world_size)
 
     def init_nccl_reshard_comm_group(self, **stages: Any) -> list[Any]:
-        """Call `rebuild_nccl_reshard_comm_group` with the current membership."""
+        """Join the current refit's cells to a group with the trainer. See `rebuild_nccl_reshard_comm_group`."""
         return self.rebuild_nccl_reshard_comm_group(self._membership, **stages)
 
     def rebuild_nccl_reshard_comm_group(
@@ -109,7 +109,9 @@ class RefitGeneration(Generation):
         train_ranks_per_stage: int,
         sub_world_size: int,
     ) -> list[Any]:
-        """Like `rebuild_collective`, for a trainer that counts its ranks per pipeline stage.
+        """Join cells to a new process group with a trainer that counts its ranks per pipeline stage.
+
+        As `rebuild_collective` does, this returns one Ray reference per cell.
 
         Args:
             membership: A NeMo RL `RefitMembership`, or None for the current one.
@@ -131,14 +133,14 @@ class RefitGeneration(Generation):
         return self._join(shards, pp_ips[0], pp_ports[0], pp_size * train_ranks_per_stage)
 
     def _join(self, shards: Mapping[int, int], ip: str, port: int, train_world_size: int) -> list[Any]:
-        """Join the cells in `shards` (see `_shards`) to the refit group."""
-        limit, backend = self.config.timeouts.refit_s, self._refit_backend or self.config.refit_backend
+        """Join cells to the trainer's weight update group. `shards` maps each cell to its first rollout rank."""
+        timeout_s, backend = self.config.timeouts.refit_s, self._refit_backend or self.config.refit_backend
         world_size = train_world_size + len(shards) * self.config.ranks_per_cell
         sizes = dict(world_size=world_size, train_world_size=train_world_size)
-        group = refit_group(ip, port, **sizes, backend=backend, timeout_s=limit)
+        group = refit_group(ip, port, **sizes, backend=backend, timeout_s=timeout_s)
         return [
             self.cells[shard].call_async(
-                "join_refit_group", deadline_s=limit + _GRACE_S, generation_rank=first, group=group
+                "join_refit_group", deadline_s=timeout_s + _GRACE_S, generation_rank=first, group=group
             )
             for shard, first in shards.items()
         ]
@@ -149,23 +151,23 @@ class RefitGeneration(Generation):
         """Do nothing. Both sides exchange their tensor metadata when they plan the transfer."""
 
     def prepare_nccl_reshard_refit_info(self, refit_info: Mapping[str, Any]) -> None:
-        """Do nothing, like `prepare_refit_info`."""
+        """Do nothing. Both sides exchange their tensor metadata when they plan the transfer."""
 
     def update_weights_from_collective(
         self, refit_timeout_s: float | None = None, *, version: int | None = None
     ) -> list[Any]:
         """Start receiving weights over the most recent process group, and return one Ray reference per cell.
 
-        `resume_after_refit` returns the cells that succeeded to service. A live cell that does not take part gets no
-        requests until a later refit.
+        Afterwards, `resume_after_refit` puts the cells that succeeded back into service. A live cell that does not take
+        part gets no requests until a later refit.
 
         Args:
             refit_timeout_s: Timeout in seconds. The default is `config.timeouts.refit_s`.
             version: The version of the new weights. The default is the next one.
         """
-        limit = self.config.timeouts.refit_s if refit_timeout_s is None else refit_timeout_s
+        timeout_s = self.config.timeouts.refit_s if refit_timeout_s is None else refit_timeout_s
         version = self.next_version(version)
-        arguments: dict[str, Any] = dict(deadline_s=limit + _GRACE_S, version=version, within_s=limit)
+        arguments: dict[str, Any] = dict(deadline_s=timeout_s + _GRACE_S, version=version, within_s=timeout_s)
         shards = self._shards()
         cells = [self.cells[shard] for shard in shards]
         self._refits = [(cell, cell.call_async("refit", **arguments), version) for cell in cells]
@@ -175,7 +177,7 @@ class RefitGeneration(Generation):
         return [reference for _, reference, _ in self._refits]
 
     def nccl_reshard_refit(self, refit_timeout_s: float | None = None, *, version: int | None = None) -> list[Any]:
-        """Like `update_weights_from_collective`, over the group of `init_nccl_reshard_comm_group`."""
+        """Start receiving weights over the group of `init_nccl_reshard_comm_group`; return one Ray reference per cell."""
         return self.update_weights_from_collective(refit_timeout_s, version=version)
 
     def prepare_for_generation(self, tags: Sequence[str] | None = None, **for_other_backends: object) -> bool:
@@ -189,9 +191,9 @@ class RefitGeneration(Generation):
 
     def _refit_colocated(self) -> None:
         super().prepare_for_generation(["weights"])
-        version, cells, limit = self.next_version(), self._living, self.config.timeouts.refit_s
-        arguments: dict[str, Any] = dict(version=version, name=f"wake-{self._failed_wakes}", within_s=limit)
-        answers = self.call_all("refit_colocated", cells=list(cells), deadline_s=limit + _GRACE_S, **arguments)
+        version, cells, timeout_s = self.next_version(), self._living, self.config.timeouts.refit_s
+        arguments: dict[str, Any] = dict(version=version, name=f"wake-{self._failed_wakes}", within_s=timeout_s)
+        answers = self.call_all("refit_colocated", cells=list(cells), deadline_s=timeout_s + _GRACE_S, **arguments)
         for index, answer in answers.items():
             if isinstance(answer, Exception):
                 self.refit_failed(cells[index], f"{type(answer).__name__}: {answer}", version=version)

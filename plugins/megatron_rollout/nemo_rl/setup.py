@@ -57,7 +57,7 @@ def layout_of(megatron_cfg: Mapping[str, Any]) -> LayoutConfig:
 
 
 def _expert_ranks(megatron_cfg: Mapping[str, Any]) -> int:
-    """Return the number of ranks that share the experts of a layer."""
+    """Return the number of ranks across which a layer's experts are sharded: EP times ETP."""
     return math.prod(megatron_cfg.get(name) or 1 for name in _EXPERTS)
 
 
@@ -93,11 +93,11 @@ def effective_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
 
 def nvlink_domain_span(config: RolloutConfig | Mapping[str, Any]) -> int:
     """Return how many GPUs must share an NVLink domain. When colocated, the training layout counts too."""
-    own = config_of(None, config)
-    if not own.colocate or own.train_layout is None:
-        return own.layout.span
+    resolved = config_of(None, config)
+    if not resolved.colocate or resolved.train_layout is None:
+        return resolved.layout.span
     experts = 1 if isinstance(config, RolloutConfig) else _expert_ranks(config["megatron_cfg"])
-    return max(own.layout.span, own.train_layout.span, experts)
+    return max(resolved.layout.span, resolved.train_layout.span, experts)
 
 
 def init_cluster_placement_groups(cluster: Cluster, config: RolloutConfig | Mapping[str, Any]) -> None:
@@ -130,8 +130,8 @@ def _reserve_bundles(cluster: Any, config: RolloutConfig | Mapping[str, Any]) ->
 
 def frontend_ranks(cluster: Any, config: RolloutConfig | Mapping[str, Any]) -> list[int]:
     """Return the global ranks of the cell leaders, treating the cells as the DP replicas of one TP-DP-PP world."""
-    own = config_of(cluster, config)
-    return [cell * own.layout.tensor_model_parallel_size for cell in range(own.num_cells)]
+    resolved = config_of(cluster, config)
+    return [cell * resolved.layout.tensor_model_parallel_size for cell in range(resolved.num_cells)]
 
 
 def places_of(cluster: Cluster, config: RolloutConfig) -> list[list[Any]]:
@@ -197,23 +197,23 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
         world_size: Number of rollout ranks. If None, `generation.num_rollout_cells` sets the number of cells.
     """
     generation = config["generation"]
-    own = dict(generation.get("mcore_generation_config") or {})
+    options = dict(generation.get("mcore_generation_config") or {})
     colocate = is_colocated(config)
-    engine = {name: value for name, value in own.items() if name in _ENGINE and value is not None}
+    engine = {name: value for name, value in options.items() if name in _ENGINE and value is not None}
     if engine.get("num_cuda_graphs") == -1:  # megatron-core's value for its default.
         del engine["num_cuda_graphs"]
-    if (length := own.get("max_model_len") or config.get("max_total_sequence_length")) is not None:
+    if (length := options.get("max_model_len") or config.get("max_total_sequence_length")) is not None:
         engine.setdefault("max_sequence_length", length)
     if (precision := config.get("precision")) is not None:
         engine.setdefault("dtype", precision)
     known = _ENGINE | _LAYOUT | _SERVER | _TRANSLATED | {*_EXPERTS} | set(config["megatron_cfg"])
-    if unread := sorted(set(own) - known):
+    if unread := sorted(set(options) - known):
         logger.warning("mcore_generation_config: %s have no effect on rollout cells", ", ".join(unread))
     transport, backend = generation.get("refit_transport"), None
-    if transport is None and own.get("refit_backend") and not colocate:
+    if transport is None and options.get("refit_backend") and not colocate:
         transport = "mcore"  # Only this transport has a choice of backend.
     if transport == "mcore":
-        backend = own.get("refit_backend") or "gloo"
+        backend = options.get("refit_backend") or "gloo"
     effective = effective_megatron_cfg(config)
     layout = layout_of(effective)
     if (ranks := _expert_ranks(effective)) > layout.tensor_model_parallel_size:
@@ -226,10 +226,10 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
         colocate=colocate,
         rollout_num_gpus=world_size,
         num_rollout_cells=generation.get("num_rollout_cells") if world_size is None else None,
-        expose_http=bool(own.get("expose_http_server", False)),
+        expose_http=bool(options.get("expose_http_server", False)),
         refit_transport=transport,
         refit_backend=backend,
-        **{name: own[name] for name in _SERVER if name in own},
+        **{name: options[name] for name in _SERVER if name in options},
     )
 
 
@@ -274,10 +274,10 @@ def actors_on(cluster: Cluster, config: RolloutConfig, name: str) -> MakeActors:
         return [
             remote.options(
                 name=f"{name}-{run}-{cell}-{rank}",
-                scheduling_strategy=place,
+                scheduling_strategy=strategy,
                 runtime_env={"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}},
             ).remote(threads=1, deterministic=config.engine.deterministic)
-            for rank, place in enumerate(places_of(cluster, config)[cell])
+            for rank, strategy in enumerate(places_of(cluster, config)[cell])
         ]
 
     return make
@@ -329,15 +329,15 @@ def reserve_http_server_addresses(
     config = config_of(cluster, config)
     remote = ray.remote(num_cpus=0, max_restarts=0)(PortHolder)
     leaders = [cell[0] for cell in places_of(cluster, config)]
-    holders = [remote.options(scheduling_strategy=place).remote(config.host) for place in leaders]
+    holders = [remote.options(scheduling_strategy=strategy).remote(config.host) for strategy in leaders]
     try:
-        found = get([holder.address.remote() for holder in holders], config.timeouts.reserve_s)
-        hosts = advertised_hosts(config.host, [node for node, _ in found])
+        addresses = get([holder.address.remote() for holder in holders], config.timeouts.reserve_s)
+        hosts = advertised_hosts(config.host, [node for node, _ in addresses])
     except BaseException:
         for holder in holders:
             ray.kill(holder)
         raise
-    ports = [port for _, port in found]
+    ports = [port for _, port in addresses]
     urls = [base_url(host, port, "/v1") for host, port in zip(hosts, ports, strict=True)]
     return urls, dict(zip(frontend_ranks(cluster, config), ports, strict=True)), holders
 
@@ -358,9 +358,9 @@ def advertised_hosts(bind_host: str, nodes: Sequence[str]) -> list[str]:
                 [f"--host {bind_host} is {kind}, but the leaders are on {distinct}; use 0.0.0.0 and a token"]
             )
         return [bind_host for _ in nodes]
-    wanted = 6 if ":" in bind_host else 4
-    if wrong := [node for node in distinct if _ip_version(node) not in (None, wanted)]:
-        raise ConfigError([f"--host {bind_host} listens on IPv{wanted} only, but the leaders' nodes are {wrong}"])
+    ip_version = 6 if ":" in bind_host else 4
+    if wrong := [node for node in distinct if _ip_version(node) not in (None, ip_version)]:
+        raise ConfigError([f"--host {bind_host} listens on IPv{ip_version} only, but the leaders' nodes are {wrong}"])
     return list(nodes)
 
 

@@ -51,9 +51,9 @@ def require(owner: Any, name: str, *, reason: str, params: Sequence[str] = (), u
     except (AttributeError, KeyError):
         raise patch_error(f"{_describe(owner)}.{name} does not exist", reason) from None
     if params:
-        found = list(inspect.signature(target).parameters) if callable(target) else []
-        if [param for param in found if param in params] != list(params):
-            problem = f"takes ({', '.join(found)}), but the patch expects ({', '.join(params)})"
+        actual_params = list(inspect.signature(target).parameters) if callable(target) else []
+        if [param for param in actual_params if param in params] != list(params):
+            problem = f"takes ({', '.join(actual_params)}), but the patch expects ({', '.join(params)})"
             raise patch_error(f"{_describe(owner)}.{name} {problem}", reason)
     if uses and (unused := sorted(set(uses) - _names(inspect.unwrap(target).__code__))):
         raise patch_error(f"{_describe(owner)}.{name} no longer uses {', '.join(unused)}", reason)
@@ -71,7 +71,7 @@ def patch(owner: Any, name: str, replacement: Any, *, reason: str, params: Seque
 def wrapper_of(
     owner: Any, name: str | tuple[str, ...], *, params: Sequence[str] = (), until: contextlib.ExitStack | None = None
 ) -> Callable[[Original], None]:
-    """Return a decorator that patches a function, for good or `until` a stack is closed.
+    """Return a decorator that patches a function with a wrapper, permanently or until the `until` stack is closed.
 
     The wrapper receives the original function before the arguments, and the first line of its docstring is the reason.
     Callers still see the original's signature and attributes. For a function that was renamed, `name` lists its names in
@@ -84,8 +84,8 @@ def wrapper_of(
 
         reason = (wrapper.__doc__ or "").partition("\n")[0]
         present = name if isinstance(name, str) else _first_present(owner, name, reason)
-        found = (patched if until else patch)(owner, present, replacement, reason=reason, params=params)
-        original = until.enter_context(found) if until else found
+        result = (patched if until else patch)(owner, present, replacement, reason=reason, params=params)
+        original = until.enter_context(result) if until else result
         functools.update_wrapper(replacement, original)
         if inspect.iscoroutinefunction(wrapper):
             inspect.markcoroutinefunction(replacement)

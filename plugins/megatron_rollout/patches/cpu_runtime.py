@@ -127,12 +127,12 @@ def _literals() -> None:
 
 
 def _streams() -> None:
-    only = Stream()
+    single_stream = Stream()
     replacements: dict[str, Any] = {
         "Event": Event,
         "Stream": Stream,
-        "current_stream": lambda *args, **kwargs: only,
-        "default_stream": lambda *args, **kwargs: only,
+        "current_stream": lambda *args, **kwargs: single_stream,
+        "default_stream": lambda *args, **kwargs: single_stream,
         "is_current_stream_capturing": lambda: False,
         "stream": lambda *args, **kwargs: contextlib.nullcontext(),
     }

@@ -22,9 +22,10 @@ INFERENCE_OPTIONS = {"gc_mode": "default"} if hasattr(InferenceConfig, "gc_mode"
 
 
 class _SplitAllocator(upstream.KVBlockAllocator):
-    """The allocator of 0.21, which keeps the state of the prefix cache in other objects, with the interface of 0.20.
+    """Adapts megatron-core 0.21's KV block allocator, which keeps prefix cache state elsewhere, to 0.20's interface.
 
-    It does not call `update_timestamps`. The times that it gives to blocks in use never decide an eviction.
+    Unlike 0.20's allocator, it does not call `update_timestamps`. The timestamps that it gives to blocks in use never
+    decide an eviction.
     """
 
     block_hashes = property(attrgetter("pc_state.block_hashes"))
@@ -50,7 +51,7 @@ class _SplitAllocator(upstream.KVBlockAllocator):
         super().__init__(context, pool_size, paused_limit, state, context.prefix_cache_registry)
 
     def get_allocatable_count(self) -> int:
-        """Count with `get_evictable_block_count`, which a subclass may override."""
+        """Return the number of free and evictable KV blocks. A subclass may override `get_evictable_block_count`."""
         evicts = self.enable_prefix_caching and self.pc_state.is_lru
         return int(self.pool_avail + (self.get_evictable_block_count() if evicts else 0))
 
@@ -71,7 +72,7 @@ if hasattr(upstream, "PrefixCacheBlockState"):
 
 
 class ContextWithoutCache(DynamicInferenceContext):
-    """A context that neither allocates nor writes a KV cache."""
+    """A megatron-core inference context that neither allocates nor writes megatron-core's own KV cache."""
 
     def _allocate_memory_buffer(self) -> None:
         """Allocate nothing."""

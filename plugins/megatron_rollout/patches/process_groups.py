@@ -1,7 +1,8 @@
 """Patches of how torch creates process groups: gloo's share one device, and NCCL's use the rank's own GPU.
 
-Unless it is told, torch takes a rank for the index of its GPU. NCCL's former backend does so in a barrier that is a
-group's first operation, and the backend of torch 2.15 and later in every new group. But ranks begin at 0 in every cell.
+By default, torch assumes that a process's rank is the index of its GPU. The older NCCL backend does so when a barrier
+is a group's first operation, and the backend of torch 2.15 and later does so in every new group. That is wrong here,
+because ranks begin at 0 in every cell.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ def _gloo_devices(address: str = "") -> list[Any]:
 
 
 class SharedGloo(dist.ProcessGroupGloo):
-    """A gloo group on a shared device. torch creates one device and polling thread per group, and a rank has dozens."""
+    """A gloo group that shares its device with other groups.
+
+    By default, torch creates one device and polling thread per group, and a rank has dozens of groups.
+    """
 
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta, **settings: object) -> None:
         options = self._Options()
@@ -54,9 +58,9 @@ def gloo_listens_on(address: str) -> None:
 
 @functools.cache
 def bind_groups_to_own_gpu(c10d: ModuleType = distributed_c10d) -> None:
-    """Put each later NCCL group on the current GPU of the thread that creates it, also Megatron's and the framework's.
+    """Bind every later NCCL group, including Megatron's and the framework's, to its creating thread's current GPU.
 
-    `c10d` is torch's module, or one that has imported torch's function by name.
+    `c10d` is the module to patch: torch's own, or one that has imported `_new_process_group_helper` by name.
     """
 
     @wrapper_of(c10d, "_new_process_group_helper")

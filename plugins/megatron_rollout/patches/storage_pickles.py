@@ -16,7 +16,7 @@ from megatron_rollout.patches import patch
 
 
 class _StorageHeader(pickle.Unpickler):
-    """Reads a part of a saved storage's header. The name of its class becomes a dtype, and nothing is looked up."""
+    """Unpickles one part of a saved tensor storage's header safely: class names become dtypes, and nothing is imported."""
 
     def find_class(self, module: str, name: str) -> Any:
         return torch.uint8 if name == "UntypedStorage" else torch.serialization.StorageType(name).dtype
@@ -26,9 +26,10 @@ class _StorageHeader(pickle.Unpickler):
 
 
 def load_storage(data: bytes, device: str | None = None) -> Any:
-    """Take the place of torch's `_load_from_bytes`. The storage goes to `device`, by default the one that it came from.
+    """Load a pickled tensor storage without running foreign code, in place of torch's `_load_from_bytes`.
 
-    The format has five pickles, a count and the values. Raises ValueError if values are missing.
+    The storage goes to `device`, by default the one that it was saved from. The format has five pickles, a count and
+    the values. Raises ValueError if values are missing.
     """
     stream = io.BytesIO(data)
     _, _, _, (_, dtype, _, location, count, _), _ = (_StorageHeader(stream).load() for _ in range(5))
@@ -41,7 +42,7 @@ def load_storage(data: bytes, device: str | None = None) -> Any:
 
 
 def repair_storage_pickles() -> None:
-    """Send and receive pickled tensors with `load_storage`, if megatron-core's function cannot read them."""
+    """Patch the unpickling of tensors to use `load_storage`, if megatron-core's loader fails with this torch."""
     from megatron.core import safe_globals
 
     try:

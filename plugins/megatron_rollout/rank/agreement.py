@@ -1,4 +1,4 @@
-"""Settles, before a cell starts, every value on which the ranks' schedules depend.
+"""Make a server's ranks agree, before it starts, on every setting that affects scheduling.
 
 Each rank runs its own scheduler, and NCCL does not check the sizes of messages. Ranks that build different batches would
 therefore hang or return wrong tokens.
@@ -20,19 +20,19 @@ _SIZES = ("buffer_size_gb", "max_requests", "max_tokens")
 
 def with_smallest_sizes(engine: EngineConfig, group: dist.ProcessGroup) -> EngineConfig:
     """Return the settings with the cache and batch sizes that every rank can hold. Collective over `group`."""
-    everyone = from_all_ranks({name: getattr(engine, name) for name in _SIZES}, group)
-    smallest = {name: min(sizes[name] for sizes in everyone) for name in _SIZES}
-    return engine if smallest == everyone[group.rank()] else replace(engine, **smallest)
+    sizes_by_rank = from_all_ranks({name: getattr(engine, name) for name in _SIZES}, group)
+    smallest = {name: min(sizes[name] for sizes in sizes_by_rank) for name in _SIZES}
+    return engine if smallest == sizes_by_rank[group.rank()] else replace(engine, **smallest)
 
 
 def require_same(values: Mapping[str, object], group: dist.ProcessGroup) -> None:
     """Raise ConfigError on every rank unless all have the same `values`. Collective over `group`."""
     first, *others = from_all_ranks(dict(values), group)
     problems = {
-        name: f"{name} is {value!r:.200} on rank 0, but {theirs.get(name)!r:.200} on rank {rank}"
-        for rank, theirs in enumerate(others, 1)
+        name: f"{name} is {value!r:.200} on rank 0, but {rank_values.get(name)!r:.200} on rank {rank}"
+        for rank, rank_values in enumerate(others, 1)
         for name, value in first.items()
-        if theirs.get(name) != value
+        if rank_values.get(name) != value
     }
     if problems:
         raise_if([*problems.values(), "give all nodes of a server the same flags, checkpoint and release"])

@@ -8,21 +8,25 @@ from megatron_rollout.types import PrefillCounts
 
 logger = logging.getLogger(__name__)
 
-#: The least seconds between two messages, and the share of repeated prefill that is worth one.
+#: The minimum seconds between two warnings, and the fraction of repeated prefill that triggers one.
 _INTERVAL_S, _NOTABLE_SHARE = 120.0, 0.25
-#: If a larger share of the turns is held for as long as it may be, a limit in the client is faster than holding.
+#: If a larger fraction of turns reaches the maximum hold time, limiting the client's concurrency is faster than
+#: holding.
 _OVERDUE_SHARE = 0.25
 
 
 def advised_limit(counts: PrefillCounts) -> int | None:
-    """Return how many episodes the client should run at a time, or None if it needs no limit."""
+    """Return the number of concurrent episodes to recommend to the client, or None if it needs no limit.
+
+    A limit is recommended when many conversation turns have waited the maximum time for room in the KV cache.
+    """
     if counts.overdue_turns > _OVERDUE_SHARE * counts.returned_turns:
         return counts.episodes_that_fit
     return None
 
 
 class PrefillLog:
-    """Warns at intervals while requests are held back, or much of the prefill is repeated."""
+    """Warns periodically while requests wait so that conversations stay cached, or much prefill is recomputed."""
 
     def __init__(self, now: float) -> None:
         self._since = now
@@ -32,7 +36,7 @@ class PrefillLog:
         return now - self._since >= _INTERVAL_S
 
     def note(self, counts: PrefillCounts, now: float) -> None:
-        """End an interval with the engine's current counts."""
+        """Log the warnings for the interval that ends `now`, given the engine's cumulative counts, and start the next."""
         tokens = counts.tokens - self._before.tokens
         repeated = counts.repeated_tokens - self._before.repeated_tokens
         if counts.held_requests or repeated > _NOTABLE_SHARE * tokens:

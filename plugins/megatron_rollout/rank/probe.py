@@ -1,8 +1,9 @@
 """Decides whether the prompt or the server is at fault when a sample's logits are not finite.
 
-The failed sample is held back while the engine tries a few fixed prompts. If one of them works, the sample fails alone.
-Otherwise the engine fails, so that clients take all its samples to another server. Every attention DP group is tried,
-since each has its own copy of most weights. What the clients send is never evidence, so no call can end a healthy engine.
+The failed sample is held back while the engine runs a few fixed *probe* prompts. If one of them works, only that sample
+fails. Otherwise the engine fails, so that clients move all its samples to another server. Every attention DP group is
+probed, since each has its own copy of most weights. Clients' prompts never count as evidence, so no request can kill a
+healthy engine.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ Probes = list[tuple[int, GenerationRequest]]
 
 
 class NonFiniteLogits(RuntimeError):
-    """The engine cannot generate, whatever the prompt."""
+    """The engine produces NaN or infinite logits even for the fixed probe prompts, so it cannot generate at all."""
 
 
 def reports_non_finite_logits(cause: str) -> bool:
-    """Return whether the description of an engine's failure is that of a `NonFiniteLogits`."""
+    """Return whether an engine's failure message, `cause`, comes from a `NonFiniteLogits` error."""
     return f"{NonFiniteLogits.__name__}: " in cause
 
 
 def fixed_prompts(vocab_size: int, max_request_tokens: int) -> list[GenerationRequest]:
-    """Return the requests to try.
+    """Return the fixed probe requests that test whether an engine can still produce finite logits.
 
     They share no token, so that one bad embedding cannot fail them all. They also avoid both ends of the vocabulary, where
     special and untrained tokens are.
@@ -48,7 +49,9 @@ def fixed_prompts(vocab_size: int, max_request_tokens: int) -> list[GenerationRe
 
 
 class Probe:
-    """The leader's view of the outputs of one engine.
+    """Holds back samples with non-finite logits until probe prompts show whether the engine is healthy.
+
+    It runs on the leader, and sees every output of the engine.
 
     Args:
         prompts: The `fixed_prompts`.
@@ -68,7 +71,7 @@ class Probe:
         self._in_doubt: set[int] = set()
 
     def sift(self, output: GenerationOutput) -> list[GenerationOutput]:
-        """Take an output of the engine, and return those that may go to their callers now.
+        """Process one output of the engine, and return the outputs that may now be delivered to their callers.
 
         Raises:
             NonFiniteLogits: All fixed prompts have failed in one group.
@@ -85,29 +88,33 @@ class Probe:
         return []
 
     def _try(self, prompts: Probes) -> None:
-        probes = [(group, replace(one, request_id=f"{self._prefix}{next(self._numbers)}")) for group, one in prompts]
+        probes = [
+            (group, replace(prompt, request_id=f"{self._prefix}{next(self._numbers)}")) for group, prompt in prompts
+        ]
         self._running |= {request.request_id: (group, request) for group, request in probes}
         self._submit(probes)
 
     def _judge(self, output: GenerationOutput) -> list[GenerationOutput]:
         group, request = self._running.pop(output.request_id)
         if _is_not_finite(output):
-            if group in self._in_doubt and all(group != other for other, _ in self._running.values()):
+            if group in self._in_doubt and all(group != probed_group for probed_group, _ in self._running.values()):
                 raise NonFiniteLogits(f"even fixed prompts fail: {output.error}")
-        elif output.error and request.sampling.prompt_logprobs:  # There was no memory for the scores.
+        elif output.error and request.sampling.prompt_logprobs:  # Scoring the prompt ran out of memory.
             self._try([(group, replace(request, sampling=replace(request.sampling, prompt_logprobs=False)))])
         else:
             self._in_doubt.discard(group)
         return [] if self._in_doubt else self.release(None)
 
     def release(self, request_ids: Collection[str] | None) -> list[GenerationOutput]:
-        """Return the held samples with these ids, or all for None, without waiting for the verdict."""
-        released = [one for one in self._held if request_ids is None or one.request_id in request_ids]
-        self._held = [one for one in self._held if request_ids is not None and one.request_id not in request_ids]
+        """Release the held-back samples with these ids, or all for None, without waiting for the probes' result."""
+        released = [output for output in self._held if request_ids is None or output.request_id in request_ids]
+        self._held = [
+            output for output in self._held if request_ids is not None and output.request_id not in request_ids
+        ]
         return released
 
     def forget(self) -> list[GenerationOutput]:
-        """Drop all evidence, because a command may change the weights. Return the held samples."""
+        """Abandon the running probes, because a command may change the weights. Return the samples that were held back."""
         self._running.clear()
         self._in_doubt.clear()
         return self.release(None)

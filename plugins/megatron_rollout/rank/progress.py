@@ -1,11 +1,11 @@
-"""What a step loop reports to those who watch it. This module imports no torch."""
+"""The progress that a step loop reports to heartbeats and the watchdog. This module does not import torch."""
 
 from __future__ import annotations
 
 from enum import Enum
 from typing import NamedTuple
 
-#: Seconds between the turns of an idle step loop. It must be well below the collective timeout.
+#: Seconds between two iterations of an idle step loop. This must be well below the collective timeout.
 HEARTBEAT_S = 20.0
 
 

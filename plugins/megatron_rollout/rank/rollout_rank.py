@@ -72,7 +72,8 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         architecture = read_architecture(spec.hf_checkpoint).with_attention_dp(spec.attention_dp)
         self.architecture: Architecture = architecture.over(spec.attention_tp)
         tokenizer = _tokenizer(spec)
-        if tokenizer is not None:  # A chat model's config may list neither its EOS token nor the end of a call.
+        # A chat model's config may list neither its EOS token nor the token that ends a tool call.
+        if tokenizer is not None:
             stops = stop_token_ids(str(tokenizer.chat_template), tokenizer.get_added_vocab())
             ends = dict.fromkeys((*self.architecture.eos_token_ids, tokenizer.eos_token_id, *stops))
             self.architecture = replace(self.architecture, eos_token_ids=tuple(end for end in ends if end is not None))
@@ -107,7 +108,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         self._memory = None
         if spec.releasable_weights and not self.shares_model:
             weights = model if self.mtp is None else torch.nn.ModuleList([model, self.mtp])
-            head = () if self.mtp is None else self.mtp.parameters()  # An update need not bring it.
+            head = () if self.mtp is None else self.mtp.parameters()  # A weight update need not include the MTP head.
             self._memory = WeightMemory(weights, captured=True, loaded=False, kept=head)
         if spec.load_weights and not self.shares_model:
             load_hf(model, self.weight_map, spec.hf_checkpoint)
@@ -147,14 +148,17 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         self._start_wire()
 
     def _shared_fingerprint(self) -> dict[str, str]:
-        """Return what the exact kernels give for a fixed batch. Raise RuntimeError if another process disagrees."""
+        """Return a fingerprint of the true-on-policy kernels' results on a fixed batch.
+
+        Raises RuntimeError if another rank, or another process of the job, has computed a different fingerprint.
+        """
         from megatron_rollout.model.exact.probe import fingerprint
 
-        found = from_all_ranks(fingerprint(self.architecture, self.model.config.params_dtype), self.cell_group)
-        for rank, theirs in enumerate(found):
-            require_same_bits("the server's rank 0", found[0], f"its rank {rank}", theirs)
-        compare_in_job("a rollout server", found[0])
-        return found[0]
+        fingerprints = from_all_ranks(fingerprint(self.architecture, self.model.config.params_dtype), self.cell_group)
+        for rank, rank_fingerprint in enumerate(fingerprints):
+            require_same_bits("the server's rank 0", fingerprints[0], f"its rank {rank}", rank_fingerprint)
+        compare_in_job("a rollout server", fingerprints[0])
+        return fingerprints[0]
 
     def _require_same_settings(self, tokenizer: Any) -> None:
         settings = vars(self.spec) | vars(self.spec.engine)
@@ -169,11 +173,11 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         return not self.updates.lacking
 
     def fixed_prompts(self) -> list[GenerationRequest]:
-        """Return the requests by which `rank.probe` tries this engine."""
+        """Return the fixed probe requests that test whether this engine can still produce finite logits."""
         return fixed_prompts(self.architecture.vocab_size, self.engine.max_request_tokens)
 
     def fails_without_adapter(self) -> bool:
-        """Return whether no fixed prompt has finite scores with the base weights alone. Collective over the cell."""
+        """Return whether all probe prompts get non-finite scores even without the LoRA adapter. Collective over the cell."""
         if self.engine.suspended or not self.has_weights:  # An update or a sleep has begun since they failed.
             return False
         with self.adapter.set_aside():
@@ -189,7 +193,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         return True
 
     def add_probes(self, probes: Probes) -> None:
-        """Queue requests in the attention DP groups that they name."""
+        """Queue probe requests, each in the attention DP group with which it is paired."""
         for group, request in probes:
             if isinstance(self.engine, GroupedEngine):
                 self.engine.add_to_group(group, request)
@@ -202,16 +206,19 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         """Do nothing. A reply shows that the step loop is running."""
 
     def do_cache_tokens(self) -> int:
-        """Return how many tokens the KV cache holds."""
+        """Return the capacity of the KV cache, in tokens."""
         return self.engine.occupancy[2]
 
     def do_partial_responses(self, known: Mapping[str, Sequence[int]]) -> list[tuple[int, int, TokenDelta]]:
-        """Return `Engine.partial_responses` on the leader. Between two steps, no request has reached its end."""
+        """Return the tokens that unfinished requests have generated so far (see `Engine.partial_responses`).
+
+        Ranks that do not lead an attention DP group return []. This runs between two steps, so no request is complete.
+        """
         leads_group = self.groups.tp.rank() == self.groups.pp.rank() == 0
         return self.engine.partial_responses(known) if leads_group else []
 
     def do_reference_logprobs(self, input_ids: Sequence[int], start: int = 1) -> dict[str, Any]:
-        """Return the `logprobs` of `input_ids[start:]` from `Engine.reference_scores`. Nothing decodes meanwhile."""
+        """Return the logprobs of `input_ids[start:]`, computed by the engine's reference path. Decoding waits meanwhile."""
         if self.engine.suspended or not self.has_weights:
             raise ValueError("reference logprobs need a server that is awake and has complete weights")
         sampling = SamplingParams(max_new_tokens=0, prompt_logprobs=True, prompt_scoring=PromptScoring(start))
@@ -230,7 +237,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         """Stop stepping until `resume`.
 
         The mode "retract" preempts the running requests. With "in_place", they keep their KV cache through the weight
-        updates of this pause. Without a mode, the KV cache mode decides that.
+        updates of this pause. Without a mode, `kv_cache_management_mode` decides what happens to their cache.
         """
         self.updates.in_place = mode == "in_place"
         if mode == "retract":
@@ -384,7 +391,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
 
 
 def _tokenizer(spec: RolloutSpec) -> Any:
-    """Load the tokenizer, or return None if no other is named and the checkpoint has none."""
+    """Load the tokenizer from `tokenizer_path`, or else from the checkpoint. Return None if the checkpoint has none."""
     if not (spec.tokenizer_path or os.path.exists(os.path.join(spec.hf_checkpoint, "tokenizer_config.json"))):
         return None
     from transformers import AutoTokenizer

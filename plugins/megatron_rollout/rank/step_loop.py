@@ -50,7 +50,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: These commands are instant, change no weights, and come so often that a watchdog has to count their time.
+#: These commands are instant and change no weights. They come so often that the watchdog must not pause for them, as it
+#: does for other commands.
 _QUICK = ("ping", "partial_responses")
 
 
@@ -74,7 +75,7 @@ class StepLoop(threading.Thread):
         rank: Its `do_*` methods are the commands. A command that returns a future completes in the background.
         store: The cell's store, through which followers report errors.
         name: Identifies the thread in logs.
-        probes: Whether the cell ends if it computes nothing but NaN. See `rank.probe`.
+        probes: Whether the cell fails if even probe prompts give non-finite logits. See `rank.probe`.
     """
 
     def __init__(self, rank: RolloutRank, store: dist.Store, *, name: str = "cell", probes: bool = False) -> None:
@@ -88,7 +89,7 @@ class StepLoop(threading.Thread):
         self.turns = self.steps = 0
         self.stepped_at = -math.inf  # The `time.monotonic()` of the last step.
         self._adapters: dict[str, str] = {}  # The adapter of each unfinished request that names one, or "" for none.
-        self._common_adapter: str | None = None  # The one that all of them name, if that is known.
+        self._common_adapter: str | None = None  # The adapter that all those requests name, if that is known.
         #: The current busy period: (start time, end of the last step, number of steps).
         self._busy: tuple[float, float, int] | None = None
         self.error: EngineFailed | None = None
@@ -116,8 +117,8 @@ class StepLoop(threading.Thread):
 
         A future fails immediately with ValueError if its request is invalid, or with EngineFailed after a failure.
 
-        With `adapter`, the requests run only with the LoRA adapter of that name, or only without one for "". If a step
-        is due with another, those that have tokens are aborted, and the others fail with ValueError.
+        With `adapter`, the requests run only with the LoRA adapter of that name, or only without an adapter for "". If
+        another adapter is loaded at a step, requests that have tokens are aborted, and the others fail with ValueError.
         """
         futures: list[Future[GenerationOutput]] = [Future() for _ in requests]
         admitted = []
@@ -158,7 +159,7 @@ class StepLoop(threading.Thread):
         return len(self._samples)
 
     def progress(self) -> Progress:
-        """Return what the loop is doing. Followers may call this too."""
+        """Return the step loop's iteration count and current activity. This also works on follower ranks."""
         progress = Progress(self.turns, self._activity)
         if progress.activity is Activity.STEP and is_compiling(self.ident):
             return Progress(progress.turns, Activity.COMPILING)
@@ -203,17 +204,20 @@ class StepLoop(threading.Thread):
                 self._taken.extend(_Command(name, arguments) for name, arguments in shared[0])
 
     def _follow_leader(self) -> int:
-        """Take the leader's time, and return how many commands it has dequeued. Raise RuntimeError in another state."""
+        """Adopt the leader's clock, and return how many commands the leader has dequeued. Collective over the cell.
+
+        Raises RuntimeError if this rank's engine state has diverged from the leader's.
+        """
         state = {"readiness to step": int(self._has_step()), **self.rank.engine.lockstep_state}
         message = torch.tensor([len(self._taken), time.monotonic_ns(), *state.values()])
         dist.broadcast(message, group=self.group, group_src=0)
-        count, now_ns, *leaders = message.tolist()
+        count, now_ns, *leader_values = message.tolist()
         self._set_clock(now_ns)
-        for (name, own), leader in zip(state.items(), leaders, strict=True):
-            if own != leader:
+        for (name, local_value), leader_value in zip(state.items(), leader_values, strict=True):
+            if local_value != leader_value:
                 raise RuntimeError(
-                    f"the ranks have diverged after {self.steps} steps: the {name} is {own} here, but {leader} on "
-                    "rank 0; check that all nodes have the same GPUs, libraries and tokenizer"
+                    f"the ranks have diverged after {self.steps} steps: the {name} is {local_value} here, but "
+                    f"{leader_value} on rank 0; check that all nodes have the same GPUs, libraries and tokenizer"
                 )
         return count
 
@@ -249,11 +253,14 @@ class StepLoop(threading.Thread):
             self._finish(output)
 
     def _end_requests_for_other_adapters(self) -> None:
-        """Check adapters only before a step: within a pause, a trainer may unload one and load it again."""
+        """End the requests that ask for another LoRA adapter than the loaded one.
+
+        This runs only before a step, because a trainer may unload an adapter and load it again within one pause.
+        """
         loaded = self._common_adapter = self.rank.adapter.name
-        others = {name: wanted for name, wanted in self._adapters.items() if wanted != loaded}
-        for output in self.rank.engine.abort(list(others)):
-            wanted = others[output.request_id] or None
+        mismatched = {name: wanted for name, wanted in self._adapters.items() if wanted != loaded}
+        for output in self.rank.engine.abort(list(mismatched)):
+            wanted = mismatched[output.request_id] or None
             problem = f"lora_path: this cell generates with {loaded or 'no adapter'}, not with {wanted!r:.80}"
             self._resolve(replace(output, error=problem), None if output.output_ids else _WrongAdapter(problem))
 
@@ -295,11 +302,14 @@ class StepLoop(threading.Thread):
         self._commands.put(_Command("probe", {"probes": probes}))
 
     def _probe_base_weights(self, cause: str) -> None:
-        """End the cell, unless only its adapter has made the fixed prompts fail. Then the held samples fail alone."""
-        are_broken = self.rank.fails_without_adapter()
+        """After the probes failed with a LoRA adapter, rerun them without it, and fail the cell if they still fail.
+
+        If only the adapter is at fault, just the held-back samples fail.
+        """
+        base_weights_fail = self.rank.fails_without_adapter()
         if self._probe is None:
             return
-        if are_broken:
+        if base_weights_fail:
             raise NonFiniteLogits(cause)
         for output in self._probe.forget():
             self._resolve(replace(output, error=f"{output.error}; the model works without the LoRA adapter"))
@@ -323,22 +333,22 @@ class StepLoop(threading.Thread):
 
         This rank's own error takes precedence. Errors of other ranks stay a ValueError only if all of them are one.
         """
-        mine = None
+        local_cause = None
         if error is not None and not isinstance(error, OtherRankFailed):
-            mine = f"{type(error).__name__}: {error}", isinstance(error, ValueError)
-        everyone = from_all_ranks(mine, self.group)
-        causes = {rank: found for rank, found in enumerate(everyone) if found is not None}
-        if mine is not None or not causes:
+            local_cause = f"{type(error).__name__}: {error}", isinstance(error, ValueError)
+        causes_by_rank = from_all_ranks(local_cause, self.group)
+        causes = {rank: cause for rank, cause in enumerate(causes_by_rank) if cause is not None}
+        if local_cause is not None or not causes:
             return error
-        said = "; ".join(f"rank {rank}: {message}" for rank, (message, _) in causes.items())
+        summary = "; ".join(f"rank {rank}: {message}" for rank, (message, _) in causes.items())
         if all(wrong_input for _, wrong_input in causes.values()):
-            return ValueError(said)
-        return CommandError(f"{name}: {said}")
+            return ValueError(summary)
+        return CommandError(f"{name}: {summary}")
 
     # -- completion and failure ----------------------------------------------------------------------------------------
 
     def _finish(self, output: GenerationOutput) -> None:
-        """Resolve an output of the engine, unless the probe holds it back."""
+        """Deliver an engine output to its caller, unless it has non-finite logits and must wait for the probe prompts."""
         try:
             outputs = [output] if self._probe is None else self._probe.sift(output)
         except NonFiniteLogits as error:
@@ -346,8 +356,8 @@ class StepLoop(threading.Thread):
                 raise
             self._commands.put(_Command("probe_base_weights", {"cause": str(error)}))
             return
-        for one in outputs:
-            self._resolve(one)
+        for released in outputs:
+            self._resolve(released)
 
     def _resolve(self, output: GenerationOutput, error: Exception | None = None) -> None:
         self._adapters.pop(output.request_id, None)

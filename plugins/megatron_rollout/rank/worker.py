@@ -41,7 +41,7 @@ _SEND_S = 60.0
 
 
 class RolloutWorker(CellProcess):
-    """One rank of one rollout cell. Every method that waits has a deadline."""
+    """The process of one rank of a rollout cell, usually a Ray actor. Every method that waits has a timeout."""
 
     def __init__(self, *, threads: int = 1, deterministic: bool = False, local_rank: int = 0) -> None:
         self.begin_process()
@@ -67,8 +67,9 @@ class RolloutWorker(CellProcess):
         if self.loop is None:
             return 0, "idle", ""
         turns, activity = self.loop.progress()
-        works = self.loop.outstanding() and activity is not Activity.COMMAND  # A command has its caller's deadline.
-        return turns, "working" if works else "idle", "compile" if activity is Activity.COMPILING else "generate"
+        # A command is covered by its caller's timeout.
+        is_working = self.loop.outstanding() and activity is not Activity.COMMAND
+        return turns, "working" if is_working else "idle", "compile" if activity is Activity.COMPILING else "generate"
 
     def is_alive(self) -> bool:
         return True
@@ -203,7 +204,7 @@ class LocalWorker(RolloutWorker):
         self._loop().join()
 
     def drain(self) -> None:
-        """On the leader, reject new requests, and return when the others have their responses.
+        """On the leader, reject new requests, and return once the running ones have received their responses.
 
         A server that is paused or asleep may never finish its requests, so it aborts them.
         """

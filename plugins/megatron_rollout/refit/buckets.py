@@ -32,11 +32,11 @@ def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 def unflatten(flat: torch.Tensor, bucket: Iterable[Entry]) -> list[Named]:
     """Invert `flatten`, returning views of `flat` where alignment allows."""
-    found, at = [], 0
+    tensors, offset = [], 0
     for entry in bucket:
-        found.append((entry.name, take(flat, entry, at)))
-        at += entry.nbytes
-    return found
+        tensors.append((entry.name, take(flat, entry, offset)))
+        offset += entry.nbytes
+    return tensors
 
 
 def take(flat: torch.Tensor, entry: Entry, start: int) -> torch.Tensor:

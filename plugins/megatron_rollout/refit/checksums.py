@@ -1,4 +1,4 @@
-"""Weight checksums for verifying a refit."""
+"""Weight checksums for verifying a weight update."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ def tensor_checksum(tensor: torch.Tensor) -> str:
 
 def hf_checksums(part: ModelPart, dtype: torch.dtype | None = None) -> dict[str, str]:
     """Checksum every Hugging Face tensor, optionally cast to `dtype`. Collective, and independent of the layout."""
-    mine = {name: tensor_checksum(tensor.to(dtype or tensor.dtype)) for name, tensor in whole_tensors(part)}
-    return {name: checksum for stage in from_all_ranks(mine, part.groups.pp) for name, checksum in stage.items()}
+    stage_checksums = {name: tensor_checksum(tensor.to(dtype or tensor.dtype)) for name, tensor in whole_tensors(part)}
+    return {
+        name: checksum for stage in from_all_ranks(stage_checksums, part.groups.pp) for name, checksum in stage.items()
+    }
 
 
 def combined(checksums: dict[str, str]) -> str:

@@ -43,7 +43,10 @@ Pairs = dict[str, tuple[torch.Tensor, torch.Tensor]]
 
 
 def adapter_scale(config: Mapping[str, Any]) -> float:
-    """Return the factor of B·A. Raises BadWeights with every key of the PEFT config that asks for more than that."""
+    """Return the factor by which a LoRA adapter's product B·A is scaled, from its PEFT config.
+
+    Raises BadWeights, listing every config key that asks for more than plain LoRA.
+    """
     problems = [
         f"{key}={value!r}"
         for key, value in config.items()
@@ -58,7 +61,7 @@ def adapter_scale(config: Mapping[str, Any]) -> float:
 
 
 def require_finite(tensors: Iterable[Named]) -> None:
-    """Raise BadWeights with every matrix that holds NaN or infinity. It waits for the device only once."""
+    """Raise BadWeights, listing every LoRA matrix that holds NaN or infinity. This syncs with the GPU only once."""
     flags = {name: tensor.isfinite().all().to(device()) for name, tensor in tensors}
     finite = torch.stack(list(flags.values())).tolist()
     if bad := [name for name, is_finite in zip(flags, finite, strict=True) if not is_finite]:
@@ -66,7 +69,7 @@ def require_finite(tensors: Iterable[Named]) -> None:
 
 
 def _parts(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, tuple[str, range]]:
-    """Map the name of each projection within a fused weight to that weight, and to its rows there."""
+    """Map the name of each projection inside a fused weight to that weight's name and the projection's rows in it."""
     parts = {}
     for name, shape in shapes.items():
         if name.endswith(".in_proj_qkv.weight"):  # Gated DeltaNet's gate is as wide as its values.
@@ -85,19 +88,20 @@ def _parts(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, tuple[str, range]
 
 
 def _per_expert(matrix: torch.Tensor, which: str, projections: list[list[str]]) -> list[Named]:
-    """Divide a matrix among the experts' weights of one projection, or of the gate and the up projection.
+    """Split a LoRA matrix that covers all experts of a layer into one (weight name, matrix) pair per expert weight.
 
-    It is [experts, rows, columns], or [1, rows, columns] if all share it. Two projections share A, and each has half of B.
+    The matrix is [experts, rows, columns], or [1, rows, columns] if all experts share it. `which` is "A" or "B". If
+    `projections` has both the gate and the up projection, they share A, and each gets half of B.
     """
     pieces = matrix.tensor_split(len(projections), -2) if which == "B" else [matrix] * len(projections)
-    found: list[Named] = []
+    matrices: list[Named] = []
     for weights, piece in zip(projections, pieces, strict=True):
-        found += zip(weights, piece.expand(len(weights), -1, -1), strict=True)
-    return found
+        matrices += zip(weights, piece.expand(len(weights), -1, -1), strict=True)
+    return matrices
 
 
 def _joined(pairs: Pairs, parts: Mapping[str, tuple[str, range]], shapes: Mapping[str, tuple[int, ...]]) -> Pairs:
-    """Replace the adapters of a weight's parts by one of the whole weight, whose rank is the sum of theirs."""
+    """Merge the LoRA pairs of a fused weight's projections into one pair, whose LoRA rank is the sum of theirs."""
     joined = {name: pair for name, pair in pairs.items() if name not in parts}
     for name, (whole, rows) in parts.items():
         if name not in pairs:
@@ -113,14 +117,14 @@ def _joined(pairs: Pairs, parts: Mapping[str, tuple[str, range]], shapes: Mappin
 def adapter_pairs(
     tensors: Iterable[Named], expected: Mapping[str, tuple[int, ...]], own_name: Callable[[str], str] = str
 ) -> Pairs:
-    """Group an adapter's matrices by the weight that they adapt, given the model's `expected` shapes.
+    """Group a LoRA adapter's A and B matrices by the weight that they adapt, given the model's `expected` shapes.
 
     A matrix may belong to a weight, to a part of one, or to the weights of all experts of a layer. `own_name` translates
     a weight's name to the model's.
 
     Raises BadWeights with every matrix that belongs to no linear layer or embedding, or has the wrong shape.
     """
-    found: dict[str, dict[str, torch.Tensor]] = {}
+    by_weight: dict[str, dict[str, torch.Tensor]] = {}
     unknown, wrong = [], []
     parts = _parts(expected)
     expected = {**expected, **{name: (len(rows), expected[whole][1]) for name, (whole, rows) in parts.items()}}
@@ -132,23 +136,23 @@ def adapter_pairs(
         weight, which = (own_name(f"{match[1]}.weight"), match[2]) if match else ("", "")
         projections = dict.fromkeys(weight.replace(".gate_up_proj.", f".{x}_proj.") for x in ("gate", "up"))
         if weight in expected:
-            found.setdefault(weight, {})[which] = tensor
+            by_weight.setdefault(weight, {})[which] = tensor
         elif match and len(expected.get(match[1], ())) == 3:
-            found.setdefault(match[1], {})[which] = tensor
+            by_weight.setdefault(match[1], {})[which] = tensor
         elif projections.keys() <= by_layer.keys():
             weights = [by_layer[projection] for projection in projections]
             count = len(weights[0])
             # megatron-bridge may send one expert's matrix after the other under this name, which must not pass as shared.
-            may_be_flat = count == 1 or (len(weights) == 1 and which not in found.get(weights[0][0], ()))
+            may_be_flat = count == 1 or (len(weights) == 1 and which not in by_weight.get(weights[0][0], ()))
             if not (tensor.shape[:-2] in ((1,), (count,)) or (tensor.ndim == 2 and may_be_flat)):
                 wrong.append(f"{name} has shape {list(tensor.shape)}, but needs [{count} experts or 1, rows, columns]")
                 continue
-            for one, matrix in _per_expert(tensor, which, weights):
-                found.setdefault(one, {})[which] = matrix
+            for expert_weight, matrix in _per_expert(tensor, which, weights):
+                by_weight.setdefault(expert_weight, {})[which] = matrix
         else:
             unknown.append(name)
-    for name, both in found.items():
-        shapes = {which: list(matrix.shape) for which, matrix in both.items()}
+    for name, pair in by_weight.items():
+        shapes = {which: list(matrix.shape) for which, matrix in pair.items()}
         if len(expected[name]) != (2 if name.endswith(".weight") else 3):
             wrong.append(f"{name} cannot take an adapter, only linear layers and the embedding can")
             continue
@@ -156,19 +160,19 @@ def adapter_pairs(
         if f"{name}_bias" in expected:  # gpt-oss's experts are stored transposed, but their adapters are not.
             rows, columns = columns, rows
         if experts:  # Repeat a matrix [1, rows, columns] that fused experts share.
-            both |= {which: m.expand(*experts, -1, -1) for which, m in both.items() if m.ndim == 3 and len(m) == 1}
-        rank = both["A"].shape[-2] if len(shapes.get("A", ())) > 1 else 0
+            pair |= {which: m.expand(*experts, -1, -1) for which, m in pair.items() if m.ndim == 3 and len(m) == 1}
+        rank = pair["A"].shape[-2] if len(shapes.get("A", ())) > 1 else 0
         wanted = {"A": (*experts, rank, columns), "B": (*experts, rows, rank)}
-        if {which: matrix.shape for which, matrix in both.items()} != wanted:
+        if {which: matrix.shape for which, matrix in pair.items()} != wanted:
             wrong.append(f"{name} of shape {[*experts, rows, columns]} has {shapes}")
-    if unknown or wrong or not found:
+    if unknown or wrong or not by_weight:
         problems = [f"the model has no weight for {listed(unknown)}"] if unknown else []
         raise BadWeights("; ".join([*problems, *dict.fromkeys(wrong)]) or "the adapter has no matrices")
-    return _joined({name: (both["A"], both["B"]) for name, both in found.items()}, parts, expected)
+    return _joined({name: (pair["A"], pair["B"]) for name, pair in by_weight.items()}, parts, expected)
 
 
 class Adapter:
-    """The one LoRA adapter of this rank's model. `name` is "" while none is loaded.
+    """The single LoRA adapter that this rank's model can hold. `name` is "" while none is loaded.
 
     Trainers replace the adapter at every step. Its buffers are therefore kept and overwritten, so that CUDA graphs stay
     valid. A fused parameter such as QKV gets the A matrices of its parts stacked, and a block-diagonal B.
@@ -184,7 +188,7 @@ class Adapter:
         self._attachments = ExitStack()
 
     def load(self, name: str, pairs: Pairs, scale: float) -> None:
-        """Replace the adapter."""
+        """Replace the loaded adapter with this rank's shards of `pairs`. `scale` is folded into the B matrices."""
         self.take_out()
         layouts = {parameter: self._layout(parameter, pairs) for parameter, _ in self._model.named_parameters()}
         ranks = {
@@ -216,7 +220,7 @@ class Adapter:
 
     @contextmanager
     def set_aside(self) -> Iterator[None]:
-        """Let the model compute without the adapter, whose matrices wait in host memory."""
+        """Temporarily run the model without the LoRA adapter, whose matrices are kept in host memory meanwhile."""
         saved = [(matrix, matrix.to("cpu", copy=True)) for pair in self._buffers.values() for matrix in pair]
         for matrix, _ in saved:
             matrix.zero_()
@@ -227,7 +231,7 @@ class Adapter:
                 matrix.copy_(values)
 
     def _layout(self, parameter: str, pairs: Pairs) -> dict[str, tuple[int, slice]]:
-        """Map each adapted tensor in a parameter to its local expert (0 if dense) and its span of the stacked rank."""
+        """Map each adapted tensor in a fused parameter to its local expert (0 if dense) and its rows of the stacked A."""
         weight = self._model.get_parameter(parameter).detach()
         names = list(dict.fromkeys(piece.name for piece in self._weight_map.slices(parameter, weight)))
         ends = [0] * (len(weight) if weight.ndim == 3 else 1)

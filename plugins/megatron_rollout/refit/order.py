@@ -1,10 +1,10 @@
-"""The sequence of every weight update on a rollout rank, and the state that a failure leaves.
+"""The order of steps in every weight update on a server rank, and the state that a failure leaves behind.
 
     suspend → prepare → ranks agree → write → ranks agree → drop caches → set the version → resume
 
 Nothing is written until all ranks have prepared, so an earlier failure leaves the old weights serving. After the first
-write, a failure leaves the cell suspended and stale until a later refit succeeds. The version changes only while the
-engine is suspended, and never decreases. A cell that was already asleep stays asleep.
+write, a failure leaves the server suspended and stale until a later update succeeds. The version changes only while the
+engine is suspended, and never decreases. A server that was already asleep stays asleep.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.tensors import listed
 from megatron_rollout.types import check_version
 
-#: Seconds after which an update whose next call has not come counts as failed. Its trainer has probably died.
+#: An open update counts as failed if its next call does not arrive within this many seconds. Its trainer probably died.
 _NEXT_CALL_S = 600.0
 
 
 def any_rank(group: dist.ProcessGroup, flag: bool) -> bool:
     """Return whether any rank set `flag`. Collective over `group`, which must support CPU tensors."""
-    found = torch.tensor([flag], dtype=torch.int32)
+    flags = torch.tensor([flag], dtype=torch.int32)
     if group.size() > 1:
-        dist.all_reduce(found, dist.ReduceOp.MAX, group=group)
-    return bool(found)
+        dist.all_reduce(flags, dist.ReduceOp.MAX, group=group)
+    return bool(flags)
 
 
 def update_call[**P](command: Callable[Concatenate[Any, P], None]) -> Callable[Concatenate[Any, P], None]:
-    """Run a method of a rank within `WeightUpdates.call`."""
+    """Decorate a `RolloutRank` method as one call of a weight update, so that its failure is tracked."""
 
     @functools.wraps(command)
     def within_call(rank: Any, /, *args: P.args, **kwargs: P.kwargs) -> None:
@@ -53,14 +53,14 @@ def update_call[**P](command: Callable[Concatenate[Any, P], None]) -> Callable[C
 
 
 class WeightUpdates:
-    """Keeps the engine from running on partly written weights.
+    """Tracks the weight updates of one rank, and keeps its engine from running on partly written weights.
 
-    An update may span several calls. Miles delimits it with `start` and `end`. slime sends a version with each call:
-    the update is complete when every tensor has arrived with it, and another version abandons it. A call with neither
-    is a complete update of just its tensors.
+    An update may span several calls, and is *open* until its last one. Miles delimits it with `start` and `end`. slime
+    sends a version with each call: the update is complete when every tensor has arrived with that version, and another
+    version abandons it. A call with neither is a complete update of just its tensors.
 
-    The base weights and the LoRA adapter are tracked separately. An update may bring only an adapter, and one that was
-    interrupted leaves the base weights whole for the next.
+    The base weights and the LoRA adapter are tracked separately. An update may bring only an adapter. If such an update
+    is interrupted, the base weights stay intact for the next one.
 
     Args:
         expected: The names of all Hugging Face tensors of the model.
@@ -90,17 +90,17 @@ class WeightUpdates:
         self._memory = memory
         self._adapter = adapter
         self._keep_prefix_cache = keep_prefix_cache
-        #: The updates in a row that have kept the prefix cache, and the adapter after the latest update.
+        #: How many consecutive updates have kept the prefix cache, and the adapter's name after the latest update.
         self._updates_kept = 0
         self._cached_adapter = adapter.name
-        #: The released parts of the memory. The engine resumes only when there are none.
+        #: The memory tags ("weights", "kv_cache") that are released. The engine resumes only when there are none.
         self.released: set[str] = set()
         #: Whether running requests keep their KV cache through an update, whatever the KV cache mode.
         self.in_place = False
         #: Why the base weights cannot be served, and why the adapter cannot.
         self._lacking = lacking
         self._adapter_lacking = ""
-        #: Whether the open update has brought the adapter into the state that its sender wants.
+        #: Whether the open update has finished loading or unloading the adapter, as its sender asked.
         self._adapter_arrived = False
         #: Whether the open update has tried to load an adapter while there was none.
         self._adapter_expected = False
@@ -111,7 +111,8 @@ class WeightUpdates:
         self.has_end = False
         self._version: int | None = None
         self._invalid = False
-        #: Until when the weights count as on their way, by `time.monotonic()`. None unless an update is open or has failed.
+        #: The `time.monotonic()` until which requests wait for new weights. None unless an update is open or has
+        #: failed.
         self._due: float | None = None
         self._lock = threading.Lock()
 
@@ -123,9 +124,10 @@ class WeightUpdates:
         return self._adapter_lacking
 
     def outlook(self, paused: bool) -> tuple[str, bool]:
-        """Return why the weights cannot be served, and whether requests should wait for them. Any thread may call this.
+        """Return why the weights cannot be served ("" if they can), and whether requests should wait for an update.
 
-        They wait during an update that has not failed, and while the cell is `paused` or asleep before one.
+        Requests wait during an update that has not failed, and while the server is `paused` or asleep before an update.
+        Any thread may call this method.
         """
         with self._lock:
             if self._due is None:
@@ -138,7 +140,7 @@ class WeightUpdates:
 
     @contextlib.contextmanager
     def call(self) -> Iterator[None]:
-        """Enclose one call of an update. If it raises and leaves the weights incomplete, the update has failed."""
+        """Enclose one call of a weight update. If the call raises and leaves the weights incomplete, the update fails."""
         self._set_due(math.inf)
         failed = True
         try:
@@ -160,7 +162,7 @@ class WeightUpdates:
         return f", without {len(missing)} of {len(self._expected)} tensors: {listed(missing)}"
 
     def refit(self, version: int, prepare: Callable[[], None], move: Callable[[], None]) -> None:
-        """Run a whole refit: `prepare` validates without writing, and `move` writes. Collective over the cell.
+        """Run a whole weight update: `prepare` validates without writing, and `move` writes. Collective over the cell.
 
         Raises ValueError for an older version, the error of either callback, or OtherRankFailed.
         """
@@ -178,7 +180,10 @@ class WeightUpdates:
             self.complete(version)
 
     def begin(self, version: int | None = None) -> None:
-        """Suspend the engine. Raises ValueError for an older version or while the weights' memory is released."""
+        """Suspend the engine for a weight update.
+
+        Raises ValueError if `version` is older than the current one, or if the weights' memory is released.
+        """
         if version is not None:
             check_version(version, self._engine.version)
         self.check_memory()
@@ -193,7 +198,10 @@ class WeightUpdates:
 
     @contextlib.contextmanager
     def writing(self, lacking: str) -> Iterator[None]:
-        """Enclose a write of base weights. It unloads the adapter, and they are `lacking` until `complete`. Collective."""
+        """Enclose a write of the base weights, which also unloads the LoRA adapter. Collective over the cell.
+
+        Until `complete` is called, the server does not generate, and reports `lacking` as the reason.
+        """
         self._lacking = lacking
         self._adapter_lacking = ""
         self._adapter_arrived = False
@@ -201,21 +209,22 @@ class WeightUpdates:
             yield
 
     def expect_adapter(self) -> None:
-        """Announce an adapter. Unless the previous one is still loaded, the open update cannot end without this one."""
+        """Record that a LoRA adapter is being sent. If none is loaded, the open update cannot end until it has arrived."""
         if not self._adapter.name:
             self._adapter_expected = True
             self._adapter_arrived = False
 
     def check_base(self) -> None:
-        """Raise ValueError unless the base weights are whole, if only in the open update."""
+        """Raise ValueError unless the base weights are complete, or the open update has already written all of them."""
         if self._lacking and self.missing != set():
             raise ValueError(f"there are no base weights for the adapter: {self.lacking}")
 
     @contextlib.contextmanager
     def writing_adapter(self, lacking: str) -> Iterator[None]:
-        """Unload the adapter, and enclose the write of the next one, if any. Collective.
+        """Unload the LoRA adapter, and enclose the write of the next one, if any. Collective over the cell.
 
-        The adapter is `lacking` until the open update ends. Without one, it is served at once.
+        Until the open update ends, the server does not generate, and reports `lacking` as the reason. If no update is
+        open, the new adapter is served at once.
         """
         self._adapter_lacking = lacking
         self._adapter_arrived = False
@@ -223,14 +232,17 @@ class WeightUpdates:
             with self._without_adapter():
                 yield
         except BaseException:
-            self._adapter.take_out()  # Some ranks may have all of it, and others a part.
+            self._adapter.take_out()  # Some ranks may have the whole adapter, and others only a part.
             raise
         self._adapter_arrived = True
         if not (self.has_end or self._lacking):
             self.complete()
 
     def unload_adapter(self, name: str) -> None:
-        """Unload the adapter, or what an interrupted update has left in its place. Ignore another name. Collective."""
+        """Unload the LoRA adapter `name`, or clean up after an interrupted adapter update. Collective over the cell.
+
+        If another adapter is loaded, this does nothing.
+        """
         is_interrupted = self._adapter_lacking and not self._adapter.name
         if self._adapter.name != name and not is_interrupted:
             return
@@ -249,25 +261,25 @@ class WeightUpdates:
             self._adapter.reallocated = False
 
     def invalidate(self, lacking: str) -> None:
-        """Mark the weights as `lacking` until an update has brought every tensor."""
+        """Stop serving the current weights, for the reason `lacking`, until an update has rewritten every tensor."""
         self._lacking = lacking
         self._invalid = True
         if self.missing is not None:
             self.missing = set(self._expected)
 
     def cancel(self) -> None:
-        """Resume after a call that wrote nothing, if the weights can be served."""
+        """Resume the engine after an update call that wrote nothing, unless the weights cannot be served."""
         if not self.lacking:
             self._resume()
 
     def complete(self, version: int | None = None) -> None:
-        """Serve the written weights as `version`, by default the current one."""
+        """Complete a weight update: refresh the caches, set the weight `version` (default: unchanged) and resume."""
         # Writes outside autograd do not advance the tensors' version counters.
         increment_version([*self._model.parameters(), *self._model.buffers()])
         refresh_module_caches(self._model)
         self._updates_kept += 1
-        may_stay = self._engine.config.prefix_cache_versions and self.in_place
-        if not (self._keep_prefix_cache or (may_stay and self._adapter.name == self._cached_adapter)):
+        cache_may_stay = self._engine.config.prefix_cache_versions and self.in_place
+        if not (self._keep_prefix_cache or (cache_may_stay and self._adapter.name == self._cached_adapter)):
             self._drop_prefix_cache()
         self._cached_adapter = self._adapter.name
         fault_point("refit_stamp")
@@ -279,7 +291,10 @@ class WeightUpdates:
         self._resume()
 
     def _stamp(self, version: int) -> None:
-        """Set the version, and drop a prefix cache that has become too old. An update without a version counts too."""
+        """Set the weight version, and drop the prefix cache if it is more than `prefix_cache_versions` updates old.
+
+        Updates that do not change the version count too.
+        """
         self._engine.set_version(version)
         if 0 < self._engine.config.prefix_cache_versions < max(self._updates_kept, self._engine.cache_age):
             self._drop_prefix_cache()
@@ -299,13 +314,17 @@ class WeightUpdates:
             self._suspended_here = False
 
     def start(self, version: int | None = None, *, has_end: bool = True) -> None:
-        """Open an update, abandoning any open one, whose trainer may have died."""
+        """Open a weight update that spans several calls. Any open update is abandoned, since its trainer may have died."""
         self.missing, self.has_end, self._version = set(self._expected), has_end, version
         self._adapter_arrived = False
         self._adapter_expected = False
 
     def start_over(self) -> None:
-        """Expect all tensors of a versioned update again: a new sender may repeat the version of one that died."""
+        """Forget which tensors an open update without an `end` call has delivered, so that all must arrive again.
+
+        A new trainer may reuse the version of one that died in the middle of its update. This also restarts the
+        timeout.
+        """
         if self.missing is not None and not self.has_end:
             self.missing = set(self._expected)
         if self._due is not None:
@@ -316,7 +335,7 @@ class WeightUpdates:
         return self.missing is None and not self.lacking and version == self._engine.version
 
     def arrived(self, names: Iterable[str], version: int | None) -> None:
-        """Record written tensors, and complete the update if they were its last."""
+        """Record that these tensors were written, and complete the weight update if no more are expected."""
         if self.missing is None and version is None and not self._invalid:
             self.complete()
             return
@@ -354,7 +373,10 @@ class WeightUpdates:
             self._version = version
 
     def end_of_pause(self) -> None:
-        """Abandon an open update that wrote nothing. Raises ValueError with the missing names if it did write."""
+        """Handle the end of a pause in generation: abandon a weight update that is still open but has written nothing.
+
+        Raises ValueError, with the names of the missing tensors, if the update has written some.
+        """
         if self.missing is not None:
             with self.call():
                 if self.lacking:

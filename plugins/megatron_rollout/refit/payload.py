@@ -45,7 +45,7 @@ _BARE_HANDLE_BYTES = 64
 
 
 class _PerRank(SimpleNamespace):
-    """SGLang's wrapper whose `values` hold one pickled tensor per rank."""
+    """Replaces SGLang's `LocalSerializedTensor`, whose `values` hold one pickled tensor per rank."""
 
 
 def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
@@ -110,25 +110,25 @@ def is_flattened(load_format: str | None) -> bool:
 
 
 def named_tensors(payloads: Sequence[bytes], load_format: str | None, rank: int, world: int, tp: int) -> list[Named]:
-    """Return the tensors for one rank of a cell. Raises BadWeights for an invalid payload.
+    """Unpickle one rank's (name, tensor) pairs from a weight update's payloads. Raises BadWeights if they are invalid.
 
     `payloads` has one entry for the whole cell, one per rank, or one per TP rank.
     """
     flattened = is_flattened(load_format)
     if len(payloads) not in (1, tp, world):
         raise BadWeights(f"{len(payloads)} payloads for a cell of {world} ranks (tensor parallel {tp})")
-    wanted = "a mapping with flattened_tensor and metadata" if flattened else "a list of (name, tensor)"
+    expected_form = "a mapping with flattened_tensor and metadata" if flattened else "a list of (name, tensor)"
     try:
-        found = _unpickle(payloads[rank % len(payloads)])
+        content = _unpickle(payloads[rank % len(payloads)])
         if flattened:
-            flat = found["flattened_tensor"].reshape(-1).view(torch.uint8)
-            return [(str(m.name), _of_bucket(flat, m)) for m in found["metadata"]]
-        named = found.items() if isinstance(found, dict) else found  # A LoRA adapter arrives as a mapping.
+            flat = content["flattened_tensor"].reshape(-1).view(torch.uint8)
+            return [(str(m.name), _of_bucket(flat, m)) for m in content["metadata"]]
+        named = content.items() if isinstance(content, dict) else content  # A LoRA adapter arrives as a mapping.
         return [(str(name), _unwrapped(name, tensor, rank)) for name, tensor in named]
     except BadWeights:
         raise
     except (pickle.UnpicklingError, EOFError, AttributeError, KeyError, IndexError, TypeError, ValueError) as error:
-        raise BadWeights(f"the payload is not {wanted}: {type(error).__name__}: {error}") from error
+        raise BadWeights(f"the payload is not {expected_form}: {type(error).__name__}: {error}") from error
 
 
 def _of_bucket(flat: torch.Tensor, metadata: Any) -> torch.Tensor:

@@ -1,4 +1,4 @@
-"""Copy the weights of a running rollout cell to a replacement, so that it need not wait for the trainer's next update.
+"""Copy the weights of a running server to a replacement, so that it need not wait for the trainer's next update.
 
 The sender's requests stall during the copy, but keep their KV cache. These commands have no HTTP route.
 """
@@ -14,7 +14,7 @@ from megatron_rollout.refit.transports import RefitMember
 
 
 class PeerCopy:
-    """A mixin of `RolloutRank`. The two cells may have different layouts."""
+    """The `RolloutRank` commands that copy weights from one server to another, which may have a different layout."""
 
     spec: Any
     model: Any
@@ -26,7 +26,10 @@ class PeerCopy:
     cell_rank: int
 
     def do_offer_weights(self) -> dict[str, int]:
-        """Return the sender's part of the plan. Raise ValueError if a copy would not reproduce this cell's policy."""
+        """Return the sending server's half of the plan for a weight copy: its version and layout.
+
+        Raises ValueError if a copy would not reproduce this server's policy.
+        """
         self.updates.check_memory()
         if self.updates.lacking:
             raise ValueError(self.updates.lacking)
@@ -36,20 +39,24 @@ class PeerCopy:
         return {"version": self.engine.version, "stages": self.spec.pp, "source_ranks": self.cell_group.size()}
 
     def do_expect_weights(self, host: str, timeout_s: float) -> dict[str, Any]:
-        """Serve a rendezvous store on the leader's address `host`, and return the receiver's part of the plan."""
+        """Start a rendezvous store on `host` for a weight copy, and return the receiving server's half of the plan."""
         port = 0
         if self.cell_rank == 0:
             self._copy_store, port = serve_store(host, timeout_s)
         return {"host": host, "port": port, "timeout_s": timeout_s, "receivers": self.cell_group.size()}
 
     def do_send_weights(self, plan: Mapping[str, Any], address: str = "") -> None:
-        """Send the weights. `plan` has both parts and a unique "name", and gloo listens on `address`."""
+        """Send this server's weights to another server.
+
+        `plan` merges the results of `do_offer_weights` and `do_expect_weights`, plus a unique "name". gloo listens on
+        `address`.
+        """
         with self._copying(plan, self.cell_rank, address, source=self) as member:
             member.prepare(self.engine.version)
             member.move()
 
     def do_receive_weights(self, plan: Mapping[str, Any], address: str = "") -> None:
-        """Receive the weights and their version. After a partial copy, the cell does not serve until its next update."""
+        """Receive another server's weights and version. After a partial copy, nothing is served until the next update."""
         try:
             with self._copying(plan, plan["source_ranks"] + self.cell_rank, address, destination=self) as member:
                 self.updates.refit(plan["version"], lambda: member.prepare(plan["version"]), member.move)

@@ -25,7 +25,7 @@ from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.refit.buckets import flatten, unflatten
 from megatron_rollout.refit.tensors import BadWeights, Entry, ModelPart, listed
 
-#: The size of a window. Two are in flight, which bounds the staging memory.
+#: The bytes that a rank transfers at once (a window). Two windows are in flight, which bounds the staging memory.
 WINDOW_BYTES = 64 << 20
 # Slices smaller than this many bytes are packed into one message per pair of ranks.
 PACK_BELOW = 256 << 10
@@ -41,7 +41,7 @@ Destinations = Mapping[int, Mapping[str, ParameterMetadata]]
 
 
 class ReshardTransfer:
-    """One rank's side of a resharding refit.
+    """One rank's side of a weight update that reshards directly from the trainer's layout to the server's.
 
     Args:
         source, destination: This rank's model parts. Only the first data-parallel replica sends.
@@ -74,7 +74,7 @@ class ReshardTransfer:
         self._dtypes: dict[str, torch.dtype] = {}  # Maps each local source tensor to its transfer dtype.
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
-        """Plan on first use, and agree on the version with all peers. Raises BadWeights if the models differ."""
+        """Plan the transfer on first use, and agree on the version with all peers. Raises BadWeights if models differ."""
         self.link.within(within_s)
         if self._plan is None:
             self._plan = self._planned()
@@ -84,12 +84,18 @@ class ReshardTransfer:
     def _planned(self) -> ReshardPlan:
         """Compute this rank's plan. All ranks see the same metadata, so they fail or succeed together."""
         rank = self.link.rank
-        ours, theirs = (_described(model, rank) for model in (self._source, self._destination))
+        source_metadata, destination_metadata = (_described(model, rank) for model in (self._source, self._destination))
         models = [model for model in (self._source, self._destination) if model is not None]
         buffers = {name for model in models for name, *_ in named_persistent_buffers(model)}
-        everyone = self.link.exchange((ours, theirs, {m.resolved_name for m in (*ours, *theirs) if m.name in buffers}))
-        destinations, sources = index_metadata_rosters([said[:2] for said in everyone])
-        buffers = set().union(*(said[2] for said in everyone))
+        rosters = self.link.exchange(
+            (
+                source_metadata,
+                destination_metadata,
+                {m.resolved_name for m in (*source_metadata, *destination_metadata) if m.name in buffers},
+            )
+        )
+        destinations, sources = index_metadata_rosters([roster[:2] for roster in rosters])
+        buffers = set().union(*(roster[2] for roster in rosters))
         _check_match(sources, destinations)
         plan = build_plan_from_rosters(destinations, sources, rank, execution_batch_bytes=self._window_bytes)
         # Parameters are sent in the rollout model's dtype. Buffers keep the trainer's dtype, because training may have
@@ -98,8 +104,10 @@ class ReshardTransfer:
             dtypes = {m.name: sources[name][0].dtype for name, m in destinations[rank].items() if name in buffers}
             for full_name, owner, name, buffer in list(named_persistent_buffers(self._destination)):
                 owner._buffers[name] = buffer.to(dtypes.get(full_name, buffer.dtype))
-        wanted = {n: m.dtype for tensors in destinations.values() for n, m in tensors.items() if n not in buffers}
-        self._dtypes = {m.name: wanted.get(str(m.resolved_name), m.dtype) for m in ours}
+        rollout_dtypes = {
+            n: m.dtype for tensors in destinations.values() for n, m in tensors.items() if n not in buffers
+        }
+        self._dtypes = {m.name: rollout_dtypes.get(str(m.resolved_name), m.dtype) for m in source_metadata}
         return plan
 
     def move(self) -> None:
@@ -111,7 +119,9 @@ class ReshardTransfer:
         windows: list[tuple[Callable[[], None], dict[str, torch.Tensor]]] = []
         with torch.no_grad():
             for number, sends, receives in _get_execution_batches(self._plan):
-                ours = {op.task_id: source[op.param_name][op.my_slice].to(self._dtypes[op.param_name]) for op in sends}
+                outgoing = {
+                    op.task_id: source[op.param_name][op.my_slice].to(self._dtypes[op.param_name]) for op in sends
+                }
                 # All slices of a parameter are in one window, so an FP8 weight can be quantized at its end.
                 targets = {op.param_name: destination[op.param_name] for op in receives}
                 unquantized = {
@@ -120,8 +130,8 @@ class ReshardTransfer:
                     if isinstance(weight, Fp8Weight)
                 }
                 targets |= unquantized
-                theirs = {op.task_id: targets[op.param_name][op.my_slice] for op in receives}
-                windows.append((self._post(sends, ours, receives, theirs), unquantized))
+                incoming = {op.task_id: targets[op.param_name][op.my_slice] for op in receives}
+                windows.append((self._post(sends, outgoing, receives, incoming), unquantized))
                 fault_point("refit_middle" if number else "refit_first_window")
                 if len(windows) > 1:  # Unpack one window while the next one is in flight.
                     self._finish(*windows.pop(0))
@@ -129,7 +139,7 @@ class ReshardTransfer:
         self.link.settle()
 
     def _finish(self, wait: Callable[[], None], unquantized: Mapping[str, torch.Tensor]) -> None:
-        """Wait for a window, and quantize the new values of its FP8 weights."""
+        """Wait for one window of transfers, and quantize the values that it received for FP8 weights."""
         wait()
         if (part := self._destination_part) is None:
             return
@@ -164,14 +174,14 @@ class ReshardTransfer:
             parcels.clear()  # The send buffers had to stay alive until now.
             for buffer, slices in staged:
                 arrived = unflatten(buffer, [Entry("", s.dtype, tuple(s.shape)) for s in slices])
-                for place, (_, new) in zip(slices, arrived, strict=True):
-                    place.copy_(new)
+                for target, (_, new) in zip(slices, arrived, strict=True):
+                    target.copy_(new)
 
         return finish
 
 
 def _messages(ops: Ops, slices: Slices, me: int) -> Iterator[tuple[int, list[torch.Tensor]]]:
-    """Yield (peer, slices) per message, alike on both sides. Small slices share a message."""
+    """Group tensor slices into (peer, slices) messages, identically on both sides. Small slices share a message."""
     small: dict[int, list[torch.Tensor]] = {}
     large = []
     for op in ops:
@@ -216,8 +226,10 @@ def _check_match(sources: Sources, destinations: Destinations) -> None:
     if wanted and (unused := sorted(sources.keys() - wanted.keys() - tied.keys())):
         problems.append(f"the rollout model lacks {listed(unused)}")
     for name in sorted(wanted.keys() & offered.keys()):
-        theirs, ours = _whole_shape(offered[name][0]), _whole_shape(wanted[name])
-        if theirs != ours:
-            problems.append(f"{name} is {list(theirs)} in the trainer and {list(ours)} in the rollout model")
+        trainer_shape, rollout_shape = _whole_shape(offered[name][0]), _whole_shape(wanted[name])
+        if trainer_shape != rollout_shape:
+            problems.append(
+                f"{name} is {list(trainer_shape)} in the trainer and {list(rollout_shape)} in the rollout model"
+            )
     if problems:
         raise BadWeights("trainer and rollout cells cannot be matched: " + "; ".join(problems))

@@ -38,9 +38,10 @@ from megatron_rollout.refit.tensors import (
 )
 from megatron_rollout.refit.transports import VersionGone, open_version
 
-#: The timeout of a rendezvous and of one bucket. The API has no field for it.
+#: The timeout of a rendezvous and of one bucket's broadcast. SGLang's API has no field for it.
 WIRE_TIMEOUT_S = 120.0
-#: A trainer that is silent for this long has lost its node. By default, its driver concludes the same after that time.
+#: After this long without a sign of life, a trainer's node counts as unreachable. By default, the trainer's driver uses
+#: the same timeout.
 SILENCE_S = 60.0
 #: The timeout for reading a payload, which refers to its sender's memory.
 PAYLOAD_TIMEOUT_S = 30.0
@@ -49,7 +50,10 @@ Receive = Callable[[], list[Named]]
 
 
 class SGLangUpdates:
-    """A mixin of `RolloutRank`. An update's `load_format` is None or "flattened_bucket"."""
+    """The `RolloutRank` commands behind SGLang's weight update and LoRA routes.
+
+    An update's `load_format` is None or "flattened_bucket".
+    """
 
     model: torch.nn.Module
     weight_map: Any
@@ -66,14 +70,17 @@ class SGLangUpdates:
     def _start_wire(self) -> None:
         # Maps a name to a trainer's broadcast group and the future of its rendezvous.
         self._joined: dict[str, tuple[CrossWorldGroup, Future[None]]] = {}
-        self._broken: set[str] = set()  # Groups left after a failure that their trainer may not know about.
+        # Groups that this rank left after a failure, which their trainer may not have noticed.
+        self._broken: set[str] = set()
         self._incomplete: list[Named] = []
         self._bad_format = ""  # Why the open update's quantization was rejected.
         self._snapshot: dict[str, str] | None = None
         #: The registered adapter's name and config, and its matrices in the open update.
         self._registered: tuple[str, Mapping[str, Any]] = "", {}
         self._matrices: list[Named] = []
-        self._has_lost_a_bucket = False  # No list says which matrices an adapter has, so any may have been in it.
+        # Whether a bucket of the open update has failed. An adapter has no list of its matrices, so it may then be
+        # incomplete.
+        self._has_lost_a_bucket = False
 
     def do_init_weights_update_group(
         self,
@@ -93,9 +100,9 @@ class SGLangUpdates:
             self.do_destroy_weights_update_group(group_name)
         if backend == "nccl" and not on_gpu():  # Trainers ask for NCCL even without GPUs.
             backend = "gloo"
-        place: dict[str, Any] = dict(rank=rank_offset + self.cell_rank, world_size=world_size, silence_s=SILENCE_S)
+        membership: dict[str, Any] = dict(rank=rank_offset + self.cell_rank, world_size=world_size, silence_s=SILENCE_S)
         link = CrossWorldGroup(
-            host=master_address, port=master_port, name=group_name, backend=backend, timeout_s=timeout_s, **place
+            host=master_address, port=master_port, name=group_name, backend=backend, timeout_s=timeout_s, **membership
         )
 
         def join() -> None:
@@ -110,7 +117,7 @@ class SGLangUpdates:
         return formed
 
     def do_destroy_weights_update_group(self, group_name: str) -> None:
-        """Leave a group. Raises ValueError if it was never joined."""
+        """Leave a trainer's weight update group. Raises ValueError if it was never joined."""
         if group_name in self._joined:
             link, _ = self._joined.pop(group_name)
             link.close()
@@ -119,7 +126,7 @@ class SGLangUpdates:
 
     @update_call
     def do_begin_weight_update(self, selector: str = "all") -> None:
-        """Open an update, abandoning any open one, whose trainer may have died."""
+        """Begin a weight update that spans several calls. Any open update is abandoned, as its trainer may have died."""
         if selector not in ("all", "target"):
             raise ValueError(
                 f"selector must be 'all' or 'target' (the MTP head is updated with the target), got {selector!r}"
@@ -151,7 +158,7 @@ class SGLangUpdates:
         self.updates.end()
 
     def do_set_weight_version(self, version: int) -> None:
-        """Set the version of the open update, or else of the current weights."""
+        """Set the weight version that the open update will serve or, if none is open, that of the current weights."""
         self.updates.set_version(version)
 
     def do_update_weights_from_distributed(
@@ -188,8 +195,8 @@ class SGLangUpdates:
     ) -> None:
         """Load all weights from a Hugging Face checkpoint directory.
 
-        Every rank reads its own slices of the same version. With `any_version`, it may be older than the current one, as
-        after a new run has begun.
+        Every rank reads its own slices of the same version. With `any_version`, `weight_version` may be older than the
+        current version, as it is after a new run has begun.
 
         Raises:
             ValueError: The directory is unreadable or does not match the model. No weight has changed.
@@ -227,7 +234,7 @@ class SGLangUpdates:
         shapes: Sequence[Sequence[int]],
         load_format: str | None = None,
     ) -> Receive:
-        """Return a function that receives these tensors and leaves the group on failure."""
+        """Return a function that receives these tensors by broadcast, and leaves the process group if that fails."""
         # The other ranks finish the rendezvous right after the leader.
         ready = group_name in self._joined and (self.cell_rank > 0 or self._joined[group_name][1].done())
         all_ready = not any_rank(self.cell_group, not ready)
@@ -243,30 +250,33 @@ class SGLangUpdates:
                 if is_flattened(load_format) and bucket:
                     flat = torch.empty(sum(e.nbytes for e in bucket), dtype=torch.uint8, device=device())
                     link.wait([link.post_broadcast(flat)])
-                    found = unflatten(flat, bucket)
+                    tensors = unflatten(flat, bucket)
                 else:
-                    found = [(e.name, torch.empty(e.shape, dtype=e.dtype, device=device())) for e in bucket]
-                    link.wait([link.post_broadcast(tensor) for _, tensor in found])
+                    tensors = [(e.name, torch.empty(e.shape, dtype=e.dtype, device=device())) for e in bucket]
+                    link.wait([link.post_broadcast(tensor) for _, tensor in tensors])
                 link.settle()
             except Exception as error:  # On any error, including OOM, release the trainer from its broadcast.
                 link.abort(f"receiving weights failed: {error}")
                 self.do_destroy_weights_update_group(group_name)
                 self._broken.add(group_name)
                 raise
-            return found
+            return tensors
 
         return receive
 
     def _payload(self, payloads: Sequence[bytes], load_format: str | None = None) -> Receive:
         """Return a function that reads this rank's tensors from the payloads."""
-        place = self.cell_rank, self.cell_group.size(), self.groups.tp.size()
+        rank_and_sizes = self.cell_rank, self.cell_group.size(), self.groups.tp.size()
         return lambda: within(
-            PAYLOAD_TIMEOUT_S, "reading the payload", lambda: named_tensors(payloads, load_format, *place)
+            PAYLOAD_TIMEOUT_S, "reading the payload", lambda: named_tensors(payloads, load_format, *rank_and_sizes)
         )
 
     @contextlib.contextmanager
     def _received(self, receive: Receive, version: int | None = None) -> Iterator[list[Named]]:
-        """Yield a call's tensors for validation. An error on any rank leaves the weights unchanged."""
+        """Receive the tensors of one update call, and yield them for validation.
+
+        An error on any rank leaves the weights unchanged.
+        """
         try:
             with together(self.cell_group):
                 fault_point("refit")
@@ -298,7 +308,7 @@ class SGLangUpdates:
         self.updates.arrived([name for name, _ in tensors], version)
 
     def _dequantize(self, tensors: list[Named]) -> list[Named]:
-        """Join quantized weights with their scales, which between begin and end may arrive in different buckets."""
+        """Dequantize a bucket's weights. Between the begin and end calls, a weight's scale may come in another bucket."""
         if not self.updates.has_end:
             return dequantize_all(tensors, self.loader.takes_fp8)
         if self._bad_format:  # Without the rejected tensor, such as a zero point, the others would be misread.
@@ -324,7 +334,10 @@ class SGLangUpdates:
         self._load_adapter(lora_name, config_dict, self._payload(serialized_named_tensors))
 
     def do_register_lora_adapter(self, lora_name: str, config_dict: Mapping[str, Any]) -> None:
-        """Let updates carry this adapter's matrices as `lora_name:NAME`. It is loaded when they end."""
+        """Register a LoRA adapter, whose matrices weight updates may then carry under the names `lora_name:NAME`.
+
+        The adapter is loaded when such an update ends.
+        """
         adapter_scale(config_dict)
         self._registered = lora_name, config_dict
 
@@ -362,7 +375,7 @@ class SGLangUpdates:
         return hf_checksums(self)
 
     def do_check_weights(self, action: str = "checksum") -> dict[str, Any]:
-        """Return checksums, or take one step of snapshot, reset_tensors, (update), compare.
+        """Return the weights' checksums, or run one step of the check: snapshot, reset_tensors, (weight update), compare.
 
         That sequence proves that an update writes every tensor. Raises ValueError for an unknown action, a missing
         snapshot or differing tensors.
@@ -377,16 +390,18 @@ class SGLangUpdates:
                     if isinstance(parameter, Fp8Weight) and parameter.gates is not None:
                         parameter.gates.fill_(float("nan"))
             return {"tensors": len(self.loader.expected)}
-        found = self.do_checksum()
+        checksums = self.do_checksum()
         if action == "checksum":
-            return {"checksums": found}
+            return {"checksums": checksums}
         if action == "snapshot":
-            self._snapshot = found
+            self._snapshot = checksums
         if self._snapshot is None:
             raise ValueError("compare needs a snapshot first")
-        if differing := [name for name, checksum in found.items() if checksum != self._snapshot[name]]:
-            raise ValueError(f"{len(differing)} of {len(found)} tensors differ from the snapshot: {listed(differing)}")
-        return {"tensors": len(found)}
+        if differing := [name for name, checksum in checksums.items() if checksum != self._snapshot[name]]:
+            raise ValueError(
+                f"{len(differing)} of {len(checksums)} tensors differ from the snapshot: {listed(differing)}"
+            )
+        return {"tensors": len(checksums)}
 
 
 def within[T](seconds: float, what: str, work: Callable[[], T]) -> T:

@@ -71,26 +71,26 @@ class Entry:
 
 def entries(part: ModelPart) -> list[Entry]:
     """List the tensors of this rank's pipeline stage in the order in which `whole_tensors` yields them."""
-    found = []
+    stage_entries = []
     for name, parameter in own_parameters(part):
-        places = part.weight_map.slices_of_all(name, parameter)
-        tensors = {piece.name: piece.shape for ranks in places for piece in ranks}
-        found += [Entry(hf_name, parameter.dtype, shape) for hf_name, shape in tensors.items()]
-    return found
+        slices_by_rank = part.weight_map.slices_of_all(name, parameter)
+        tensors = {piece.name: piece.shape for ranks in slices_by_rank for piece in ranks}
+        stage_entries += [Entry(hf_name, parameter.dtype, shape) for hf_name, shape in tensors.items()]
+    return stage_entries
 
 
 def split_incomplete(tensors: Sequence[Named]) -> tuple[list[Named], list[Named]]:
-    """Separate readable tensors from quantized weights and scales whose counterpart is still missing."""
+    """Split tensors into those that can be loaded now, and quantized weights or scales that await their counterpart."""
     parts: dict[str, list[Named]] = {}
     for name, tensor in tensors:
         if not name.endswith(".weight_shape"):
             parts.setdefault(_PART_OF_WEIGHT.sub("", name), []).append((name, tensor))
     complete: list[Named] = []
     incomplete: list[Named] = []
-    for weight, found in parts.items():
-        name, tensor = found[0]
+    for weight, members in parts.items():
+        name, tensor = members[0]
         plain = name == weight and tensor.dtype.itemsize > 1
-        (complete if plain or len(found) > 1 else incomplete).extend(found)
+        (complete if plain or len(members) > 1 else incomplete).extend(members)
     return complete, incomplete
 
 
@@ -104,18 +104,18 @@ def dequantize_all(
     Raises:
         BadWeights: A weight has an unsupported format.
     """
-    found = dict(tensors)
+    by_name = dict(tensors)
     try:
-        found |= unpack_scales(found)
-        check_tensors({name: (tensor.dtype, tensor.shape) for name, tensor in found.items()})
+        by_name |= unpack_scales(by_name)
+        check_tensors({name: (tensor.dtype, tensor.shape) for name, tensor in by_name.items()})
     except ValueError as error:
         raise BadWeights(str(error)) from None
     weights = []
     for name, stored in weights_among(name for name, _ in tensors):
-        weight: Any = found[stored]
-        scale = next((found[f"{name}{end}"] for end in SCALES if f"{name}{end}" in found), None)
+        weight: Any = by_name[stored]
+        scale = next((by_name[f"{name}{end}"] for end in SCALES if f"{name}{end}" in by_name), None)
         if stored == f"{name}{BLOCKS}":
-            weight = expand_mxfp4(weight, found[f"{name}{EXPONENTS}"])
+            weight = expand_mxfp4(weight, by_name[f"{name}{EXPONENTS}"])
         elif scale is not None and weight.dtype == torch.float8_e4m3fn and keep_fp8(name):
             weight = Fp8Matrix(weight, scale)
         elif scale is not None:
@@ -164,13 +164,13 @@ class HFLoader:
                 self._slices.setdefault(piece.name, []).append(piece)
 
     def add_optional(self, module: torch.nn.Module, weight_map: WeightMap) -> None:
-        """Also load the tensors of `module` whenever an update has them."""
+        """Register `module` as optional: its tensors are loaded if an update has them, but are not required."""
         self._add_slices(module, weight_map)
         for name, _ in module.named_parameters():
             self.optional |= weight_map.mapping(name).tensors
 
     def names_in(self, read: HFReader) -> list[str]:
-        """Return the tensors of a checkpoint that this loader takes."""
+        """Return the names of the required and optional tensors that a checkpoint contains."""
         return [name for name in (*self.expected, *self.optional) if name in read]
 
     def check(self, tensors: Sequence[tuple[str, Sequence[int]]], *, whole: bool = False) -> None:
@@ -214,7 +214,7 @@ class HFLoader:
         return re.sub(rf"^model\.(language_model\.)?(?={modules})", family.prefix, name)
 
     def as_expected(self, tensors: Iterable[Named]) -> list[Named]:
-        """Give a trainer's tensors this checkpoint's names, and split fused experts unless the model takes them so."""
+        """Rename a trainer's tensors to the checkpoint's names, and split fused experts if the model needs that."""
         a = self.weight_map.architecture
         if not (a.experts and a.experts.names.fused):
             tensors = unfused(tensors, (a.experts and a.experts.latent_size) or a.hidden_size)
@@ -229,7 +229,7 @@ class HFLoader:
         return name in self.expected or name == "lm_head.weight" or "mtp" in name or name.startswith(self._others)
 
     def own(self, names: Iterable[str]) -> Iterator[Slice]:
-        """Return this rank's slices of these tensors. A fused tensor has one per projection."""
+        """Return this rank's slices of these Hugging Face tensors. A fused tensor has one slice per projection."""
         return (piece for name in names for piece in self._slices.get(name, ()))
 
     def load(self, names: Iterable[str], read: ReadSlice) -> None:

@@ -47,7 +47,7 @@ class Transfer(Protocol):
     def prepare(self, version: int, within_s: float | None = None) -> None:
         """Check that both sides have matching models and the same version, without writing any weights.
 
-        `within_s` is the deadline for this call and the following `move` together.
+        `within_s` is the timeout for this call and the following `move` together.
 
         Raises:
             TransferFailed: A peer failed or is late.
@@ -86,12 +86,12 @@ class BroadcastTransfer:
         elif source is not None and source.groups.dp_cp.rank() == 0:
             self._source, self._helpers = source, [source.groups.tp]
         self._destination = destination
-        place, members = stages + rank - source_ranks, stages + world_size - source_ranks
+        link_rank, link_size = stages + rank - source_ranks, stages + world_size - source_ranks
         if self._source is not None and self._helpers[0].rank() == 0:
-            place = self._source.groups.pp.rank()
+            link_rank = self._source.groups.pp.rank()
         elif destination is None:  # This rank only takes part in the TP gather.
-            place, members = 0, 1
-        self.link = CrossWorldGroup(rank=place, world_size=members, **group)
+            link_rank, link_size = 0, 1
+        self.link = CrossWorldGroup(rank=link_rank, world_size=link_size, **group)
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
         """Let every rollout rank check the trainer's list of tensors against its model."""
@@ -139,7 +139,10 @@ class VersionGone(TransferFailed, LookupError):
 
 
 def open_version(path: Path) -> HFReader:
-    """Open all files of one version, which stay readable even if the directory is removed. Raise VersionGone."""
+    """Open all files of one weight version, so that they stay readable even if the directory is removed.
+
+    Raises VersionGone if they cannot be opened.
+    """
     try:
         return HFReader(path)
     except (OSError, SafetensorError) as error:
@@ -150,13 +153,13 @@ def open_version(path: Path) -> HFReader:
 def _gone(path: Path, why: str) -> VersionGone:
     if not (path.name.startswith("v") and path.name[1:].isdigit()):
         return VersionGone(f"{path} cannot be read: {why}")
-    there = versions(path.parent)
-    newest = f"the newest one there is version {there[-1]}" if there else "no version is there"
+    on_disk = versions(path.parent)
+    newest = f"the newest one there is version {on_disk[-1]}" if on_disk else "no version is there"
     return VersionGone(f"version {int(path.name[1:])} cannot be read from {path.parent} ({why}); {newest}")
 
 
 class DiskTransfer:
-    """Writes each version as a directory of safetensors, and publishes it with an atomic rename.
+    """A weight transport through shared storage, with one directory of safetensors per version, renamed atomically.
 
     Args:
         directory: The parent of this trainer cell's version directories.
@@ -227,7 +230,7 @@ TRANSPORTS: dict[str, Callable[..., Transfer]] = {
 
 @contextlib.contextmanager
 def leaving_on_error(leave: Callable[[str], None]) -> Iterator[None]:
-    """Call `leave` with the reason on any exception, so that the transfer's peers do not wait until their deadline."""
+    """On any exception, call `leave` with the reason, so that the transfer's peers fail now and not at their timeout."""
     try:
         yield
     except BaseException as error:
@@ -236,7 +239,7 @@ def leaving_on_error(leave: Callable[[str], None]) -> Iterator[None]:
 
 
 class RefitMember:
-    """The transfer that a rank has joined. One thread joins, uses and leaves it, and any thread may abort it."""
+    """Holds the weight transfer that a rank has joined. One thread joins, uses and leaves it; any thread may abort it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -262,14 +265,14 @@ class RefitMember:
             transfer.link.join()
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
-        """Call `Transfer.prepare`, and leave the transfer if it raises."""
+        """Validate the joined weight transfer (see `Transfer.prepare`), and leave it if that raises."""
         if self.joined is None:
             raise TransferFailed("this rank has joined no refit group")
         with leaving_on_error(self.leave):
             self.joined.prepare(version, within_s)
 
     def move(self) -> None:
-        """Call `Transfer.move`, and leave the transfer if it raises."""
+        """Move the weights of the joined transfer (see `Transfer.move`), and leave it if that raises."""
         assert self.joined is not None
         with leaving_on_error(self.leave):
             self.joined.move()
