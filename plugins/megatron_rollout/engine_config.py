@@ -51,8 +51,8 @@ class EngineConfig:
         speculative_adaptive: Draft fewer tokens when acceptance is low or the batch is large. `deterministic` turns it off.
         one_shot_all_reduce: Deprecated. It has no effect, since all-reduces always use NCCL.
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
-        draft_defaults: The fields that nobody has asked for, and which only the default for drafts has set. The engine
-            resets them if the GPU has too little memory left for drafts.
+        draft_defaults: The fields that were set only because speculative decoding is on by default. The engine
+            resets them if the GPU has too little memory left for speculative decoding.
     """
 
     max_sequence_length: int = option(4096, count, exact=True)
@@ -246,12 +246,12 @@ class EngineConfig:
 
     @property
     def lookahead(self) -> int:
-        """The KV cache that a request reserves for drafts, in tokens: those of the running step and of the next one."""
+        """The KV cache tokens that a request reserves for the draft tokens of the running step and of the next one."""
         return 2 * self.draft_tokens
 
     @property
     def max_verified_tokens(self) -> int:
-        """The most decode tokens in a step with drafts. Larger steps are compute-bound, so drafts would gain nothing."""
+        """The maximum decode tokens in a step with speculative decoding. Larger steps are compute-bound and cannot gain."""
         most = min(1024, (self.max_tokens or 0) // 2, self.max_requests * (self.draft_tokens + 1))
         return most if self.draft_tokens else 0
 
@@ -272,18 +272,18 @@ class EngineConfig:
         return replace(self, max_tokens=max(tokens, self.max_requests))
 
     def without_draft_defaults(self) -> EngineConfig:
-        """Return the settings that were asked for."""
+        """Return these settings without the speculative decoding options that were only turned on by default."""
         asked: dict[str, Any] = {name: getattr(EngineConfig, name) for name in self.draft_defaults}
         return replace(self, draft_defaults=(), **asked)
 
     def _wrong_values(self) -> Iterator[str]:
-        for one in fields(self):
-            value = getattr(self, one.name)
-            kind = None if value is None and one.default is None else one.metadata.get("kind")
+        for setting in fields(self):
+            value = getattr(self, setting.name)
+            kind = None if value is None and setting.default is None else setting.metadata.get("kind")
             if isinstance(kind, Number):
-                yield from kind.problems(one.name, value)
+                yield from kind.problems(setting.name, value)
             elif isinstance(kind, tuple):
-                yield from one_of(one.name, value, kind)
+                yield from one_of(setting.name, value, kind)
 
     def _disagreements(self) -> Iterator[str]:
         tokens, block, attention = self.max_tokens or 0, self.block_size_tokens, self.attention_backend

@@ -1,4 +1,4 @@
-"""A process group across several `torch.distributed` worlds, in which every wait has a deadline and can be aborted.
+"""A process group across several `torch.distributed` worlds, in which every wait has a timeout and can be aborted.
 
 A peer that is stopped or unreachable closes no connection, so waits must be ended locally. NCCL has an abort for this.
 gloo does not, but a wait that times out closes all connections of its group, so `abort` starts such a wait.
@@ -31,7 +31,7 @@ _ABORT_TAG = 0x5EF1
 _ABORT_S = 5.0
 _POLL_S = 0.0005
 _SUPERVISE_S = 0.05
-#: How often a waiting rank checks that the store is still reachable.
+#: Seconds between two checks, by a waiting rank, that the store is still reachable.
 _PROBE_S = 1.0
 #: gloo rounds timeouts to milliseconds, so its waits can end this much early.
 _EARLY_S = 0.002
@@ -45,16 +45,16 @@ class TransferFailed(RuntimeError):
 
 
 class TransferTimeout(TransferFailed, TimeoutError):
-    """A transfer missed its deadline."""
+    """A weight transfer between cells did not finish within its timeout."""
 
 
 class CrossWorldGroup:
-    """One rank of a group of `world_size` ranks. No connection is made before `join`.
+    """One rank's handle to a process group that spans several cells. No connection is made before `join`.
 
     Args:
         name: A unique name, which prefixes the group's keys in the store.
         host, port: The address of the TCP store, unless `store` is given.
-        timeout_s: The deadline for the rendezvous and for each later transfer, unless `within` overrides it.
+        timeout_s: The timeout for the rendezvous and for each later transfer, unless `within` overrides it.
         backend: "nccl", or "gloo", which moves GPU tensors through CPU memory. The default is NCCL on GPUs.
         address: The local address on which gloo listens. By default torch chooses it.
         silence_s: A transfer fails once the store has not answered for this long. Set it if a peer serves the store.
@@ -119,12 +119,13 @@ class CrossWorldGroup:
             formed.result(0)
 
     def _form(self) -> None:
-        limit = timedelta(seconds=self.timeout_s)
+        timeout = timedelta(seconds=self.timeout_s)
         if self._store is None:
             # A framework's trainer serves this store, and waits until `world_size` clients have connected.
-            self._store = dist.TCPStore(*self._where, self.world_size, is_master=False, timeout=limit)
-            # A client makes one call at a time, and NCCL waits in the group's own for a trainer that is late.
-            self._probed_store = dist.TCPStore(*self._where, is_master=False, timeout=limit)
+            self._store = dist.TCPStore(*self._where, self.world_size, is_master=False, timeout=timeout)
+            # A store client makes one call at a time, and NCCL blocks the group's client while a trainer is late. So
+            # the liveness probes get a second client.
+            self._probed_store = dist.TCPStore(*self._where, is_master=False, timeout=timeout)
         gloo_listens_on(self._address)
         # torch's public constructors accept only ranks of the default world.
         with outlives_peers():
@@ -135,7 +136,7 @@ class CrossWorldGroup:
                 self._backend,
                 dist.PrefixStore(self.name, self._store),
                 group_name=self.name,  # type: ignore[arg-type]
-                timeout=limit,
+                timeout=timeout,
             )
         distributed_c10d._world.pg_group_ranks[group] = {i: i for i in range(self.world_size)}
         with self._lock:
@@ -182,7 +183,8 @@ class CrossWorldGroup:
         """Set the deadline of the following operations to `seconds` from now, by default `timeout_s`."""
         self._limit_s = self.timeout_s if seconds is None else seconds
         self._deadline = time.monotonic() + self._limit_s
-        # A firewall may have dropped the idle store connection. Its silence counts only while no transfer completes.
+        # A firewall may have dropped the idle store connection, so an unanswered probe counts only while no transfer
+        # completes.
         self._silent_since = time.monotonic()
         self._next_probe = self._silent_since + _PROBE_S
 
@@ -211,7 +213,7 @@ class CrossWorldGroup:
                 self.abort(f"{what} failed")
 
     def exchange(self, mine: Any) -> list[Any]:
-        """All-gather one Python object per rank."""
+        """All-gather one Python object from each rank of the group, and return the list."""
         everyone: list[Any] = [mine] * self.world_size
         if self.world_size > 1:
             with self._explained("the metadata all-gather"):
@@ -219,17 +221,17 @@ class CrossWorldGroup:
         return everyone
 
     def agree(self, version: int, objection: str = "") -> None:
-        """Check collectively that all ranks refit the same version and that none objects.
+        """Check collectively that all ranks transfer the same weight version, and that none reports an `objection`.
 
         Raises:
             ValueError: A rank objects.
             TransferFailed: The versions differ, or the exchange failed.
         """
-        said = self.exchange((version, objection))
-        if objections := sorted({words for _, words in said if words}):
+        votes = self.exchange((version, objection))
+        if objections := sorted({error_text for _, error_text in votes if error_text}):
             raise ValueError("; ".join(objections))
-        if {number for number, _ in said} != {version}:  # A rank is still in an older refit.
-            reason = f"the ranks refit different versions: {[number for number, _ in said]}"
+        if {number for number, _ in votes} != {version}:  # A rank is still in an older refit.
+            reason = f"the ranks refit different versions: {[number for number, _ in votes]}"
             self.abort(reason)
             raise TransferFailed(f"{self}: {reason}")
 
@@ -288,7 +290,7 @@ class CrossWorldGroup:
             self.check()  # An abort also completes the event.
 
     def _connect[T](self, start: Callable[[], T]) -> T:
-        """Start an operation that may have to connect to peers first, without escaping the deadline."""
+        """Start an operation that may block while NCCL connects to the peers, and abandon it on a timeout or an abort."""
         if not self._is_connected:
             self._is_connected = True
             release_cached_memory()  # NCCL allocates outside torch's cache.
@@ -298,8 +300,9 @@ class CrossWorldGroup:
     def _supervise(self, what: str) -> None:
         """Raise if the deadline has passed, the group was aborted, or the process that serves the store has died.
 
-        NCCL does not notice a dead peer on the same node, and no backend notices a silent node. A framework's trainer serves
-        the store itself, so a store that is closed or silent reveals its death long before the deadline.
+        NCCL does not notice a dead peer on the same node, and no backend notices an unreachable node. A framework's
+        trainer serves the store itself, so a closed or unresponsive store reveals the trainer's death long before the
+        deadline.
         """
         self.check_time(what)
         if self._probe is not None and self._probe.done():
@@ -314,7 +317,7 @@ class CrossWorldGroup:
 
 
 def start_abandonable[T](start: Callable[[], T], check: Callable[[], None], abort: Callable[[], None]) -> T:
-    """Return the result of `start`, which posts an operation that may have to create its NCCL communicator.
+    """Call `start`, which posts an NCCL operation, in a way that can be abandoned if a peer hangs. Return its result.
 
     torch creates a communicator in a group's first operation, and that call blocks until every peer has made it too. No
     abort reaches it. So `start` runs on another thread, which is abandoned if a peer never arrives.
@@ -350,7 +353,7 @@ def _with_caller_state[T](work: Callable[[], T]) -> Callable[[], T]:
 
 
 def _posted(work: Any, tensor: torch.Tensor, target: torch.Tensor | None = None) -> Posted:
-    """Wrap `work`, keep its buffer `tensor` alive, and copy the buffer to `target` once it has been received."""
+    """Return a function that waits for `work`. It keeps the buffer `tensor` alive, and then copies it to `target`."""
 
     def wait(limit: timedelta) -> None:
         if tensor.is_cuda:  # NCCL's wait only orders the streams.

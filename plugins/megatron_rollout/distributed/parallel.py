@@ -21,7 +21,7 @@ from megatron_rollout.types import OtherRankFailed
 
 
 def engine_groups(groups: Any, attention_dp: int) -> tuple[dist.ProcessGroup, ...]:
-    """Return those of a model's process groups that together connect all ranks of its server."""
+    """Return the model's process groups (TP, PP and, with attention DP, DP) that together span its server's ranks."""
     return (groups.tp, groups.pp, groups.dp) if attention_dp > 1 else (groups.tp, groups.pp)
 
 
@@ -80,7 +80,7 @@ def together(*groups: dist.ProcessGroup) -> Iterator[None]:
         error = caught
     cause = None if error is None else f"{type(error).__name__}: {error}"
     for group in groups:
-        cause = next((one for one in from_all_ranks(cause, group) if one is not None), None)
+        cause = next((reported for reported in from_all_ranks(cause, group) if reported is not None), None)
     if error is not None:
         raise error
     if cause is not None:

@@ -44,7 +44,8 @@ logger = logging.getLogger(__name__)
 
 #: This is about SGLang's default for --mem-fraction-static.
 _SGLANG_FRACTION = 0.85
-#: The default of --watchdog-timeout also covers compilers that the server does not recognize, or on other nodes.
+#: The default of --watchdog-timeout. It also covers kernel compilation that the server cannot detect, or on other
+#: nodes.
 WATCHDOG_S = 330.0
 
 
@@ -55,17 +56,17 @@ class _Parser(argparse.ArgumentParser):
 
 def tokens(text: str) -> int:
     """Parse a number of tokens as SGLang does: 4096, 25.6k or 32Ki."""
-    if not (found := re.fullmatch(r"(\d+(?:\.\d+)?)([kMGT]|[KMGT]i)", text.strip())):
+    if not (match := re.fullmatch(r"(\d+(?:\.\d+)?)([kMGT]|[KMGT]i)", text.strip())):
         return int(text)
-    base = 1024 if found[2].endswith("i") else 1000
-    return int(Fraction(found[1]) * base ** (1 + "KMGT".index(found[2][0].upper())))
+    base = 1024 if match[2].endswith("i") else 1000
+    return int(Fraction(match[1]) * base ** (1 + "KMGT".index(match[2][0].upper())))
 
 
 def parser() -> argparse.ArgumentParser:
     """Build the parser. Many flags have both SGLang's name and the trainer's."""
-    made = _Parser(prog="megatron-rollout-server", description=__doc__.splitlines()[0], allow_abbrev=False)
-    made.add_argument("--version", action="version", version=f"megatron-rollout {__version__}")
-    add = option_group(made, "Model and memory")
+    arg_parser = _Parser(prog="megatron-rollout-server", description=__doc__.splitlines()[0], allow_abbrev=False)
+    arg_parser.add_argument("--version", action="version", version=f"megatron-rollout {__version__}")
+    add = option_group(arg_parser, "Model and memory")
     add("--model-path --model --hf-checkpoint", str, "Checkpoint directory, or its Hub name.", required=True)
     add("--tokenizer-path --tokenizer", str, "Tokenizer directory or Hub name (default: the checkpoint's tokenizer).")
     add("--trust-remote-code", None, "Allow custom tokenizer code from the checkpoint.")
@@ -77,7 +78,7 @@ def parser() -> argparse.ArgumentParser:
     add("--max-running-requests-cap", int, "Run at most this many requests at once, if that is fewer than otherwise.")
     add("--enable-memory-saver", None, "Allow releasing and restoring the weights' memory.")
     add("--discard-weights-on-sleep", None, "Keep no host copy of released weights. Each wake needs a full update.")
-    add = option_group(made, "Layout")
+    add = option_group(arg_parser, "Layout")
     add("--tp-size --tp --tensor-parallel-size --tensor-model-parallel-size", int, "Tensor-parallel size.", 1)
     add("--pp-size --pp --pipeline-parallel-size --pipeline-model-parallel-size", int, "Pipeline-parallel size.", 1)
     add("--rollout-pipeline-model-parallel-size", int, "Rearrange the TP x PP ranks into this many stages.")
@@ -87,10 +88,10 @@ def parser() -> argparse.ArgumentParser:
     add("--dp-size --dp --data-parallel-size", int, "Number of groups for --enable-dp-attention.", 1)
     add("--ep-size --ep --expert-parallel-size", int, "Ignored. MoE experts are sharded across the TP ranks.", 1)
     add("--enable-torch-symm-mem", None, "Ignored. All-reduces use NCCL.")
-    add_speculation_flags(made)
+    add_speculation_flags(arg_parser)
     for flag in ENGINE_FLAGS:
-        flag.add_to(made, "Engine", "server")
-    add = option_group(made, "Engine")
+        flag.add_to(arg_parser, "Engine", "server")
+    add = option_group(arg_parser, "Engine")
     add("--cuda-graph-backend-decode", str, "The value disabled means --disable-cuda-graph. Others have no effect.")
     add(
         "--cuda-graph-backend-prefill",
@@ -98,7 +99,7 @@ def parser() -> argparse.ArgumentParser:
         "Ignored, since slime and Miles set it in colocated runs for SGLang's sake.",
     )
     add("--disable-piecewise-cuda-graph", None, "Ignored, as an earlier name of --cuda-graph-backend-prefill disabled.")
-    add = option_group(made, "HTTP")
+    add = option_group(arg_parser, "HTTP")
     add("--host", str, "Address to listen on. Protect any other than loopback with --api-key.", "127.0.0.1")
     add("--port", int, "Port to listen on (default: any free port).", 0)
     token = os.environ.get(TOKEN_VARIABLE)
@@ -114,7 +115,7 @@ def parser() -> argparse.ArgumentParser:
     add("--enable-return-top-p-token-ids", None, "Return each token's nucleus if top_p < 1, as slime expects.")
     add("--enable-score-centering", None, "Return binary top logprobs and those of each nucleus, as slime expects.")
     add("--scale-prompt-logprobs", None, "Apply the sampling temperature to prompt logprobs too. SGLang does not.")
-    add = option_group(made, "Process")
+    add = option_group(arg_parser, "Process")
     add("--base-gpu-id", int, "The first GPU of this node's ranks, among the visible ones.", 0)
     add("--gpu-id-step", int, "The distance between the GPUs of two ranks.", 1)
     add("--nnodes", int, "Number of nodes that the server spans.", 1)
@@ -127,7 +128,7 @@ def parser() -> argparse.ArgumentParser:
     add("--end-with-parent", None, "Exit when the parent process exits.")
     add(NO_WARNINGS, None, "Do not warn about the flags of SGLang that the server ignores.")
     add("--faults-from-stdin", None, argparse.SUPPRESS)
-    return made
+    return arg_parser
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
@@ -176,7 +177,7 @@ def variables_of(args: argparse.Namespace) -> Variables:
 
 
 def _settle_timeouts(args: argparse.Namespace) -> None:
-    """Replace timeouts that no server could keep with their defaults."""
+    """Replace a --watchdog-timeout or --dist-timeout that is not a positive number with its default, and warn."""
     for name, default in (("watchdog_timeout", WATCHDOG_S), ("dist_timeout", START_S)):
         for problem in positive.problems(f"--{name.replace('_', '-')}", getattr(args, name)):
             logger.warning("%s; the server uses %g", problem, default)
@@ -184,7 +185,10 @@ def _settle_timeouts(args: argparse.Namespace) -> None:
 
 
 def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None:
-    """Set `attention_dp` to the groups that the model allows, and TP and PP to the layout without groups."""
+    """Adjust the parallel layout in `args` to the model, and warn about what had to change.
+
+    `attention_dp` becomes the number of groups that can be used. TP and PP become a layout that works without groups.
+    """
     asked = tp, pp = args.tp_size, args.pp_size
     if args.dp_size == 1:
         args.dp_size = args.attn_dp_size
@@ -196,10 +200,10 @@ def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None
     if groups != 1 and reason:
         attention_dp.warn_ignored(groups, reason)
         args.attention_dp = 1
-    args.tp_size, args.pp_size = found = layout(architecture, tp, pp, exact=args.true_on_policy)
-    if asked != found and args.attention_dp == 1:
+    args.tp_size, args.pp_size = chosen = layout(architecture, tp, pp, exact=args.true_on_policy)
+    if asked != chosen and args.attention_dp == 1:
         why = "is not exact" if can_shard(architecture, tp, pp) else "does not divide this model"
-        logger.warning("TP %d x PP %d %s: the server has TP %d x PP %d", *asked, why, *found)
+        logger.warning("TP %d x PP %d %s: the server has TP %d x PP %d", *asked, why, *chosen)
 
 
 def option_problems(options: Mapping[str, Any], *, warn: bool = True) -> list[str]:
@@ -209,26 +213,26 @@ def option_problems(options: Mapping[str, Any], *, warn: bool = True) -> list[st
         options: Maps flag names without leading dashes to their values, or to None to check only the name.
         warn: Log a warning for each ignored flag. Pass False for flags that the user has not set.
     """
-    known, found = parser()._option_string_actions, []
+    known, problems = parser()._option_string_actions, []
     for name, value in options.items():
         if name in PARSED or (name.startswith(HARMLESS) and f"--{name}" not in known):
             differs = next((f": {text}" for start, text in DIFFERENCES.items() if re.match(start, name)), "")
             if warn:
                 logger.warning("%s has no effect on Megatron rollouts%s", name, differs)
-        elif (ours := known.get(f"--{name}")) is None:
-            found.append(f"{name}: Megatron rollouts do not support this flag; {_remedy(name, known)}")
-        elif ours.choices and value is not None and value not in ours.choices:
-            found.append(f"{name} {value}: the supported values are {', '.join(ours.choices)}; leave it out")
+        elif (action := known.get(f"--{name}")) is None:
+            problems.append(f"{name}: Megatron rollouts do not support this flag; {_remedy(name, known)}")
+        elif action.choices and value is not None and value not in action.choices:
+            problems.append(f"{name} {value}: the supported values are {', '.join(action.choices)}; leave it out")
         elif name == "chat-template" and value is not None and not (value.endswith(".jinja") and Path(value).is_file()):
-            found.append(f"{name} {value}: SGLang's named templates are not supported; give a .jinja file")
-    return found
+            problems.append(f"{name} {value}: SGLang's named templates are not supported; give a .jinja file")
+    return problems
 
 
 def _remedy(name: str, known: Iterable[str]) -> str:
-    """Suggest the flag that was probably meant."""
+    """Return the advice for an unsupported flag: the flag that was probably meant, or to leave it out."""
     names = [flag.removeprefix("--") for flag in known]
     close = difflib.get_close_matches(name, names, n=1, cutoff=0.87)
-    close += [one for one in names if sorted(one) == sorted(name)]
+    close += [candidate for candidate in names if sorted(candidate) == sorted(name)]
     meant = OTHER_NAMES.get(name) or next(iter(close), None)
     if not meant and name.startswith("rollout-"):  # A newer launcher may have passed it.
         return f"leave it out, or upgrade this server from {__version__}"
@@ -236,7 +240,9 @@ def _remedy(name: str, known: Iterable[str]) -> str:
 
 
 def layout(architecture: Architecture, tp: int, pp: int, *, exact: bool = False) -> tuple[int, int]:
-    """Return (TP, PP) for `tp * pp` ranks, trading TP for PP if `tp` does not divide the model or, if `exact`, `SLICES`.
+    """Return a (TP, PP) layout of `tp * pp` ranks that fits the model, trading TP for PP if `tp` does not divide it.
+
+    With `exact` (--true-on-policy), TP must also divide `SLICES`.
 
     Raises:
         ValueError: No layout fits. The message names the next smaller rank count that does.
@@ -253,7 +259,7 @@ def layout(architecture: Architecture, tp: int, pp: int, *, exact: bool = False)
 
 
 def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None, *, exact: bool = False) -> list[str]:
-    """Return the reasons why this layout cannot serve the model, judged from its config.json."""
+    """Return the reasons why this layout cannot serve the model, according to its config.json."""
     try:
         architecture = read_architecture(checkpoint)
         layout(architecture, tp, pp, exact=exact)
@@ -286,7 +292,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
 
 
 def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> RolloutSpec:
-    """Build the configuration for so many attention DP groups, each of TP x PP ranks."""
+    """Build the ranks' configuration for a server that is divided into `groups` attention DP groups."""
     from megatron_rollout import device
     from megatron_rollout.engine.speculation.support import without_unusable_drafts
 
@@ -369,7 +375,7 @@ def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp:
 
 
 def _with_cache_of(limit: int, engine: EngineConfig, architecture: Architecture, tp: int, pp: int) -> EngineConfig:
-    """Shrink the cache to the least memory that holds `limit` tokens and a request's drafts, in whole blocks."""
+    """Apply --max-total-tokens: shrink the KV cache to the fewest blocks that hold `limit` tokens plus draft tokens."""
 
     def holds(kib: int) -> bool:
         try:
@@ -378,9 +384,9 @@ def _with_cache_of(limit: int, engine: EngineConfig, architecture: Architecture,
             return False
         return size.blocks * engine.block_size_tokens >= limit + engine.lookahead
 
-    most = int(engine.buffer_size_gb * 2**20)
-    least = bisect.bisect_left(range(most), True, key=holds)
-    return replace(engine, buffer_size_gb=least / 2**20) if least < most else engine
+    current_kib = int(engine.buffer_size_gb * 2**20)
+    needed_kib = bisect.bisect_left(range(current_kib), True, key=holds)
+    return replace(engine, buffer_size_gb=needed_kib / 2**20) if needed_kib < current_kib else engine
 
 
 def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, tp: int, pp: int, total: int) -> float:

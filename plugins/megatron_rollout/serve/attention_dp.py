@@ -13,12 +13,12 @@ from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
 
-#: A group's default token budget stays at least twice its default batch, which leaves room for prefills and drafts.
+#: A group's default token budget is at least twice its default batch, which leaves room for prefills and draft tokens.
 _LEAST_TOKENS = 2048
 
 
 def obstacle(architecture: Architecture, *, tp: int, pp: int, groups: int, deterministic: bool) -> str | None:
-    """Return why `tp` ranks cannot be divided into so many groups, whatever their memory, or None if they can."""
+    """Return why `tp` ranks cannot be divided into `groups` attention DP groups, or None. Memory is not considered."""
     if architecture.experts is None:
         return "the model has no experts to share; start more servers instead"
     if groups < 1 or tp % groups:
@@ -42,27 +42,31 @@ def warn_ignored(groups: int, reason: str) -> None:
 
 
 def requests_per_group(requests: int | None, groups: int) -> int | None:
-    """Divide --max-running-requests, which is for the whole server."""
+    """Return one attention DP group's part of --max-running-requests, which counts the whole server."""
     return requests and -(-requests // groups)
 
 
 def tokens_per_group(tokens: int | None, groups: int) -> int | None:
-    """Divide --chunked-prefill-size or its default. A value below 1 stands for the context, and stays."""
+    """Return one attention DP group's part of --chunked-prefill-size or its default. Values below 1 stay below 1.
+
+    Such a value stands for the context length.
+    """
     if tokens is None:
         return None if groups == 1 else max(DEFAULT_MAX_TOKENS // groups, _LEAST_TOKENS)
     return -(-tokens // groups)
 
 
 def group_tokens(spec: RolloutSpec) -> int:
-    """Return the capacity of one group's KV cache, which bounds the length of a request."""
+    """Return the KV cache capacity of one attention DP group in tokens, which bounds the length of a request."""
     size = cache_size(read_architecture(spec.hf_checkpoint), spec.engine, tp=spec.attention_tp, pp=spec.pp)
     return size.blocks * spec.engine.block_size_tokens
 
 
 def fitting_spec(groups: int, spec_for: Callable[[int], RolloutSpec]) -> RolloutSpec:
-    """Return `spec_for(groups)`, or `spec_for(1)` if only that fits the memory or it serves longer requests.
+    """Return the server configuration with `groups` attention DP groups, or without groups if memory is too tight.
 
-    Every group has its own copy of all weights but the experts, so its cache may be much smaller than without groups.
+    Every group has its own copy of all weights but the experts, so its KV cache may be much smaller. The configuration
+    without groups is used, with a warning, if only it fits into memory or if it serves longer requests.
     """
     if groups == 1:
         return spec_for(1)

@@ -18,7 +18,7 @@ from megatron_rollout.serve.supervisor import WATCH_S, run_cell
 
 
 def _end_with(parent: int) -> None:
-    """Exit when the parent does. PR_SET_PDEATHSIG would already fire when the parent's spawning thread ends."""
+    """Exit when the parent process does. PR_SET_PDEATHSIG would fire too early, when the spawning thread ends."""
     while os.getppid() == parent != 1:  # A parent of 1 means that the real parent has already exited.
         time.sleep(WATCH_S)
     os._exit(0)  # The ranks exit with this process, even during startup.
@@ -33,12 +33,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     argv = sys.argv[1:] if argv is None else argv
     started: list[RankProcess] = []
     try:
-        given, _ = parser().parse_known_args(argv)
-        if given.end_with_parent:
+        early_args, _ = parser().parse_known_args(argv)
+        if early_args.end_with_parent:
             threading.Thread(target=_end_with, args=(parent,), name="parent", daemon=True).start()
         # Checking the model needs torch, which the first rank imports anyway. A gated server starts no rank early.
-        if not (started := inherited_ranks()) and not given.gated_launch_port and "torch" not in sys.modules:
-            started = [RankProcess.start(reads_stdin=given.faults_from_stdin)]
+        if not (started := inherited_ranks()) and not early_args.gated_launch_port and "torch" not in sys.modules:
+            started = [RankProcess.start(reads_stdin=early_args.faults_from_stdin)]
         run_cell(started[0].call(parse, argv) if started else parse(argv), started)
     except CellEnded as ending:
         print(f"{ending.stacks}error: {ending}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""Say what the given flags cost this server. Scripts often have them as workarounds for SGLang."""
+"""Describe how much slower the given flags make this server. Scripts often have them as workarounds for SGLang."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ways in which a server ends by itself, and how its owner learns the cause."""
+"""A server's exit statuses after a failure, and how it reports the cause to its owner, the process that started it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class CellEnded(RuntimeError):
 
 
 def tell_owner(ending: CellEnded) -> None:
-    """Write the cause as a line of JSON to standard input, if that is the owner's socket for commands."""
+    """Report why the server is exiting to the process that started it, as a JSON line on the socket at stdin, if any."""
     report = {"error": str(ending), "status": ending.status, "stacks": ending.stacks[:100_000]}
     with contextlib.suppress(OSError), socket.socket(fileno=os.dup(0)) as owner:
         owner.send(json.dumps(report).encode() + b"\n", socket.MSG_DONTWAIT)  # The owner may read it much later.

@@ -23,7 +23,7 @@ class _ExpertsWithHead(MoEConfig):
 
 
 def with_draft_layer(a: Architecture, engine: EngineConfig) -> Architecture:
-    """Return the model whose weights are about those that the engine loads. An MTP head counts as one more layer."""
+    """Return the architecture to use for estimating weight memory, in which an MTP head counts as one more layer."""
     if engine.speculative_algorithm != "mtp":
         return a
     experts = a.experts and _ExpertsWithHead(**vars(a.experts) | {"layers": a.experts.layers | {a.num_layers}})
@@ -49,7 +49,10 @@ def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
         in_fp8 = fp8_parameters(a, tp, number)
         is_head = isinstance(a.experts, _ExpertsWithHead) and number == a.num_layers - 1
         groups = 1 if is_head else a.attention_dp
-        sizes = {name: elements(one) / (groups if one.whole else 1) for name, one in layer_mappings(a, number).items()}
+        sizes = {
+            name: elements(layer_mapping) / (groups if layer_mapping.whole else 1)
+            for name, layer_mapping in layer_mappings(a, number).items()
+        }
         return sum(size * (_FP8_BYTES if name in in_fp8 else _BFLOAT16_BYTES) for name, size in sizes.items())
 
     embedding, norm, head = (_BFLOAT16_BYTES * elements(mapping) for mapping in outer_mappings(a, False).values())

@@ -34,11 +34,11 @@ logger = logging.getLogger(__name__)
 
 #: The startup timeout. Large models take long to load.
 START_S = 1800.0
-#: Seconds for which a failed rank stays, so that pending requests receive their error responses.
+#: Seconds that a failed rank waits before it exits, so that pending requests receive their error responses.
 LINGER_S = 1.0
 #: Seconds between two reports of progress.
 _REPORT_S = 0.25
-#: Asks the leader to finish its requests, and is its answer once it has.
+#: The message that asks the leader to finish its requests. The leader sends it back once they have finished.
 DRAIN = "drain"
 #: Default variables of a rank. The NCCL settings equal SGLang's, because they must match the trainer's.
 _ENVIRONMENT = dict(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", NCCL_CUMEM_ENABLE="0", NCCL_NVLS_ENABLE="0")
@@ -81,19 +81,19 @@ class RankProcess:
 
         With `warm_up_for`, it imports in advance what serving that checkpoint needs.
         """
-        pipe, theirs = Pipe()
+        pipe, child_end = Pipe()
         code = f"import sys; from {__name__} import run_rank; sys.exit(run_rank(int(sys.argv[1]), sys.argv[2]))"
         process = subprocess.Popen(
-            [sys.executable, "-c", code, str(theirs.fileno()), warm_up_for],
+            [sys.executable, "-c", code, str(child_end.fileno()), warm_up_for],
             stdin=None if reads_stdin else subprocess.DEVNULL,
-            pass_fds=[theirs.fileno()],
+            pass_fds=[child_end.fileno()],
             env=_rank_environment(),
         )
-        theirs.close()
+        child_end.close()
         return cls(process, pipe)
 
     def call[T](self, function: Callable[..., T], *args: Any) -> T:
-        """Return `function(*args)` as computed in this process, which must not have its task yet.
+        """Run `function(*args)` in the rank's process and return the result. The rank must not have its task yet.
 
         Raises:
             ConfigError: The function rejected its input.
@@ -170,7 +170,10 @@ def run_rank(pipe: int, warm_up_for: str = "") -> int:
 
 
 def _report_until_failure(owner: Connection, loop: Any, drain: Callable[[], None], asked: threading.Event) -> None:
-    """Send the step loop's progress, the end of a drain, and finally the engine's failure."""
+    """Report the step loop's progress to the supervisor until the engine fails, and then report the failure.
+
+    Once `asked` is set, this also runs `drain`, and reports when that has finished.
+    """
     draining: Future[None] | None = None
     while loop.is_alive():
         owner.send(loop.progress())
@@ -190,7 +193,7 @@ def _hide_import_warnings() -> None:
 
 
 def _warm_up(checkpoint: str) -> bool:
-    """Import everything, and return whether the process still holds no GPU memory."""
+    """Import the modules that a rank needs ahead of time, and return whether the process still holds no GPU memory."""
     from megatron_rollout import device
     from megatron_rollout.model.hf_config import read_architecture
 
@@ -218,7 +221,10 @@ def _answer_calls(owner: Connection) -> dict[str, Any]:
 
 
 def _listen(owner: Connection, asked_to_drain: threading.Event) -> None:
-    """Wait for `DRAIN`, and exit if the pipe closes: the supervisor may have exited before `end_with_parent`."""
+    """Listen for the supervisor's `DRAIN` message, and exit if the pipe closes.
+
+    That covers a supervisor that exited before this process called `end_with_parent`.
+    """
     with contextlib.suppress(EOFError, OSError):
         while owner.recv() == DRAIN:
             asked_to_drain.set()

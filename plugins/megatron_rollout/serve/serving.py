@@ -1,4 +1,4 @@
-"""What the parent does while its ranks serve: it waits for one to exit or hang, or for SIGTERM."""
+"""The supervisor's loop while a server runs: it waits for a rank to exit or hang, or for SIGTERM."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 #: Seconds between two checks of the ranks.
 _POLL_S = 0.1
-#: After SIGTERM, a node without the leader ends once its ranks have had no work for this many seconds.
+#: After SIGTERM, a node without the leader exits once its ranks have had no work for this many seconds.
 _QUIET_S = 5.0
 
 
@@ -48,7 +48,10 @@ def first_sigterm(*, catch: bool = True) -> Iterator[threading.Event]:
 
 
 class Serving:
-    """The running ranks of this node, by their numbers in the cell. With `has_owner`, `tell_owner` reports their end."""
+    """Monitors the running ranks of this node, keyed by their rank in the cell, for exits, failures and hangs.
+
+    With `has_owner`, the cause of a failure is also reported to the process that started the server.
+    """
 
     def __init__(self, ranks: Mapping[int, RankProcess], watchdog_s: float, *, has_owner: bool = False) -> None:
         self._ranks = ranks
@@ -122,7 +125,7 @@ class Serving:
             return None
         number = min(ended, key=ended.__getitem__)  # A rank that a signal has killed is the root cause.
         if self._failure is not None and ended[number] >= 0:
-            return None  # The leader has said why.
+            return None  # The leader has already reported the cause.
         return CellEnded(f"rank {number} of cell 0 is gone ({self._ranks[number].ending()})")
 
     def _engine_failure(self) -> CellEnded | None:

@@ -43,7 +43,7 @@ def _sglang_flags() -> list[str]:
 
 
 def _further_flags() -> list[str]:
-    """Return the words of `FLAGS_VARIABLE`. They come last, so they override the framework's flags."""
+    """Return the extra server flags in MEGATRON_ROLLOUT_FLAGS. They come last, so they override the framework's."""
     text = os.environ.get(FLAGS_VARIABLE, "")
     try:
         return shlex.split(text)
@@ -52,12 +52,12 @@ def _further_flags() -> list[str]:
 
 
 def _exec_server(python: str, flags: list[str]) -> None:
-    if (found := shutil.which(python)) is None:
+    if (executable := shutil.which(python)) is None:
         raise ValueError("not an executable file; give the servers' interpreter, such as /opt/rollout/bin/python")
     environment = dict(os.environ)
-    if os.path.dirname(os.path.abspath(found)) != os.path.dirname(sys.executable):
+    if os.path.dirname(os.path.abspath(executable)) != os.path.dirname(sys.executable):
         for name in ("PYTHONPATH", "PYTHONHOME"):  # They point to the framework's packages.
             environment.pop(name, None)
     sys.stdout.flush()
     sys.stderr.flush()
-    os.execve(found, [found, "-m", "megatron_rollout.serve", *flags], environment)
+    os.execve(executable, [executable, "-m", "megatron_rollout.serve", *flags], environment)

@@ -1,4 +1,4 @@
-"""SGLang's environment variables, by what they change in SGLang: its results, its survival, or only its speed and logs.
+"""How the server treats SGLang's environment variables, grouped by what they affect: results, survival, or speed.
 
 The server follows those that `read_variables` returns. Any other of the first two classes gets a warning that says what
 differs, and so does an unknown one. Those of the third class are ignored silently, since the frameworks set many.
@@ -86,7 +86,7 @@ _OFF = ("", "0", "-1", "false", "no", "n")
 
 @dataclass(frozen=True)
 class Variables:
-    """What the variables ask of the server.
+    """The settings that the server takes from SGLang's environment variables.
 
     Attributes:
         health_timeout_s: How long `/health_generate` waits for a step, if that is set.
@@ -100,7 +100,7 @@ class Variables:
 
 
 def read_variables(environment: Mapping[str, str], *, true_on_policy: bool = False) -> Variables:
-    """Return the settings that the server follows, and warn about the others."""
+    """Read the SGLang environment variables that the server supports, and warn about ignored ones that may matter."""
     followed, unknown = {}, []
     for variable, text in sorted(environment.items()):
         prefix, _, name = variable.partition("_")

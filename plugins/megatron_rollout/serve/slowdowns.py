@@ -12,16 +12,16 @@ from pathlib import Path
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.serve.memory import dividing_layouts, weight_bytes
 
-#: A suggested layout leaves at least the rest of the memory budget to the KV cache.
+#: In a suggested layout, the weights take at most this fraction of the memory budget. The rest is for the KV cache.
 _MOST_FOR_WEIGHTS = 0.8
-#: From this tensor-parallel size on, NCCL's latency outweighs the lead of the kernels.
+#: From this tensor-parallel size on, NCCL's latency outweighs our kernels' speed advantage over SGLang.
 _LATENCY_BOUND_TP = 4
 _NO_BETTER_LAYOUT = "more memory per GPU, since no better layout fits"
 
 
 @dataclass(frozen=True)
 class Server:
-    """A server's options.
+    """The options of a server from which `slowdowns` predicts whether it will be slower than SGLang.
 
     Attributes:
         tp: The TP size of one of the `architecture.attention_dp` groups that this server has.
@@ -43,35 +43,35 @@ class Server:
 
 
 def slowdowns(server: Server) -> tuple[list[str], list[str]]:
-    """Return the reasons, and the changes that remove or lessen them."""
+    """Return the reasons why a server will probably be slower than SGLang, and the changes that would help."""
     reasons, remedies = [], []
     ranks = server.tp * server.architecture.attention_dp
-    theirs = max(1, ranks // server.attention_dp)
-    if server.tp > server.gpus_per_node >= theirs:
+    sglang_tp = max(1, ranks // server.attention_dp)
+    if server.tp > server.gpus_per_node >= sglang_tp:
         reasons.append(f"TP {server.tp} spans nodes")
-    if (factor := _kv_copies(server.architecture, server.tp) / _kv_copies(server.architecture, theirs)) > 1:
+    if (factor := _kv_copies(server.architecture, server.tp) / _kv_copies(server.architecture, sglang_tp)) > 1:
         reasons.append(f"without attention DP, the KV cache holds 1/{factor:g} of the tokens")
     if server.pp > 1:
         reasons.append(f"its {server.pp} pipeline stages do not overlap")
     if reasons:
         without_copies = 1 if server.architecture.latent else min(server.tp, server.architecture.num_kv_heads)
-        least_gpus = max(theirs, without_copies)
+        least_gpus = max(sglang_tp, without_copies)
         remedies.append(_smaller_layout(server, min(least_gpus, server.gpus_per_node)))
-    is_sound = not reasons
+    has_good_layout = not reasons
     if server.architecture.attention_dp > 1 and ranks > server.gpus_per_node:
         reasons.append("each token is sent to all nodes for its experts")
         remedies.append(_fewer_nodes(server))
     if _is_int4(server.checkpoint):
         reasons.append("INT4 weights run in bfloat16")
         remedies.append("an FP8 checkpoint")
-    if is_sound and _LATENCY_BOUND_TP <= server.tp <= server.gpus_per_node:
+    if has_good_layout and _LATENCY_BOUND_TP <= server.tp <= server.gpus_per_node:
         reasons.append("small all-reduces use NCCL")
         remedies.append("megatron-rollout compare, to measure what NCCL costs")
     return reasons, remedies
 
 
 def _kv_copies(architecture: Architecture, tp: int) -> float:
-    """Return on how many of `tp` ranks each key is stored."""
+    """Return how many of the `tp` ranks hold a copy of each KV cache entry."""
     return tp if architecture.latent else max(1, tp / architecture.num_kv_heads)
 
 

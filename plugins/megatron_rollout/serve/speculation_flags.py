@@ -1,6 +1,6 @@
-"""Translates SGLang's `--speculative-*` flags, and decides which servers draft without them.
+"""Translate SGLang's `--speculative-*` flags, and decide which servers use speculative decoding by default.
 
-What has no counterpart gets a warning, since it cannot change a sample.
+An unsupported setting only gets a warning, since speculative decoding cannot change the distribution of samples.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def speculation_settings(args: argparse.Namespace) -> dict[str, Any]:
-    """Return the fields of `EngineConfig` that the flags set."""
+    """Return the `EngineConfig` fields for speculative decoding that the server's flags set explicitly."""
     asked = field_values(_FLAGS, args, "server")
     settings = {"sampling_noise": asked.get("sampling_noise")}
     name = asked.get("speculative_algorithm")
@@ -62,7 +62,7 @@ def speculation_settings(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _most_drafts(args: argparse.Namespace) -> int | None:
-    """Return the limit that the flags set on the drafts per step, if any."""
+    """Return the maximum number of draft tokens per step that the flags allow, or None if they set no limit."""
     steps, verified = args.speculative_num_steps, args.speculative_num_draft_tokens
     limits = [limit for limit in (steps, verified and verified - 1) if limit is not None]
     return min(*limits, MAX_DRAFT_TOKENS) if limits else None
@@ -77,15 +77,18 @@ def drafts_by_default(architecture: Architecture) -> bool:
 
 
 def with_draft_defaults(engine: EngineConfig, args: argparse.Namespace, architecture: Architecture) -> EngineConfig:
-    """Add what `BY_DEFAULT` stands for to the settings that were asked for."""
+    """Apply --speculative-by-default: turn on n-gram speculative decoding and Gumbel noise, unless flags say otherwise."""
     if not getattr(args, "speculative_by_default", False) or args.no_rollout_drafts or engine.deterministic:
         return engine
     defaults: dict[str, Any] = {}
     if not engine.speculative_algorithm:
-        most = _most_drafts(args)
-        if not drafts_by_default(architecture) or (most is not None and most < 1):
+        max_drafts = _most_drafts(args)
+        if not drafts_by_default(architecture) or (max_drafts is not None and max_drafts < 1):
             return engine
-        defaults = {"speculative_algorithm": "ngram", "speculative_num_steps": most or engine.speculative_num_steps}
+        defaults = {
+            "speculative_algorithm": "ngram",
+            "speculative_num_steps": max_drafts or engine.speculative_num_steps,
+        }
     if "sampling_noise" not in field_values(_FLAGS, args, "server"):
         defaults["sampling_noise"] = "gumbel"
     return replace(engine, draft_defaults=tuple(defaults), **defaults)

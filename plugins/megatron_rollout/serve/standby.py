@@ -23,15 +23,15 @@ _RANKS = "MEGATRON_ROLLOUT_WARM_RANKS"
 
 
 class _Child:
-    """Stands in for the `subprocess.Popen` of a child that was started before `exec`."""
+    """The `subprocess.Popen` methods for a child process that was started before this process called `exec`."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        if self.returncode is None and (found := os.waitpid(self.pid, os.WNOHANG))[0]:
-            self.returncode = os.waitstatus_to_exitcode(found[1])
+        if self.returncode is None and (wait_result := os.waitpid(self.pid, os.WNOHANG))[0]:
+            self.returncode = os.waitstatus_to_exitcode(wait_result[1])
         return self.returncode
 
     def wait(self, timeout: float) -> int:
@@ -48,7 +48,10 @@ class _Child:
 
 
 def inherited_ranks() -> list[RankProcess]:
-    """Return the warm ranks of this server once their imports are done, or [] if it has none or one has exited."""
+    """Return the rank processes that a warm spare has handed to this server, once they have finished their imports.
+
+    Returns [] if there are none, or if one of them has exited.
+    """
     ranks = [RankProcess(_Child(pid), Connection(pipe)) for pid, pipe in json.loads(os.environ.pop(_RANKS, "[]"))]
     with contextlib.suppress(CellEnded):
         for rank in ranks:
@@ -59,7 +62,10 @@ def inherited_ranks() -> list[RankProcess]:
 
 
 def stand_by(count: int, checkpoint: str) -> None:
-    """Become a server with `count` warm ranks, or return if the owner closes the socket on standard input."""
+    """Start `count` warm rank processes, wait for the server's flags on standard input, and then exec that server.
+
+    This returns instead if standard input is not a socket, or if the owner closes it.
+    """
     if not stat.S_ISSOCK(os.fstat(0).st_mode):  # An interpreter wrapper has redirected it.
         return
     ranks = [RankProcess.start(reads_stdin=index == 0, warm_up_for=checkpoint) for index in range(count)]

@@ -73,7 +73,7 @@ def wait_at_gate(host: str, port: int) -> None:
 
 
 class Rank(RankProcess):
-    """A rank's process that has been given its task.
+    """The process of a server rank. The constructor sends it its task, which starts the rank.
 
     Args:
         number: The rank in the cell.
@@ -99,7 +99,7 @@ def _checked_spec(args: argparse.Namespace, local: int) -> RolloutSpec:
 
 
 def _summary(spec: RolloutSpec) -> str:
-    """Say what the server runs on, and how long a request may be."""
+    """Return the startup summary for the log: the model, the hardware, the context length and the KV cache size."""
     from megatron_rollout.device import gpu_count
 
     engine = spec.engine

@@ -1,4 +1,4 @@
-"""Decides from the ranks' reports when a server hangs.
+"""Detect from the ranks' progress reports that a server hangs.
 
 It runs in their parent process, so it also notices a rank that is stopped or keeps the GIL. Such a rank reports nothing,
 and counts as still doing what it did last.
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from megatron_rollout.rank.progress import HEARTBEAT_S, Activity, Progress
 from megatron_rollout.stacks import COMPILE_S
 
-#: A longer gap between two checks is a pause of this process, or of the whole node.
+#: A longer gap between two checks means that this process or the whole node was paused, and is not counted.
 _LONGEST_GAP_S = 1.0
 
 
@@ -34,13 +34,16 @@ class Watchdog:
         self._still_s = dict.fromkeys(self.latest, 0.0)
 
     def hear(self, rank: int, progress: Progress) -> None:
-        """Take a rank's report."""
+        """Record a rank's progress report, and reset its timer if the rank has progressed."""
         if progress != self.latest[rank]:
             self.latest[rank] = progress
             self._still_s[rank] = 0.0
 
     def check(self, elapsed_s: float) -> str:
-        """Return how the server hangs, or "". `elapsed_s` is the time since the previous call."""
+        """Return a message if a rank has exceeded its timeout without progress, or else "".
+
+        `elapsed_s` is the time since the previous call.
+        """
         compiling = [rank for rank, progress in self.latest.items() if progress.activity is Activity.COMPILING]
         for rank in compiling or self.latest:  # The others have to wait for a rank that compiles.
             activity = self.latest[rank].activity
