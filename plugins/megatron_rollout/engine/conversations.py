@@ -1,8 +1,9 @@
 """Recognizes the turns of a conversation by their tokens, and decides whether it pays to keep their contexts cached.
 
 An agent holds no KV blocks while its tool runs. If other conversations evict its context, its next turn evicts another's,
-and the server does little but prefill. So the blocks of an ended turn get a lease, and a conversation that has lost its
-context must fit beside them. That shrinks the batch, so it is done only while it saves more time than it costs.
+and the server does little but prefill. So the blocks of an ended turn get a lease: they stay reserved for some steps. A
+turn whose context was evicted is held in the queue until it fits beside the leased blocks. That shrinks the batch, so it
+is done only while it saves more time than it costs.
 
 Time is counted in steps, or in the work that `StepCosts` estimates for them, so all ranks decide alike.
 """
@@ -22,11 +23,11 @@ _REWRITTEN_TOKENS = 8
 _PROMPTS, _TURNS_PER_PROMPT = 4096, 32
 #: The turns that an average covers, and those whose gaps are kept.
 _AVERAGED, _HISTORY = 32, 512
-#: The shares of the gaps between two turns that are no longer than a usual one, and than a lease.
+#: The quantiles of the gap between two turns that count as a usual gap, and as the longest lease.
 _USUAL_GAPS, _COVERED_GAPS = 0.75, 0.95
-#: Holding begins when the lost prefill is so many times a turn's own time, because it also delays the longest episodes.
+#: Holding begins when the lost prefill is this many times a turn's own time, because it also delays the longest episodes.
 _MARGIN = 3
-#: Holding goes on until tool calls take so many times as long as they may for it to begin.
+#: Once begun, holding goes on until tool calls take this many times as long as would have let it begin.
 _SLOWER_TOOLS = 2
 #: Conversations grow, so admission leaves this much room on top of what they have.
 _HEADROOM = 0.1
@@ -36,7 +37,7 @@ _ROOM_PER_EPISODE = 1.25
 
 @dataclass(slots=True, eq=False)
 class EndedTurn:
-    """A turn that a later request may continue.
+    """A finished turn of a conversation, which a later request may continue.
 
     Attributes:
         step, work: When it ended.
@@ -73,7 +74,7 @@ class _Mean:
 
 
 class _Gaps:
-    """The latest times between a turn's end and the arrival of the next."""
+    """The latest gaps between the end of a conversation's turn and the arrival of its next turn, with their quantiles."""
 
     def __init__(self) -> None:
         self._latest: deque[float] = deque(maxlen=_HISTORY)
@@ -90,7 +91,7 @@ class _Gaps:
 
 
 class Turns:
-    """The turns that have ended on one engine.
+    """Remembers the turns that have ended on one engine, to recognize the requests that continue them.
 
     Attributes:
         flushes, work: How often the prefix cache has been emptied, and the cost of all steps. The caller counts both.
@@ -106,13 +107,13 @@ class Turns:
         self._continued: OrderedDict[int, EndedTurn] = OrderedDict()
         self._step_gaps = _Gaps()
         self._work_gaps = _Gaps()
-        #: The share of the recent turns whose response was rewritten.
+        #: The fraction of the recent turns whose response the chat template has rewritten.
         self._rewritten = 0.0
 
     def end(
         self, prompt: Sequence[int], hashes: Sequence[int], previous: EndedTurn | None, step: int, stale: bool
     ) -> None:
-        """Note that a turn has ended with the blocks `hashes`. It is `stale` if the cache was emptied while it ran."""
+        """Record that a turn has ended with the KV blocks `hashes`. It is `stale` if the cache was flushed while it ran."""
         if previous:
             self._continued.pop(previous.next_key, None)
         kept = len(prompt) - _REWRITTEN_TOKENS
@@ -131,7 +132,7 @@ class Turns:
         return hash(tuple(prompt[length - length % self._block_size : length]))
 
     def recognize(self, prompt: Sequence[int], hashes: Sequence[int], arrival: tuple[int, float]) -> EndedTurn | None:
-        """Return the turn that a new request continues, or None. Another sample of the same prompt continues none.
+        """Return the ended turn that a new request continues, or None. Another sample of the same prompt continues none.
 
         The retry of a request gets the same turn, even if it goes on from a partial response.
         """
@@ -158,32 +159,38 @@ class Turns:
         self._rewritten += (rewritten - self._rewritten) / _AVERAGED
 
     def reusable_tokens(self, turn: EndedTurn | None) -> int:
-        """Return what a cache without a limit would have for the turn after this one. No rule could prevent a flush."""
+        """Return how many tokens the turn after `turn` would find in an unlimited prefix cache.
+
+        This is 0 if the cache was flushed since, because no scheduling could have prevented that.
+        """
         return turn.blocks * self._block_size if turn and turn.flushes == self.flushes else 0
 
     def gap(self, share: float) -> int:
-        """Return the steps within which this share of the conversations come back."""
+        """Return the number of steps within which the fraction `share` of the conversations send their next turn."""
         return int(self._step_gaps.quantile(share))
 
     def gap_work(self, share: float) -> float:
-        """Return the same as work, which unlike the steps does not depend on how much they prefill."""
+        """Return the estimated work (see `StepCosts`) done until the fraction `share` of the conversations come back.
+
+        Unlike a number of steps, it does not depend on how much those steps prefill.
+        """
         return self._work_gaps.quantile(share)
 
     @property
     def are_rewritten(self) -> bool:
-        """Whether most conversations go on from the end of their previous prompt, and not of its response."""
+        """Whether most next turns share only the previous prompt, because the chat template rewrites the response."""
         return self._rewritten > 0.5
 
 
 class HoldRule:
-    """Decides whether to hold the turns that have lost their contexts.
+    """Decides whether to hold back, in the queue, the turns of conversations whose cached context was evicted.
 
     Without holding, each turn prefills its context again. With it, only the conversations that fit make progress, and
     they keep their room while their tools run.
 
     Args:
         cache_tokens: The size of the KV cache.
-        max_ends: That of `PagedContext`.
+        max_ends: How many ends of prompts or responses can keep their sliding window or recurrent state cached.
 
     Attributes:
         pays: Whether such turns should be held.
@@ -197,7 +204,7 @@ class HoldRule:
         self._cache_tokens = cache_tokens
         self._most_cached = max_ends / 2  # A prompt and a response each leave one.
         self.most_running = self._most_cached
-        #: The share of the turns that could reuse a context, and the length of their answers.
+        #: The fraction of the turns that could reuse a context, and the length of their answers.
         self._returning = _Mean()
         self._answer = _Mean()
         #: The contexts that came back lately, and over whole episodes.
@@ -205,14 +212,14 @@ class HoldRule:
         self._long_run_context = _Mean(_PROMPTS)
 
     def note_return(self, turn: EndedTurn, requests: int) -> None:
-        """Decide anew when the successor of `turn` joins so many unfinished `requests`."""
+        """Update the decision to hold when the turn after `turn` arrives, while `requests` requests are unfinished."""
         if context := self._turns.reusable_tokens(turn):
             self._context.add(context)
             self._long_run_context.add(context)
         self._decide(requests)
 
     def note_end(self, previous: EndedTurn | None, answer: int, requests: int) -> None:
-        """Decide anew after an `answer` of so many tokens, which leaves so many unfinished `requests`."""
+        """Update the decision to hold when a turn ends after `answer` tokens, leaving `requests` requests unfinished."""
         self._returning.add(self._turns.reusable_tokens(previous) > 0)
         self._answer.add(answer)
         self._decide(requests)
@@ -221,11 +228,11 @@ class HoldRule:
         if self._context.count < _AVERAGED:  # The first to come back are those with the quickest tools.
             return
         answer = max(1.0, self._answer.value)
-        running_share = answer / (answer + self._turns.gap(_USUAL_GAPS))
-        self.most_running = self._most_cached * running_share
+        running_fraction = answer / (answer + self._turns.gap(_USUAL_GAPS))
+        self.most_running = self._most_cached * running_fraction
         room = self._cache_tokens / self._context.value
         fit = min(room / (1 + _HEADROOM), self._most_cached)
-        competes = requests / running_share > fit
+        competes = requests / running_fraction > fit
 
         prefill = self.costs.prefill(self._context.value)
         decoding = answer * self.costs.step
@@ -238,7 +245,7 @@ class HoldRule:
         self.pays = competes and with_holding < without_holding and outweighs_delay
 
     def lease(self, running_tokens: int) -> int:
-        """Return for how many steps the blocks of an ended turn are kept.
+        """Return for how many steps the KV blocks of an ended turn stay reserved for the conversation's next turn.
 
         Idle blocks shrink the batch that shares the cost of a step. The lease ends before that has cost more than
         prefilling them again would.
@@ -248,7 +255,10 @@ class HoldRule:
         return min(self._turns.gap(_COVERED_GAPS), int(per_token * running_tokens / self.costs.step))
 
     def blocks_to_keep(self, used: int, leased: int) -> int:
-        """Return how many blocks a held turn must leave, when requests have `used` and ended turns lease `leased`."""
+        """Return how many KV blocks must stay available after a held turn is admitted.
+
+        These are the `leased` blocks of ended turns, plus room for the growth of those and of the `used` blocks.
+        """
         return leased + int(_HEADROOM * self._returning.value * (used + leased))
 
     @property

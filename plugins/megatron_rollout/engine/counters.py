@@ -1,4 +1,4 @@
-"""The one record of what an engine counts. A field with a description is also a series of `/metrics`."""
+"""The engine's counters. A field with a description is also exported as a series of `/metrics`."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ class Counters:
     episodes_that_fit: int = 0
 
     def __add__(self, other: Counters) -> Counters:
-        return Counters(**{name: own + vars(other)[name] for name, own in vars(self).items()})
+        return Counters(**{name: count + vars(other)[name] for name, count in vars(self).items()})
 
     @classmethod
     def descriptions(cls) -> dict[str, str]:
-        """Return the fields that are series, each with its description."""
-        return {one.name: one.metadata["description"] for one in fields(cls) if one.metadata}
+        """Return the description of each counter that `/metrics` exports, by its name."""
+        return {counter.name: counter.metadata["description"] for counter in fields(cls) if counter.metadata}
 
     @property
     def prefill(self) -> PrefillCounts:

@@ -18,7 +18,10 @@ MAX_PREFILL_GRAPH = 2048
 
 
 def graph_sizes(largest: int, *, prefill: bool, multiple: int = 1, most: int | None = None) -> list[int]:
-    """Return at most `most` ascending token counts up to `largest`, each rounded up to a `multiple`."""
+    """Return the token counts for which to capture CUDA graphs, in ascending order up to `largest`.
+
+    Each is rounded up to a `multiple`, and there are at most `most`.
+    """
     if prefill:  # Larger steps use kernels that read their lengths on the CPU.
         largest = min(largest, MAX_PREFILL_GRAPH // multiple * multiple)
     sizes, size = {largest}, 32 if prefill else 1
@@ -30,7 +33,7 @@ def graph_sizes(largest: int, *, prefill: bool, multiple: int = 1, most: int | N
 
 
 class CudaGraphs(dict[tuple[bool | str, int], torch.cuda.CUDAGraph]):
-    """Graphs by (kind, tokens), where the decoder's kind is whether the step has a prefill.
+    """CUDA graphs by (kind, tokens). For the decoder's graphs, the kind is whether the step has a prefill.
 
     They share one memory pool, so capture the largest first.
     """
@@ -49,7 +52,7 @@ class CudaGraphs(dict[tuple[bool | str, int], torch.cuda.CUDAGraph]):
 
     def size(self, kind: str, tokens: int) -> int:
         """Return the size of the smallest graph of a kind that holds `tokens`, or `tokens` if there is none."""
-        return min((size for other, size in self if other == kind and size >= tokens), default=tokens)
+        return min((size for graph_kind, size in self if graph_kind == kind and size >= tokens), default=tokens)
 
     def run(self, kind: str, size: int, run: Callable[[int], object]) -> None:
         """Replay the graph of `run(size)`, or call it if there is none."""

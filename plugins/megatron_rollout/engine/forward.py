@@ -69,7 +69,7 @@ class Forward:
     name = "torch"
     #: The backend under which `choose_attention` looks up each layer's class.
     attention_backend = "torch"
-    #: Whether a CUDA graph can hold a decode step, and a step with a prefill.
+    #: Whether a CUDA graph can capture a decode step, and a step with a prefill.
     captures_decode = captures_prefill = False
     #: Whether decode attention reads each request's length, rather than each token's number of visible keys.
     decodes_by_length = True
@@ -100,7 +100,9 @@ class Forward:
         for layer in model.decoder.layers:
             if layer.layer_number - 1 not in architecture.only_mlp:
                 self._add_attention(layer, ropes.get(layer.layer_number - 1, self.rope))
-        self._planners = list({(type(one), one.kind): one for one in self.attention_layers.values()}.values())
+        self._planners = list(
+            {(type(attention), attention.kind): attention for attention in self.attention_layers.values()}.values()
+        )
         self._mirror = TableMirror(*table.shape)
         changes = (3 if cache.window_pages else 2) * table.numel()
         self.inputs = context.inputs = StepInputs(self._capacities(max_tokens) | {"table_changes": changes})
@@ -185,7 +187,7 @@ class Forward:
                 windows.apply(index, blocks, *pages)
 
     def relocate(self, locations: Tensor) -> None:
-        """Set the decode tokens' RoPE positions, KV cache places and numbers of visible keys, [3, requests, width]."""
+        """Overwrite the decode tokens' RoPE positions, KV slots and numbers of visible keys from [3, requests, width]."""
         _, requests, width = locations.shape
         self.context.derived.clear()
         self._locations[:, : requests * width].view_as(locations).copy_(locations)
@@ -215,7 +217,7 @@ class Forward:
         attention.cache_keys(layer.input_layernorm(residual))
 
     def commit_states(self, size: int) -> None:
-        """Advance the recurrent states over the accepted tokens, which `state_requests` must name by now."""
+        """Advance the recurrent states over the accepted draft tokens. The input `state_requests` must be up to date."""
         for attention in self.attention_layers.values():
             attention.commit(size)
 
@@ -262,7 +264,7 @@ class Forward:
         return mlp(x)[0]
 
     def _partial_mlp(self, mlp: Any, x: Tensor) -> Tensor:
-        """Return this TP rank's summand of an MLP's output."""
+        """Return this TP rank's partial output of an MLP, before the all-reduce."""
         activations = self._swiglu(mlp.linear_fc1(x)[0])
         return lora_linear(activations, mlp.linear_fc2.weight, adapter_of(mlp.linear_fc2))
 

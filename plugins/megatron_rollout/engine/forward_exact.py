@@ -23,7 +23,10 @@ from megatron_rollout.model.exact.training import exact_layer
 
 
 class InvariantForward(Forward):
-    """For `--true-on-policy`: the arithmetic that the trainers use too. It raises ConfigError for what that lacks."""
+    """The engine's forward pass for `--true-on-policy`, which computes the same bits as the trainers.
+
+    The constructor raises ConfigError for a model or setting that the option does not cover.
+    """
 
     name = "triton"
     captures_decode = captures_prefill = True

@@ -1,4 +1,4 @@
-"""The decoder's forward pass with GPU kernels. Nothing in it depends on the host, so CUDA graphs can hold it."""
+"""The decoder's forward pass with GPU kernels. It reads nothing from the host, so CUDA graphs can capture it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from megatron_rollout.kernels.fused import add_rms_norm, swiglu
 
 @old_members("attention_backends:_FusedForwardMembers", "attention")
 class FusedForward(Forward):
-    """Fused Triton kernels between the model's matrix products."""
+    """The decoder's forward pass with fused Triton kernels between the model's matrix products."""
 
     name = attention_backend = "triton"
     captures_decode = captures_prefill = True
@@ -30,12 +30,12 @@ class FusedForward(Forward):
 
 
 class FlashForward(FusedForward):
-    """The same, with FlashAttention 4 for large prefills."""
+    """The fused forward pass, with FlashAttention 4 for large prefills."""
 
     name = attention_backend = "flash+decode"
 
 
 class FlashMLAForward(FusedForward):
-    """The same, with FlashMLA for sparse attention."""
+    """The fused forward pass, with FlashMLA for sparse attention."""
 
     name = attention_backend = "flashmla"

@@ -1,7 +1,7 @@
 """Finds out whether work fits into the device's free memory, so that a request that does not fit can fail alone.
 
-A rank that runs out of memory in the middle of a collective leaves the others waiting. So several ranks first try the
-allocation, and agree on the result. Only a rank that is alone can recover afterwards.
+A rank that runs out of memory in the middle of a collective leaves the others waiting. So if there are several ranks,
+they first try the allocation and agree on the result. Only a single rank can recover from running out of memory.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def all_ranks_have_room(sizes: Sequence[int], *groups: dist.ProcessGroup) -> list[bool]:
-    """Return for each size in bytes whether every rank can allocate it. Collective over the hosts of `groups`."""
+    """Return for each size in bytes whether every rank of `groups` can allocate it. This is a collective on the CPU."""
     if all(group.size() == 1 for group in groups):
         return [True] * len(sizes)
     fits = torch.tensor([_can_allocate(size) for size in sizes], dtype=torch.int32)

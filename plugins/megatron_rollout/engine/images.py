@@ -26,7 +26,7 @@ Span = tuple[PromptImage, range, int]
 
 
 def mrope_positions(images: Sequence[PromptImage], length: int) -> np.ndarray:
-    """Return [3, length], the positions of the first tokens of a sequence."""
+    """Return the mRoPE positions (time, row, column) of the first `length` tokens of a sequence, as [3, length]."""
     positions = np.tile(np.arange(max(length, images[-1].end)), (3, 1))
     for image in images:
         grid = np.indices((1, image.rows, image.columns)).reshape(3, -1)
@@ -36,7 +36,7 @@ def mrope_positions(images: Sequence[PromptImage], length: int) -> np.ndarray:
 
 
 def cache_tokens(tokens: list[int], images: Sequence[PromptImage]) -> list[int]:
-    """Return the tokens to hash for the prefix cache: an image's first placeholder becomes its digest, below zero."""
+    """Return the tokens to hash for the prefix cache. An image's first placeholder becomes a negative digest."""
     if images:
         tokens = list(tokens)
         for image in images:
@@ -45,7 +45,7 @@ def cache_tokens(tokens: list[int], images: Sequence[PromptImage]) -> list[int]:
 
 
 def _spans(images: Sequence[PromptImage], start: int, end: int, at: int) -> Iterator[Span]:
-    """Yield the image tokens among tokens [start, end) of a sequence, which a forward pass has from index `at` on."""
+    """Yield a `Span` for each image among a sequence's tokens [start, end), which lie from index `at` on in the pass."""
     for image in images:
         if part := range(max(start, image.start) - image.start, min(end, image.end) - image.start):
             yield image, part, at + image.start + part.start - start
@@ -74,7 +74,7 @@ class ImageTokens:
             rows.copy_(features)
 
     def add_deepstack(self, hidden: Tensor, layer: int) -> None:
-        """Add the features that belong after decoder layer `layer`, counted from 0."""
+        """Add the images' deepstack features to `hidden`, the output of decoder layer `layer` (counted from 0)."""
         if layer < self._config.deepstack_layers:
             for rows, features in self._rows(hidden, layer + 1):
                 rows.add_(features)
@@ -87,7 +87,7 @@ class ImageTokens:
                 yield hidden[start:end, 0], features[level, start - at : end - at]
 
     def per_token(self, table: Tensor) -> Tensor:
-        """Turn a RoPE table [positions, frequencies] into [tokens, frequencies]."""
+        """Return each token's row of a RoPE table [positions, frequencies] under mRoPE, as [tokens, frequencies]."""
         axes = torch.zeros(table.shape[1], dtype=torch.long, device=device())
         for axis in (1, 2):
             axes[axis : 3 * self._config.mrope_section[axis] : 3] = axis

@@ -21,13 +21,13 @@ NOT_FINITE = (
 
 @dataclass
 class Launched:
-    """A step whose results are on their way to the host, and arrive there before `done`.
+    """A step that has been queued on the device. Its results are on the host once the event `done` has completed.
 
     Attributes:
         samples: The samples that get a token.
         ids: Their ids at the launch.
         version: The version of the weights at the launch.
-        routing: The tokens' places in the KV cache and their experts, if experts are recorded.
+        routing: The tokens' KV cache slots and their experts, if experts are recorded.
         batch: The step. Only its counts remain valid, since its arrays may be views.
         accepted: How many drafts of each decoding request were accepted, if the step had drafts.
         selections: Like `routing`, for the keys that sparse attention has selected.
@@ -47,7 +47,7 @@ class Launched:
     scores: dict[int, tuple[int, list[Tables] | None]] = field(default_factory=dict)
 
     def rows(self) -> Iterable[tuple[int, Sample, int]]:
-        """Return the rows of `draws` that are not after a rejected draft, each with its sample and that sample's id."""
+        """Return (row, sample, sample's id) for each row of `draws`, except for rows after a rejected draft token."""
         if self.accepted is None:
             return zip(range(len(self.ids)), self.samples, self.ids, strict=True)
         batch = self.batch
@@ -59,12 +59,15 @@ class Launched:
 
 
 def accepted_drafts(step: Launched) -> np.ndarray:
-    """Return how many drafts of each decoding request were right."""
+    """Return how many draft tokens of each decoding request were accepted."""
     return np.zeros(step.batch.decoding, np.int32) if step.accepted is None else step.accepted.numpy()
 
 
 def deliver_scores(step: Launched) -> list[Sample]:
-    """Give the samples the scores of their chunks. Return those that lacked the memory, which have to end now."""
+    """Give each sample the prompt logprobs that this step has computed for it.
+
+    Return the samples whose scoring ran out of memory, which have to end now.
+    """
     failed = []
     for row, (launched_id, slices) in step.scores.items():
         sample = step.batch.to_score[row]
@@ -87,9 +90,9 @@ def deliver_scores(step: Launched) -> list[Sample]:
 
 
 def deliver(step: Launched, tokens: list[int], logprobs: list[float], *, finite: bool) -> list[tuple[int, Sample, int]]:
-    """Count the step's drafts, and append the tokens of samples that simply go on.
+    """Append a finished step's tokens to the samples that need no per-token handling, and count their draft tokens.
 
-    It works a request at a time, so that accepted drafts cost the host little.
+    This fast path handles a request at a time, so that accepted draft tokens cost the host little.
 
     Args:
         step: A step that has finished.
@@ -98,7 +101,7 @@ def deliver(step: Launched, tokens: list[int], logprobs: list[float], *, finite:
         finite: Whether all of those are finite.
 
     Returns:
-        The rows that have to be looked at one by one, as in `Launched.rows`.
+        The remaining rows, which the caller must handle one by one, in the format of `Launched.rows`.
     """
     batch, version = step.batch, step.version
     drafts = batch.width - 1

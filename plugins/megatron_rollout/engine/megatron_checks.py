@@ -33,7 +33,7 @@ _STEP_STATE = (
 
 
 def check_names() -> None:
-    """Raise PatchError unless each method that we call or override exists, and still uses what we share with it."""
+    """Raise PatchError unless each megatron-core method that we call or override exists and uses the expected attributes."""
     reason = "The prefix cache evicts in LRU order, and skips blocks whose content it has already."
     require(KVBlockAllocator, "__init__", reason=reason, uses=("pool_size", "pool_avail"))
     require(KVBlockAllocator, "allocate_memory_blocks", reason=reason, uses=("evict_lru_blocks",))

@@ -58,12 +58,14 @@ class ScoredChunk:
         self._ids, self._scoring, self._temperature, self._vocab_size = ids, scoring, temperature, vocab_size
         self._positions = range(max(positions.start, scoring.start), min(positions.stop, len(ids)))
         chosen = max((len(scoring.token_ids_at(position)) for position in self._positions), default=0)
-        each = vocab_size * _BYTES_PER_LOGIT + scoring.top_k * BYTES_PER_TOP_LOGPROB + chosen * _BYTES_PER_CHOSEN
-        self._at_once = min(_POSITIONS, rows_at_once(1, each))
-        self.device_bytes = min(self._at_once, len(self._positions)) * each
+        bytes_per_position = (
+            vocab_size * _BYTES_PER_LOGIT + scoring.top_k * BYTES_PER_TOP_LOGPROB + chosen * _BYTES_PER_CHOSEN
+        )
+        self._at_once = min(_POSITIONS, rows_at_once(1, bytes_per_position))
+        self.device_bytes = min(self._at_once, len(self._positions)) * bytes_per_position
 
     def score(self, logits_of: LogitsOf | None, pipeline: dist.ProcessGroup) -> list[Tables]:
-        """Return the tables of each slice, which are on their way to the host. Collective over the pipeline.
+        """Return the logprob tables of each slice, whose copies to the host have started. Collective over the pipeline.
 
         Only the last stage has `logits_of`, and the others get its tables.
         """
@@ -85,11 +87,11 @@ class ScoredChunk:
         return [empty(len(positions)), empty(top, dtype=torch.int32), empty(top), empty(chosen)]
 
     def _fill(self, tables: Tables, positions: range, logits_of: LogitsOf) -> None:
-        own, top_ids, top_logprobs, chosen = tables
+        token_logprobs, top_ids, top_logprobs, chosen = tables
         scoring, start, end = self._scoring, positions.start, positions.stop
         logprobs = logits_of(start - 1, end - 1)[:, : self._vocab_size].float().div_(self._temperature)
         logprobs -= logprobs.logsumexp(-1, keepdim=True)
-        own[:] = logprobs.gather(-1, _indices(self._ids[start:end])[:, None])[:, 0]
+        token_logprobs[:] = logprobs.gather(-1, _indices(self._ids[start:end])[:, None])[:, 0]
         if scoring.top_k:
             top_logprobs[:], top_ids[:] = logprobs.topk(scoring.top_k)
         if scoring.token_ids:
@@ -97,21 +99,21 @@ class ScoredChunk:
 
 
 class PromptScores:
-    """Collects the tables of a prompt on the host, without ever holding a second copy of them."""
+    """Collects a prompt's logprob tables on the host, chunk by chunk, without ever holding a second copy of them."""
 
     def __init__(self) -> None:
         self._columns = [io.BytesIO() for _ in range(4)]
 
     def take(self, slices: list[Tables]) -> None:
-        """Append the next positions' tables, which must have arrived, and empty `slices`."""
+        """Move the tables of the next positions out of `slices`. Their copies to the host must have finished."""
         while slices:
             for column, table in zip(self._columns, slices.pop(0), strict=True):
                 column.write(table.numpy().ravel().data)
 
     def fields(self, length: int) -> dict[str, Any]:
         """Return the fields of `GenerationOutput` for a prompt of `length` tokens."""
-        own, top_ids, top_logprobs, chosen = (column.getvalue() for column in self._columns)
-        logprobs = memoryview(own).cast("f")
+        token_logprobs, top_ids, top_logprobs, chosen = (column.getvalue() for column in self._columns)
+        logprobs = memoryview(token_logprobs).cast("f")
         return {
             "prompt_logprobs": (*[None] * (length - len(logprobs)), *logprobs),
             "prompt_top_ids": top_ids,
@@ -121,7 +123,7 @@ class PromptScores:
 
 
 def has_nan(fields: Mapping[str, Any]) -> bool:
-    """Return whether one of the prompt's own logprobs in the `fields` of a `PromptScores` is NaN."""
+    """Return whether the logprob of any prompt token is NaN. `fields` is the result of `PromptScores.fields`."""
     return math.isnan(sum(filter(None, fields["prompt_logprobs"])))
 
 
@@ -132,7 +134,10 @@ def prompt_temperature(params: SamplingParams, raw_logprobs: bool) -> float:
 
 
 def require_room_for_plain_pass(model: Any, architecture: Architecture, length: int, groups: Any) -> None:
-    """Raise torch.OutOfMemoryError on all ranks if one lacks about what `plain_scores` takes. Collective over the cell."""
+    """Raise torch.OutOfMemoryError on all ranks if any lacks the estimated memory for `plain_scores`.
+
+    This is collective over the cell.
+    """
     a, tp = architecture, groups.tp.size()
     widths = [8 * a.num_heads * a.head_dim // tp, 3 * a.ffn_hidden_size // tp]
     if a.mamba:  # Its activations are in float32, and each head has a copy of B and C.
@@ -203,7 +208,7 @@ def _indices(values: Sequence[int]) -> torch.Tensor:
 
 
 def _gather_chosen(logprobs: torch.Tensor, scoring: PromptScoring, start: int) -> torch.Tensor:
-    """Select the chosen tokens, row after row, from logprobs [positions from `start` on, vocabulary]."""
+    """Return the logprobs of the token ids that `scoring` asks for, flattened. `logprobs` begins at position `start`."""
     if len(scoring.token_ids) == 1:
         return logprobs[:, _indices(scoring.token_ids[0])].flatten()
     rows = enumerate(scoring.token_ids[start : start + len(logprobs)])

@@ -15,14 +15,14 @@ from megatron_rollout.model.architecture import Architecture
 
 
 def recorded_layers(architecture: Architecture) -> list[int]:
-    """Return the layers whose routing is stored. A reply has zeros for the others."""
+    """Return the MoE layers, whose routed experts are stored for routing replay. A reply has zeros for other layers."""
     assert architecture.experts is not None
     return sorted(architecture.experts.layers) or [0]
 
 
 @dataclass(slots=True)
 class _Page:
-    """The flat experts of one KV block. `values` is a view of the table until the block is reused, and then a copy."""
+    """The routed experts of one KV block. `values` is a view of the table until the block is reused, and then a copy."""
 
     values: np.ndarray
 
@@ -34,9 +34,10 @@ class _Page:
 
 
 class Int32Bytes:
-    """Acts as the bytes of the first `count` values of `pages` in int32. Pickling gives `bytes`.
+    """A lazy bytes-like object for routed experts: the first `count` values of `pages`, in int32. Pickling gives `bytes`.
 
-    The experts of a long answer take 50 MB in int32. So the step loop copies nothing, and the reader widens what it reads.
+    The experts of a long answer take 50 MB in int32. So the step loop copies nothing, and the reader converts only what
+    it reads.
 
     Args:
         is_stored: [layers], whether the pages have a layer's `top_k` values of each token. The others read as zeros.
@@ -86,7 +87,9 @@ class Int32Bytes:
 
 
 class RoutedExperts:
-    """A host table beside the KV cache, with one entry per cached token, so that a prefix hit brings its routing along.
+    """A host table of each cached token's routed experts, indexed like the KV cache, so that a prefix hit has them too.
+
+    It also serves for the keys that sparse attention has selected.
 
     Args:
         num_experts: The number of things that a token chooses from.
@@ -151,16 +154,16 @@ class RoutedExperts:
         )
 
     def record(self, places: np.ndarray, experts: np.ndarray) -> None:
-        """Store a step's `experts` [tokens, stored layers, k] under the tokens' `places` in the KV cache."""
+        """Store a step's `experts` [tokens, stored layers, k] under the tokens' KV cache slots `places`."""
         for block in self._lent.keys() & (places // self._table.shape[1]).tolist():
             page = self._lent.pop(block)
             page.values = page.values.copy()
         self._table.reshape(-1, *experts.shape[1:])[places] = experts
 
     def save(self, sample: Sample) -> None:
-        """Copy the routing of all but the last token into a sample that has left the batch.
+        """Copy the routed experts of all but the last token into a sample that has left the batch.
 
-        What it has from before a preemption is kept, because that routing produced its tokens.
+        Experts that the sample saved at an earlier preemption are kept, because that routing produced its tokens.
         """
         saved = getattr(sample, self._saved_as)
         known = 0 if saved is None else len(saved)

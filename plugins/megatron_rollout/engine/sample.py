@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 
 
 def position_offset(images: Sequence[PromptImage]) -> int:
-    """Return the position minus the index of a token after `images`. An image takes the positions of its longer side."""
+    """Return the mRoPE position minus the index of a token after `images`. An image takes positions for its longer side."""
     return sum(max(image.rows, image.columns) - image.tokens for image in images)
 
 
 @old_members("conversations:_SampleMembers", "seniority")
 class Sample:
-    """A request that may generate `budget` more tokens.
+    """The state of one request inside the engine. It may generate `budget` more tokens.
 
     Attributes:
         seed: The seed whose random numbers begin at the response's first token.
@@ -38,7 +38,7 @@ class Sample:
         partial_scores: The scores of the chunks of its prefill so far.
         prompt_version: The weight version that scored its prompt, or that computed it if it generates nothing.
         added_at, admitted_at, first_token_at: The `time.monotonic()` of its arrival, first step and first token.
-        id: The id in the scheduler. A preemption changes it, which voids a token that is on its way.
+        id: The id in the scheduler. A preemption changes it, which discards a token that is still in flight.
         arrival: The number of requests that the engine got before it.
         due: The step of its arrival, plus a delay that grows with its budget.
         place: The sort key of the waiting queue.
@@ -103,12 +103,12 @@ class Sample:
 
     @property
     def started(self) -> bool:
-        """Whether this engine has given it a token."""
+        """Whether this engine has generated a token for the request."""
         return self.generated > len(self.request.output_ids)
 
     @property
     def needs_scores(self) -> bool:
-        """Whether its prefill has to score the prompt."""
+        """Whether the request's prefill still has to compute its prompt logprobs."""
         return self.params.prompt_logprobs and not self.scores
 
     @property

@@ -4,9 +4,9 @@ megatron-core moves requests from the queue into the batch, and splits long prom
 admission watermark, preemption of the request that is cheapest to redo, removal of a request at any time, and prefix
 caching of generated tokens. It hands each step to the caller instead of running it.
 
-While conversations compete for the cache, a turn whose context has been evicted is held: it leaves the queue until it
-fits beside the contexts that will come back. When it is overdue, it returns to its place and evicts the least recently
-used of them, so that conversations take turns. No other request is held or reordered.
+While conversations compete for the cache, a turn whose context has been evicted is held: it waits until it fits beside
+the contexts that will come back. When it is overdue, it returns to its position in the queue and evicts the least
+recently used of those contexts, so that all conversations make progress. No other request is held or reordered.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ from megatron_rollout.types import PrefillCounts
 
 check_names()
 
-#: Admission leaves room for this share of the tokens that each running request may still generate, up to the horizon.
-#: With less, more is recomputed after preemptions; with more, batches are smaller than the cache allows.
+#: Admission reserves this fraction of the tokens that each running request may still generate, up to the horizon. With
+#: less, more is recomputed after preemptions; with more, batches are smaller than the cache allows.
 _RESERVED_SHARE, _HORIZON = 0.25, 4096
 #: The most steps by which a short request may jump the queue.
 _HEAD_START = 256
-#: A context counts as cached if this share of the previous prompt is.
+#: A context counts as cached if this fraction of the previous prompt is in the prefix cache.
 _CACHED_SHARE = 0.9
 #: The parts of the waiting queue, from its head.
 _READY, _HELD = range(2)
 
 
 class _NoEventLoop:
-    """Stands in for megatron-core's event loop. That never runs here, so it would keep every callback forever."""
+    """A stub for megatron-core's event loop. The real loop never runs here, so it would keep every callback forever."""
 
     def create_future(self) -> Future[None]:
         return Future()
@@ -64,7 +64,7 @@ class _NoEventLoop:
 
 
 class Scheduler(DynamicInferenceEngine):
-    """Decides what each step computes.
+    """Decides which requests each step prefills and decodes.
 
     Args:
         model: The model of this rank.
@@ -117,7 +117,7 @@ class Scheduler(DynamicInferenceEngine):
 
     @property
     def preemptions(self) -> int:
-        """How many samples were preempted for lack of memory."""
+        """How often a sample was preempted because the KV cache was full."""
         return self._counters.preemptions
 
     @preemptions.setter
@@ -153,7 +153,7 @@ class Scheduler(DynamicInferenceEngine):
         self._enqueue(sample)
 
     def end_turn(self, sample: Sample) -> None:
-        """Note that a sample has reached its end, so that its conversation may come back."""
+        """Record that a sample has finished, so that the next turn of its conversation can be recognized."""
         context = self.context
         if not context.enable_prefix_caching:
             return
@@ -197,7 +197,7 @@ class Scheduler(DynamicInferenceEngine):
         return bool(self._max_hold_steps) and self._rule.pays
 
     def _must_wait(self, sample: Sample) -> bool:
-        """Return whether a sample is a turn that has lost its context, and may still be held."""
+        """Return whether to hold a sample in the queue: it is a turn whose context was evicted, and is not overdue."""
         turn = sample.continuation
         if not (turn and self._holds_back) or sample.started or self._is_overdue(*turn.next_arrival):
             return False
@@ -208,7 +208,7 @@ class Scheduler(DynamicInferenceEngine):
         return self.context.step_count - step >= self._max_hold_steps or self.now - second >= self._max_hold_seconds
 
     def _release_held(self) -> None:
-        """Return the overdue turns to their places in the queue, or all if holding no longer pays."""
+        """Return the overdue held turns to the normal queue, or all held turns if holding no longer saves time."""
         while self._held and (not self._holds_back or self._is_overdue(*self._held[0][0])):
             _, request_id = heapq.heappop(self._held)
             if request_id in self.samples and request_id not in self.context.slots:
@@ -250,7 +250,7 @@ class Scheduler(DynamicInferenceEngine):
         return batch, samples
 
     def _work(self, batch: Batch) -> float:
-        """Estimate the cost of a step."""
+        """Estimate the cost of a step, in the units of `StepCosts`."""
         costs, decoding = self._rule.costs, batch.decoding
         prefill = sum(map(costs.prefill, batch.counts[decoding:].tolist(), batch.cached[decoding:].tolist()))
         return costs.step + prefill + decoding + costs.key * int(batch.cached[:decoding].sum())
@@ -267,7 +267,7 @@ class Scheduler(DynamicInferenceEngine):
         return max(0, sample.known_blocks * block - cached)
 
     def schedule_waiting_requests(self) -> None:
-        """Admit requests, including those whose prefix this same step computes.
+        """Admit waiting requests, including those that share a prefix which this same step computes.
 
         megatron-core stops at such a request. That is only necessary for recurrent states, because each layer writes
         all keys and values of a step before it attends to any.

@@ -40,12 +40,15 @@ class StepCosts:
 
     @classmethod
     def of(cls, architecture: Architecture, *, tp: int, gpu: bool) -> StepCosts:
-        """Estimate them for `tp` ranks. Pipeline stages run in turn, and quantization speeds up both sides of a ratio."""
+        """Estimate a model's costs on `tp` ranks.
+
+        PP and quantization are ignored: stages run in turn, and quantization speeds up both sides of each ratio.
+        """
         a, device = architecture, _GPU if gpu else _CPU
         layers = [a.attention(number) for number in range(a.num_layers)]
         # The projections of a recurrent layer are about as large as those of attention.
-        mixers = (one for number, one in enumerate(layers) if number not in a.only_mlp)
-        attention = sum(2 * a.hidden_size * one.head_dim * (a.num_heads + one.num_kv_heads) for one in mixers)
+        mixers = (layer for number, layer in enumerate(layers) if number not in a.only_mlp)
+        attention = sum(2 * a.hidden_size * layer.head_dim * (a.num_heads + layer.num_kv_heads) for layer in mixers)
         matrices = a.activation.inputs + 1
         active = attention + matrices * a.hidden_size * a.active_ffn_size * a.num_layers
         read = active + a.vocab_size * a.hidden_size
@@ -53,7 +56,9 @@ class StepCosts:
             others = max(0, a.experts.num_experts / a.attention_dp - a.experts.top_k)
             expert = matrices * (a.experts.latent_size or a.hidden_size) * a.experts.ffn_hidden_size
             read += int(expert * others * len(a.experts.layers))
-        full_width = sum(one.head_dim for number, one in enumerate(layers) if a.has_kv_cache(number) and not one.window)
+        full_width = sum(
+            layer.head_dim for number, layer in enumerate(layers) if a.has_kv_cache(number) and not layer.window
+        )
         key_bytes = kv_bytes_per_sample(a, _LONG + 1, tp=tp) - kv_bytes_per_sample(a, _LONG, tp=tp)
         token_flops = 2 * active / tp
         return cls(

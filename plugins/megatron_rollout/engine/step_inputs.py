@@ -37,7 +37,7 @@ class StepInputs(dict[str, torch.Tensor]):
         return self._device.as_strided((len(names), size), (_aligned(size), 1), start)
 
     def upload(self, arrays: dict[str, np.ndarray]) -> None:
-        """Set the beginning of the named arrays. Everything else becomes undefined."""
+        """Copy `arrays` to the start of the device arrays with their names. All other contents become undefined."""
         self._staging.reverse()
         staging, copied = self._staging[0]
         copied.synchronize()

@@ -23,7 +23,7 @@ Rope = tuple[Tensor, Tensor]
 
 @dataclass
 class Context:
-    """What all layers of a forward pass share. `Forward.load` puts each step here.
+    """The state that all layers of a forward pass share. `Forward.load` stores each step's batch and inputs here.
 
     Attributes:
         table: The block table, [requests, blocks].
@@ -51,14 +51,14 @@ class Context:
     _shared: dict[Hashable, Any] = field(default_factory=dict)
 
     def shared[T](self, key: Hashable, make: Callable[[], T]) -> T:
-        """Return the object that all layers have under `key`, such as a kernel's workspace. The first one makes it."""
+        """Return the object that all layers share under `key`, such as a kernel's workspace. The first call makes it."""
         if key not in self._shared:
             self._shared[key] = make()
         return self._shared[key]
 
 
 class Attention(ABC):
-    """The attention of one layer, or what takes its place. It is built once, and owns the layer's part of the cache.
+    """The attention of one layer, or its recurrent mixer. It is built once, and owns the layer's part of the cache.
 
     `capacities` and `arrays` are called on only one of the layers that have the same class and `kind`. With a backend
     other than "torch", `__call__` runs inside CUDA graphs, so it must read the step from `context.inputs`.
@@ -83,7 +83,7 @@ class Attention(ABC):
 
     @property
     def rope(self) -> Rope:
-        """The tables that the step's `positions` index."""
+        """The RoPE cosine and sine tables that the step's `positions` index."""
         return self.context.image_rope or self._rope
 
     def capacities(self, tokens: int) -> dict[str, int]:
@@ -91,7 +91,7 @@ class Attention(ABC):
         return {}
 
     def arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
-        """Return those arrays for a batch that is padded to `size` tokens."""
+        """Return the int32 arrays that the layer needs on the device (see `capacities`), for a batch padded to `size`."""
         return {}
 
     @abstractmethod
@@ -99,8 +99,11 @@ class Attention(ABC):
         """Cache the step's tokens, and return the layer's output for its normalized input. Both are [tokens, 1, hidden]."""
 
     def cache_keys(self, x: Tensor) -> None:
-        """Only cache the step's tokens. The layer of an MTP head needs this."""
+        """Write the step's keys and values into the KV cache without attending. The layer of an MTP head needs this."""
         raise NotImplementedError(f"{type(self).__name__} cannot be the layer of an MTP head")
 
     def commit(self, size: int) -> None:  # noqa: B027
-        """Keep the accepted drafts of a step of `size` tokens. A paged cache has them already."""
+        """Advance a recurrent state over the accepted draft tokens of a step of `size` tokens.
+
+        A paged KV cache already holds them, so this does nothing by default.
+        """

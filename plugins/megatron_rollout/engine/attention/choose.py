@@ -45,7 +45,7 @@ def layer_type(architecture: Architecture, number: int) -> str:
 
 
 def choose_attention(architecture: Architecture, number: int, backend: str) -> type[Attention]:
-    """Return the class for the layer with this index. Raises ValueError if its type has no kernels for the backend."""
+    """Return the attention class for layer `number`. Raises ValueError if the backend has no kernels for its type."""
     kind = layer_type(architecture, number)
     path = IMPLEMENTATIONS[kind].get(backend) or IMPLEMENTATIONS[kind].get("triton")
     if path is None:

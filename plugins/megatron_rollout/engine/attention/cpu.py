@@ -15,7 +15,9 @@ from torch import Tensor
 
 
 class InPlaceAttention:
-    """The cache rows that each query head of a step reads. One instance serves all layers.
+    """Decode attention on the CPU for one step, without gathering the KV cache. One instance serves all layers.
+
+    It precomputes the cache rows that each query head reads.
 
     Args:
         table: [requests, blocks], the block table.

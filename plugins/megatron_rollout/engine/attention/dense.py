@@ -39,7 +39,7 @@ class DenseAttention(Attention):
 
     @property
     def paging(self) -> Mapping[str, Tensor]:
-        """The `table` and the `places` that address this layer's cache."""
+        """The block `table` and the tokens' KV slots (`places`) that address this layer's cache."""
         windows = self.context.windows
         return windows.inputs if windows and self.kind.window else self.context.inputs
 
@@ -73,8 +73,8 @@ class DenseAttention(Attention):
     def _store(self, *parts: Tensor) -> None:
         """Cache the step's keys and values, or its latents and RoPE keys, each [tokens, KV heads, width]."""
         _, size, heads, _ = self.keys.shape
-        places = self.paging["places"][: len(parts[0]), None].long()
-        rows = (places // size * heads + torch.arange(heads, device=places.device)) * size + places % size
+        slots = self.paging["places"][: len(parts[0]), None].long()
+        rows = (slots // size * heads + torch.arange(heads, device=slots.device)) * size + slots % size
         scales: tuple[Tensor, ...] = ()
         if self.scales:
             parts, scales = zip(*map(quantize, parts), strict=True)
@@ -133,8 +133,8 @@ class DenseAttention(Attention):
         entries = (np.arange(len(counts)) * context.table.shape[1]).repeat(seen) + positions // size
         entry, offset = torch.from_numpy(np.array((entries, positions % size))).to(q.device)
         latent = context.architecture.latent
-        places = self.paging["table"][entry] * size + offset
-        k, v = read_places((self.keys, self.values), self.scales, places, q.dtype, latent.kv_lora_rank if latent else 0)
+        slots = self.paging["table"][entry] * size + offset
+        k, v = read_places((self.keys, self.values), self.scales, slots, q.dtype, latent.kv_lora_rank if latent else 0)
         if not v.sum().isfinite():  # Requests share a product, and masks keep only the NaN of keys from the others.
             k = k.masked_fill(~v.isfinite().all(-1, keepdim=True), torch.nan)
             v = v.nan_to_num(0.0, 0.0, 0.0)

@@ -16,7 +16,7 @@ _WIDEST_HEAD = 256
 
 
 class FlashAttention(FusedAttention):
-    """Leaves every other step, and the layers that FlashAttention cannot serve, to the Triton kernels."""
+    """Attention that runs large prefills with FlashAttention 4, and all other steps and layers with the Triton kernels."""
 
     def capacities(self, tokens: int) -> dict[str, int]:
         return super().capacities(tokens) | {"prefill_bounds": self.context.config.max_requests + 1}

@@ -1,4 +1,4 @@
-"""Dense attention and MLA with Triton kernels. Nothing in them depends on the host, so CUDA graphs can hold them."""
+"""Dense attention and MLA with Triton kernels. They read nothing from the host, so CUDA graphs can capture them."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _LISTS = ("decode_items", "work", "members", "merges", "prefill_items", "prefill
 
 
 class FusedAttention(DenseAttention):
-    """One kernel for QK-norm, RoPE and the write into the cache, and one each for decoding and prefill.
+    """Attention with Triton kernels: one for QK-norm, RoPE and the KV cache write, one for decode and one for prefill.
 
-    All layers of a kind share their kernels and their work lists, which one of them plans for each step.
+    Layers with the same `AttentionConfig` share their kernels and work lists. One of those layers plans each step.
     """
 
     @functools.cached_property
@@ -46,13 +46,14 @@ class FusedAttention(DenseAttention):
 
     @functools.cached_property
     def _names(self) -> dict[str, str]:
-        """The step input of each work list. One layer's number tells them from those of other kinds."""
+        """The name in the step inputs of each work list. A layer's number in it keeps different kinds of layers apart."""
         return self.context.shared((_LISTS, self.kind), lambda: {name: f"{name} {self.number}" for name in _LISTS})
 
     @functools.cached_property
     def _planner(self) -> DecodePlanner:
         kernel = self.kernel
-        # Only the kernel for drafts accepts upper bounds. A reused plan makes the rounding depend on earlier steps.
+        # Only the kernel for speculative decoding accepts upper bounds on the lengths. A reused plan makes the rounding
+        # depend on earlier steps.
         slack = PLAN_SLACK if self.context.config.draft_tokens and not self.context.config.deterministic else 0
         return DecodePlanner(slack, block_size=kernel.block_size, workers=kernel.workers, queries=kernel.decode_queries)
 
@@ -83,9 +84,9 @@ class FusedAttention(DenseAttention):
         return {self._names[name]: array for name, array in arrays.items()}
 
     def plan(self) -> dict[str, Tensor]:
-        """Return the kernels' view of the step inputs."""
+        """Return the step inputs that the attention kernels read: the work lists, the block table and the visible keys."""
         inputs = self.context.inputs
-        plan = {name: inputs[own] for name, own in self._names.items()}
+        plan = {name: inputs[input_name] for name, input_name in self._names.items()}
         plan["table"] = self.paging["table"]
         if self.context.config.draft_tokens:
             plan["visible"] = inputs["visible"]
@@ -132,6 +133,6 @@ class FusedAttention(DenseAttention):
 
 
 class FusedMLA(AbsorbedMLA):
-    """MLA on the same kernels."""
+    """MLA with absorbed projections, on the Triton kernels of `FusedAttention`."""
 
     core_class = FusedAttention

@@ -18,7 +18,7 @@ from megatron_rollout.model.layers.lora import adapter_of, add_product
 class AbsorbedMLA(Attention):
     """Projects the queries into the latent space, attends there with one KV head, and projects the result out of it.
 
-    Both projections are views of the model's weight, so a refit leaves nothing to refresh.
+    Both projections are views of the model's weight, so nothing has to be refreshed after a weight update.
     """
 
     #: The class that caches the latents and attends to them.

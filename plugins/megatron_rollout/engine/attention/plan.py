@@ -32,16 +32,16 @@ def plan_decode(
     """Divide the keys of a decode step evenly among the workers.
 
     A segment is a prefix that several requests share, or the rest of one request. The segments are laid end to end and
-    cut into equal shares, so a long request is spread over many workers and short ones share a worker.
+    cut into equal parts, so a long request is spread over many workers and short ones share a worker.
 
     Args:
         lengths: [requests], an upper bound on the keys that each request attends to.
         table: [requests or more, blocks], the block table.
         shared: [requests], the number of leading blocks that other requests may have too.
         block_size: The tokens in a block.
-        workers: The number of shares.
+        workers: The number of parallel workers.
         queries: The most tokens that can read a segment together.
-        width: The consecutive tokens of each request, which is more than one when drafts are verified.
+        width: The consecutive tokens of each request, which is more than one when draft tokens are verified.
         first_keys: [requests], with a sliding window, a lower bound on the first key that each request sees. Requests
             then share no prefix.
 
@@ -59,10 +59,16 @@ def plan_decode(
     members = np.concatenate((tokens, grouped))
     bounds = np.concatenate((np.flatnonzero(tokens % width % queries == 0), count + group_starts, [len(members)]))
     firsts, sizes = bounds[:-1], bounds[1:] - bounds[:-1]
-    rows, own = members[firsts] // width, firsts < count
+    rows, is_private = members[firsts] // width, firsts < count
     prefix = (shared * (shared >= _MIN_SHARED))[rows] * block_size
     segments = np.zeros((len(rows), 6), np.int64)
-    segments.T[:5] = rows * table.shape[1], prefix * own, np.where(own, lengths[rows], prefix), firsts, sizes
+    segments.T[:5] = (
+        rows * table.shape[1],
+        prefix * is_private,
+        np.where(is_private, lengths[rows], prefix),
+        firsts,
+        sizes,
+    )
     if first_keys is not None:
         segments[:, 1] = first_keys[rows].clip(min=0) // block_size * block_size
 
@@ -72,7 +78,7 @@ def plan_decode(
     cuts = np.arange(workers + 1) * (ends[-1] if count else 0) // workers
     begins = _merged(starts, cuts[:-1]) if count else starts
     segment = ends.searchsorted(begins, side="right")
-    inside = begins >= starts[segment]  # A share boundary may fall within a segment's startup cost.
+    inside = begins >= starts[segment]  # A worker's boundary may fall within a segment's startup cost.
     begins, segment = begins[inside], segment[inside]
 
     items = segments[segment]
@@ -96,7 +102,7 @@ def _merged(first: np.ndarray, second: np.ndarray) -> np.ndarray:
 
 
 class DecodePlanner:
-    """Reuses the result of `plan_decode` from step to step, because the host's time limits steps with drafts.
+    """Reuses the decode attention plan from step to step, because host time limits speculative decoding.
 
     Args:
         slack: How many more keys than a request has may be planned. The kernel must then know the true lengths.
@@ -129,7 +135,9 @@ class DecodePlanner:
 
 
 def _prefix_groups(table: np.ndarray, shared: np.ndarray, rows: np.ndarray, most: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the tokens that have a shared prefix, group after group, and each group's start. `rows` are their requests.
+    """Group the decode tokens whose requests share a cached prefix, with at most `most` tokens per group.
+
+    Return the tokens, group after group, and the start of each group. `rows` has each token's request.
 
     A cached block stands for all tokens up to its end, so requests with the same last shared block have the same prefix.
     """
@@ -165,7 +173,7 @@ def plan_prefill(
 
 
 def plan_chunked(requests: np.ndarray) -> tuple[list[list[int]], np.ndarray]:
-    """Give each long Gated DeltaNet prefill, up to its snapshot, to the chunked kernels.
+    """Select the Gated DeltaNet prefills that are long enough for the chunked kernels, each up to its state snapshot.
 
     Args:
         requests: [requests, 6], as in `kernels.gated_delta`.

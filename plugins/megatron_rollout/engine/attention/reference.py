@@ -70,7 +70,7 @@ def kvcache(
     cols, sq = torch.arange(longest, device=q.device), q.shape[1]
     rows = lengths[:, None] - sq + torch.arange(sq, device=q.device)
     mask = cols <= rows[..., None]
-    unwritten = ~mask[:, -1, None, :, None]  # These places may hold NaN, which the mask does not remove.
+    unwritten = ~mask[:, -1, None, :, None]  # These slots may hold NaN, which the mask does not remove.
     attended = F.scaled_dot_product_attention(
         q[live].transpose(1, 2),
         keys.masked_fill_(unwritten, 0),

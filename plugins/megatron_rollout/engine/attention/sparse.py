@@ -24,7 +24,8 @@ from megatron_rollout.model.layers.sparse_mla import pieces, select_keys
 class SparseMLA(AbsorbedMLA):
     """MLA over the keys that the latest indexer has selected, which may be that of an earlier layer.
 
-    `context.derived` has their "positions" and their "places" in the cache, both int32 [tokens, top-k] and padded with -1.
+    `context.derived` has the selected keys' "positions" and their KV slots ("places"), both int32 [tokens, top-k] and
+    padded with -1.
     """
 
     def __init__(self, context: Context, layer: Any, rope: Rope) -> None:
@@ -49,8 +50,8 @@ class SparseMLA(AbsorbedMLA):
     def _cache_index_keys(self, x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
         """Write the step's keys into the cache of this layer's indexer, and return that cache."""
         cache = self.context.cache.index_keys[self.number]
-        places = self.context.inputs["places"][: len(x)]
-        cache.flatten(0, 1)[places] = self.module.indexer.keys(x, cos, sin)[:, 0].to(cache.dtype)
+        slots = self.context.inputs["places"][: len(x)]
+        cache.flatten(0, 1)[slots] = self.module.indexer.keys(x, cos, sin)[:, 0].to(cache.dtype)
         return cache
 
     def queries(self, x: Tensor) -> Tensor:
@@ -96,10 +97,10 @@ class SparseMLA(AbsorbedMLA):
         cache = self.core.keys, self.core.values
         out = q.new_zeros(*q.shape[:2], rank)
         for tokens in pieces(len(self.context.batch.tokens), self.top_k * q.shape[-1]):
-            places = self.context.derived["places"][tokens]
-            # Unused entries repeat the first, because other places may hold NaN, which a mask does not remove.
-            read = torch.where(places < 0, places[:, :1], places)
+            slots = self.context.derived["places"][tokens]
+            # Unused entries repeat the first, because other slots may hold NaN, which a mask does not remove.
+            read = torch.where(slots < 0, slots[:, :1], slots)
             keys = read_places(cache, self.core.scales, read, torch.float32, rank)[0][:, :, 0].float()
-            scores = (q[tokens].float() @ keys.mT).mul_(self.kind.scale).masked_fill_(places[:, None] < 0, -torch.inf)
+            scores = (q[tokens].float() @ keys.mT).mul_(self.kind.scale).masked_fill_(slots[:, None] < 0, -torch.inf)
             out[tokens] = scores.softmax(-1) @ keys[..., :rank]
         return out

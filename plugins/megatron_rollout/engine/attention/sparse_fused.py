@@ -1,4 +1,4 @@
-"""Sparse MLA with GPU kernels, which CUDA graphs can hold."""
+"""Sparse MLA with GPU kernels, which CUDA graphs can capture."""
 
 from __future__ import annotations
 

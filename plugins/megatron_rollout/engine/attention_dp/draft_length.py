@@ -1,7 +1,7 @@
-"""One draft length for all attention DP groups.
+"""Makes all attention DP groups use the same number of draft tokens for speculative decoding.
 
-A step is padded to the widest group. So a group that chose alone would find its own drafts free as soon as another has
-some, and all would draft at a loss. Instead, every rank runs the same chooser on the reports of all groups.
+A step is padded to the widest group. If each group chose alone, its own draft tokens would seem free as soon as another
+group had some, and all would speculate at a loss. Instead, every rank runs the same chooser on all groups' reports.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from megatron_rollout.engine.speculation.timed_length import TimedDraftLength
 
 
 class DraftReport(NamedTuple):
-    """One group's load for the next step, and the step that has ended since its last report.
+    """What an attention DP group reports for choosing the draft length: its load, and the result of its last step.
 
     Attributes:
         requests, keys: Its running requests and their cached tokens.
@@ -32,7 +32,10 @@ class DraftReport(NamedTuple):
 
 
 class SharedDraftLength:
-    """Takes the place of `chooser` in one group. After each step, call `agree` with every group's `report`."""
+    """One attention DP group's wrapper of the draft length `chooser`, which makes all groups choose the same length.
+
+    After each step, call `agree` with every group's `report`.
+    """
 
     def __init__(self, chooser: TimedDraftLength) -> None:
         self._chooser = chooser
@@ -43,7 +46,7 @@ class SharedDraftLength:
         self._ended = DraftReport(accepted=accepted.tolist(), drafts=drafts, prefill=prefill)
 
     def choose(self, requests: int, keys: int) -> int:
-        """Return the agreed length. No group decodes more requests than it has reported."""
+        """Return the draft length that the groups have agreed on. No group decodes more requests than it reported."""
         return self._drafts
 
     def report(self, requests: int, keys: int) -> DraftReport:
@@ -51,7 +54,7 @@ class SharedDraftLength:
         return ended._replace(requests=requests, keys=keys)
 
     def agree(self, reports: Sequence[DraftReport]) -> None:
-        """Choose the next length for the fullest group, which sets the step's time. Collective over the cell."""
+        """Choose the next draft length for the fullest group, which sets the step's time. Collective over the cell."""
         if ended := [report for report in reports if report.accepted is not None]:
             accepted = np.array([count for report in ended for count in report.accepted or ()], np.int64)
             drafts = max(report.drafts for report in ended)

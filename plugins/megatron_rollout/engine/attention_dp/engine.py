@@ -1,8 +1,8 @@
 """The engine of a rank whose cell is divided into attention DP groups.
 
-A group is an ordinary engine over its own TP ranks, except that each MoE layer is a collective of all groups. So all of
-them run the same forward passes, padded to the same size, and a group that has nothing to compute runs a dummy. Before
-each pass, the hosts agree on it without waiting for their devices.
+A group is an ordinary engine over its own TP ranks, except that each MoE layer is a collective of all groups. So all
+groups run the same forward passes, padded to the same size, and a group with nothing to compute runs a dummy pass. Before
+each pass, the ranks agree on its shape on the CPU, without waiting for their GPUs.
 
 Every rank gets every request and computes the same placement. Only the cell's leader gets all outputs.
 """
@@ -34,7 +34,7 @@ from megatron_rollout.types import GenerationOutput, GenerationRequest, TokenDel
 
 
 class GroupedEngine(Engine):
-    """An `Engine` whose `groups.dp` connects the attention DP groups. The sizes in `config` are those of one group.
+    """An `Engine` with attention DP, whose groups `groups.dp` connects. The sizes in `config` are those of one group.
 
     Besides `step`, also `abort`, `holds_cache` and `partial_responses` are collective over `groups.dp`. On other ranks
     than the leader, the outputs of other groups have only their request ids.
@@ -67,17 +67,19 @@ class GroupedEngine(Engine):
             super().add(request, streams=streams)
 
     def add_to_group(self, number: int, request: GenerationRequest) -> None:
-        """Like `add`, for a request that must run in group `number`."""
+        """Add a request to attention DP group `number`, instead of the group that `placement` would choose."""
         self.placement.assign(request.request_id, number, request.cost)
         if number == self._number:
             super().add(request)
 
     def step(self) -> StepResult:
-        own = super().step()
+        local_result = super().step()
         length = getattr(self.context, "draft_length", None) if self.built else None
         if not isinstance(length, SharedDraftLength):
-            return self._share(own)
-        shared = self._share(own, drafts=length.report(self.context.total_request_count, self.context.running_tokens))
+            return self._share(local_result)
+        shared = self._share(
+            local_result, drafts=length.report(self.context.total_request_count, self.context.running_tokens)
+        )
         length.agree([report.drafts for report in self._reports])
         return shared
 
@@ -85,7 +87,10 @@ class GroupedEngine(Engine):
         return list(self._share(StepResult(tuple(super().abort(request_ids)))).finished)
 
     def _share(self, own: StepResult, **reported: Any) -> StepResult:
-        """Return the result of all groups, and note their states, which include the `reported` fields."""
+        """Exchange reports with the other attention DP groups, and return the merged step result of all groups.
+
+        This group's report includes the `reported` fields.
+        """
         ended = tuple(output.request_id for output in own.finished)
         in_flight = self._pending is not None
         states = super().occupancy[:2], super().lockstep_state
@@ -100,11 +105,11 @@ class GroupedEngine(Engine):
         return StepResult(tuple(finished), tuple(delta for result in (own, *results) for delta in result.deltas))
 
     def partial_responses(self, known: Mapping[str, Sequence[int]]) -> list[tuple[int, int, TokenDelta]]:
-        found: list[list[tuple[int, int, TokenDelta]]] = [[] for _ in range(self._peers.size())]
+        by_group: list[list[tuple[int, int, TokenDelta]]] = [[] for _ in range(self._peers.size())]
         dist.gather_object(
-            super().partial_responses(known), None if self._number else found, group=self._peers, group_dst=0
+            super().partial_responses(known), None if self._number else by_group, group=self._peers, group_dst=0
         )
-        return [response for group in found for response in group]
+        return [response for group in by_group for response in group]
 
     # -- the state of the whole cell --------------------------------------------------------------------------------
 
@@ -134,20 +139,23 @@ class GroupedEngine(Engine):
 
     @property
     def lockstep_state(self) -> dict[str, int]:
-        """Sums over the groups. A rank adds up its counterparts, so it differs from the leader if any of them does."""
+        """The values that must be equal on all ranks, each summed over the attention DP groups.
+
+        A rank adds up its counterparts in the other groups, so its sum differs from the leader's if any of them differs.
+        """
         sums = {name: sum(report.lockstep[name] for report in self._reports) % 2**63 for name in super().lockstep_state}
         return sums | {"number of placed requests": len(self.placement.placed)}
 
     # -- forward passes -----------------------------------------------------------------------------------------------
 
     def _largest(self, *values: int) -> list[int]:
-        """Return the maximum of each value over the groups."""
+        """Return the maximum of each value over the attention DP groups. This is a collective."""
         message = torch.tensor(values, dtype=torch.long)
         dist.all_reduce(message, dist.ReduceOp.MAX, group=self._peers)
         return message.tolist()
 
     def reference_scores(self, request: GenerationRequest) -> dict[str, Any]:
-        """Score the prompt in every group, since the pass is a collective of all."""
+        """Score a prompt with the training forward pass. Every group runs it, since its MoE layers are collectives."""
         self._real_tokens.fill_(len(request.prompt_ids))
         return super().reference_scores(request)
 
@@ -160,7 +168,7 @@ class GroupedEngine(Engine):
             self.runner.launch_dummy(shape)
 
     def _agree(self, tokens: int, prefill: bool) -> StepShape:
-        """Return the shape of this step's pass."""
+        """Agree with the other groups on this forward pass: the most tokens of any group, and whether any prefills."""
         most, any_prefill = self._largest(tokens, prefill)
         self._real_tokens.fill_(tokens)
         return StepShape(most, bool(any_prefill))

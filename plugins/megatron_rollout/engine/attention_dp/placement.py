@@ -6,7 +6,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-#: To keep a prefix, a group may have this many more requests than the emptiest one, plus a share of that one's.
+#: To reuse a cached prefix, a group may have this many more requests than the emptiest group, plus this fraction of that
+#: group's requests.
 _SLACK_REQUESTS, _SLACK_SHARE = 16, 0.25
 
 
@@ -24,7 +25,10 @@ class _Group:
 
 
 class Placement:
-    """Sends a request to the group that had the longest earlier prompt with which it begins, or else to the emptiest.
+    """Routes requests to attention DP groups, preferring a group that has probably cached their prefix.
+
+    A request goes to the group that served the longest earlier prompt with which it begins, or else to the emptiest
+    group.
 
     Only the full blocks of a whole prompt count, so a common system prompt does not draw all requests to one group.
 
@@ -47,7 +51,7 @@ class Placement:
         self.placed: dict[str, tuple[int, int]] = {}
 
     def place(self, request_id: str, prompt: Sequence[int], tokens: int) -> int:
-        """Return the group of a new request that may grow to `tokens`."""
+        """Choose, record and return the attention DP group of a new request that may grow to `tokens` tokens."""
         hashes = self._hashes(prompt) if self._affinity else []
         candidates = [number for number, group in enumerate(self._groups) if self._has_room(group, tokens)]
         candidates = candidates or list(range(len(self._groups)))
@@ -83,11 +87,14 @@ class Placement:
         self._groups[number].tokens -= tokens
 
     def _has_room(self, group: _Group, tokens: int) -> bool:
-        """Return whether the request would be certain to run at once and to its end."""
+        """Return whether a request of up to `tokens` tokens could start at once in `group`, and never be preempted."""
         return group.requests < self._max_requests and group.tokens + tokens <= self._blocks * self._block_size
 
     def _continues(self, group: _Group, hashes: list[int]) -> bool:
-        """Return whether a prompt extends two earlier turns of a group. It goes first there, so it needs no room."""
+        """Return whether a prompt continues a conversation of which `group` has served at least two turns.
+
+        Such a turn goes first in that group's queue, so the group is a candidate even without room.
+        """
         return len(group.prompts.keys() & hashes[:-1]) > 1
 
     def _hashes(self, prompt: Sequence[int]) -> list[int]:

@@ -1,4 +1,4 @@
-"""What the attention DP groups tell each other after a step or an abort. It travels between the hosts, over gloo."""
+"""What the attention DP groups tell each other after a step or an abort. It is sent between CPUs, over gloo."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from megatron_rollout.types import PrefillCounts
 
 @dataclass(frozen=True)
 class Report:
-    """The state of one group, which every rank gets.
+    """The state of one attention DP group, which every rank receives.
 
     Attributes:
         finished: The ids of the requests that have ended since the last report.
@@ -50,7 +50,7 @@ def exchange(
     """Return the reports of all groups and, on the leader, the results of the other groups. Collective over `group`.
 
     Args:
-        group: The ranks that have this rank's place in their attention DP groups.
+        group: The ranks that have the same TP rank as this one, one in each attention DP group.
         with_leader: Whether its first rank is the leader. Results are large, so only these ranks send them.
     """
     sends = with_leader and group.rank() > 0 and bool(result.finished or result.deltas)
@@ -60,16 +60,16 @@ def exchange(
     if sends:
         dist.send(torch.frombuffer(message, dtype=torch.uint8), group=group, group_dst=0)
     results = []
-    for sender, theirs in enumerate(reports if group.rank() == 0 else ()):
-        if theirs.result_bytes:
-            received = bytearray(theirs.result_bytes)
+    for sender, sender_report in enumerate(reports if group.rank() == 0 else ()):
+        if sender_report.result_bytes:
+            received = bytearray(sender_report.result_bytes)
             dist.recv(torch.frombuffer(received, dtype=torch.uint8), group=group, group_src=sender)
             results.append(pickle.loads(received))
     return reports, results
 
 
 def _narrow(experts: Int32Bytes) -> tuple[Callable[..., Any], tuple[type], dict[str, Any]]:
-    """Pickle routed experts as they are stored. Their own method would widen them to four times the size."""
+    """Pickle routed experts in their narrow stored dtype. `Int32Bytes` itself would pickle int32, four times the size."""
     return object.__new__, (Int32Bytes,), vars(experts)
 
 

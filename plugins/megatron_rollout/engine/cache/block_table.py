@@ -1,4 +1,4 @@
-"""Keeps the block tables on the device up to date, at a cost that follows what has changed since the last step."""
+"""Keeps the block tables on the device up to date, by uploading only what has changed since the last step."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from megatron_rollout.engine.batch import Batch
 
 
 class TableMirror:
-    """Remembers which part of each row of a table [rows, width] the device has.
+    """Tracks which entries of the block table [rows, width] the device already has, so that only new ones are uploaded.
 
     A request only ever appends blocks, and a preemption gives it a new id. So a row that still has the same request
     lacks only its newest entries. The entries beyond a request's blocks are those of earlier requests.
@@ -22,7 +22,10 @@ class TableMirror:
         self._counts = np.zeros(rows, np.int64)
 
     def changes(self, batch: Batch) -> np.ndarray:
-        """Return [2, changes]: indices into the flattened table, and their blocks. The caller must apply them."""
+        """Return the block table entries that the device lacks for `batch`, as [2, changes]: flat indices and blocks.
+
+        The caller must apply them, because they count as uploaded from now on.
+        """
         n = len(batch.ids)
         known = self._counts[:n] * ((self._ids[:n] == batch.ids) & (batch.ids >= 0))
         new = batch.block_counts - known
@@ -34,15 +37,16 @@ class TableMirror:
 
 
 class WindowTable:
-    """The block table and the tokens' places for the windowed layers, at fixed addresses for CUDA graphs.
+    """The block table and the tokens' KV slots for sliding-window layers, at fixed addresses for CUDA graphs.
 
-    A block gets its page when it enters a request's row of the block table, and keeps it while the request reads it.
-    So both maps change only where the block table does. Entries behind a window are outdated, and never read.
-    `window_pages` has the host's map from blocks to pages.
+    These layers store a KV block in a page of a smaller pool. A block gets its page when it enters a request's row of the
+    block table, and keeps it while the request reads it. So this table and the map from blocks to pages change only where
+    the block table does. Entries behind a window are outdated, and never read. `window_pages` has the host's copy of the
+    map.
 
     Args:
         table: The block table.
-        places: The step's places in the KV cache.
+        places: The KV cache slots of the step's tokens.
         blocks: The number of KV blocks, including the spare one.
         pages: The same for the pages.
         block_size: The tokens in a block.
@@ -59,16 +63,22 @@ class WindowTable:
         self.inputs = {"table": torch.full_like(table, self._spare), "places": torch.zeros_like(places)}
 
     def with_pages(self, changes: np.ndarray, page_of: np.ndarray | None) -> np.ndarray:
-        """Add a row with the pages to `TableMirror.changes`. A batch without `page_of` has only the spare block."""
+        """Return the block table `changes` with a third row: each block's page in the sliding-window cache.
+
+        A batch without `page_of` has only the spare block.
+        """
         pages = np.full_like(changes[1], self._spare) if page_of is None else page_of[changes[1]]
         return np.vstack((changes, pages))
 
     def apply(self, index: Tensor, blocks: Tensor, pages: Tensor) -> None:
-        """Apply the rows of `with_pages` on the device."""
+        """Write the changed entries from `with_pages` into the device's page table and its map from blocks to pages."""
         self.inputs["table"].index_put_((index,), pages)
         self._page_of.index_put_((blocks,), pages)
 
     def locate(self, tokens: int) -> None:
-        """Translate the places of the first `tokens` tokens. With drafts, only the device knows them."""
-        places, size = self._places[:tokens], self._block_size
-        torch.add(places % size, self._page_of[places // size], alpha=size, out=self.inputs["places"][:tokens])
+        """Translate the KV slots of the first `tokens` tokens into slots of the sliding-window pages.
+
+        This runs on the device, because with speculative decoding only the device knows the slots.
+        """
+        slots, size = self._places[:tokens], self._block_size
+        torch.add(slots % size, self._page_of[slots // size], alpha=size, out=self.inputs["places"][:tokens])

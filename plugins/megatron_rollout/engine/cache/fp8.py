@@ -1,8 +1,8 @@
 """The FP8 KV cache in plain torch.
 
 Each token has two float32 scales per KV head: of its key and its value, or with MLA of its latent and its RoPE key.
-A scale maps the largest magnitude to that of FP8, and is written together with its values. So nothing is calibrated, and
-no weight update can outdate it.
+A scale maps the largest magnitude to that of FP8, and is written together with its values. So there is no calibration,
+and no weight update can make a scale outdated.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def read_places(
     dtype: torch.dtype,
     rank: int = 0,
 ) -> tuple[Tensor, Tensor]:
-    """Return the keys and values [..., KV heads, width] at `places` [...] of a layer's cache, which may be in FP8.
+    """Return the keys and values [..., KV heads, width] in the slots `places` [...] of a layer's cache, dequantized if FP8.
 
     `rank` is the size of MLA's latent, and 0 for other attention.
     """

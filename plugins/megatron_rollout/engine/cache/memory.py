@@ -59,7 +59,7 @@ class StaticMemory:
         return {"shape": (self.size,), "typestr": "|u1", "data": (self._address, False), "version": 3}
 
     def tensor(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
-        """Return a view of the first bytes. It keeps this object alive, and must not be used while released."""
+        """Return the start of this memory as a tensor. It keeps this object alive, and must not be used while released."""
         count = math.prod(shape) * dtype.itemsize
         return torch.as_tensor(self, device=self.device)[:count].view(dtype).view(shape)
 
@@ -192,8 +192,8 @@ def _moved(parameters: list[torch.nn.Parameter], loaded: bool) -> StaticMemory:
     static = StaticMemory(end, device())
     memory = static.tensor((end,), torch.uint8)
     for parameter, start in zip(parameters, starts, strict=True):
-        place = memory[start : start + parameter.nbytes].view(parameter.dtype).view(parameter.shape)
-        parameter.data = place.copy_(parameter.data) if loaded else place
+        view = memory[start : start + parameter.nbytes].view(parameter.dtype).view(parameter.shape)
+        parameter.data = view.copy_(parameter.data) if loaded else view
     return static
 
 
@@ -202,6 +202,6 @@ def _on_host(piece: torch.Tensor) -> torch.Tensor:
 
 
 def free_pinned_memory() -> None:
-    """Return unused pinned memory to the system. torch would keep it, and a colocated trainer offloads next."""
+    """Return unused pinned memory to the system. torch would keep it, but a colocated trainer needs it to offload."""
     if on_gpu():
         torch._C._host_emptyCache()

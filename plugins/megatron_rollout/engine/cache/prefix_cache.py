@@ -42,7 +42,7 @@ class BlockAllocator(KVBlockAllocator):
         self._release_steps = np.zeros(self.pool_size, np.int64)
 
     def allocate_memory_blocks(self, num_blocks: int) -> Any:
-        """Return a tensor of new blocks, or None if there are too few, and note their version."""
+        """Allocate KV blocks and record the current weight version for them. Return None if too few are available."""
         blocks = super().allocate_memory_blocks(num_blocks)
         if blocks is not None:
             self._versions[blocks.numpy()] = self.version
@@ -55,7 +55,7 @@ class BlockAllocator(KVBlockAllocator):
         return int(self._versions[blocks].min(initial=self.version if so_far is None else so_far))
 
     def released_since(self, step: int) -> int:
-        """Return how many cached blocks have been idle since `step` at the earliest."""
+        """Return how many unused cached blocks were released in `step` or later."""
         return int(np.count_nonzero(self._idle_mask() & (self._release_steps >= step)))
 
     def match(self, hashes: Sequence[int]) -> list[int]:
@@ -66,7 +66,7 @@ class BlockAllocator(KVBlockAllocator):
     def register_kv_block_hashes(
         self, block_ids: list[int], block_hashes: list[int], parent_hashes: Any = None
     ) -> list[int]:
-        """Make blocks available for matching, unless their content is cached already."""
+        """Add blocks to the prefix cache under their hashes, except those whose content is cached already."""
         new = {b: h for b, h in zip(block_ids, block_hashes, strict=True) if h not in self.kv_hash_to_block_id}
         # megatron-core's method also keeps its tree, with a dozen calls into torch that each give up the GIL.
         blocks, stored = list(new), self.block_hashes.numpy()
@@ -76,7 +76,10 @@ class BlockAllocator(KVBlockAllocator):
         return blocks
 
     def supersede(self, block_ids: list[int], block_hashes: list[int]) -> None:
-        """Cache these blocks in place of other copies of their content, which may have lost their window pages."""
+        """Make these blocks the prefix cache's entries for their hashes, replacing other blocks with the same content.
+
+        The older blocks may have lost their sliding-window pages.
+        """
         for block, value in zip(block_ids, block_hashes, strict=True):
             if (old := self.kv_hash_to_block_id.get(value, block)) == block:
                 continue
@@ -88,7 +91,7 @@ class BlockAllocator(KVBlockAllocator):
             self.register_kv_block_hashes([block], [value])
 
     def update_timestamps(self, block_ids: torch.Tensor) -> None:
-        """Do nothing: a block starts to age when it is released."""
+        """Do nothing, unlike megatron-core: a block's age for LRU eviction counts from its release, not from its use."""
 
     def release_memory_blocks(self, blocks: torch.Tensor) -> None:
         if self.enable_prefix_caching:
@@ -125,7 +128,7 @@ class BlockAllocator(KVBlockAllocator):
 
 
 class StateSnapshots:
-    """The pool of `slots` for recurrent states. Each running request has taken one, and all others can hold snapshots.
+    """The pool of `slots` for recurrent states. Each running request holds one, and the others cache state snapshots.
 
     A snapshot is the state after a block, under that block's hash. The least recently used one is evicted first.
 
@@ -147,7 +150,7 @@ class StateSnapshots:
         return next((count for count in range(len(hashes), 0, -1) if hashes[count - 1] in self._saved), 0)
 
     def read(self, key: int) -> int:
-        """Return the slot of a snapshot that this step starts from."""
+        """Return the slot of a snapshot that this step starts from, and protect it from eviction during the step."""
         self._saved.move_to_end(key)
         self._reading.add(key)
         return self._saved[key]
@@ -161,17 +164,17 @@ class StateSnapshots:
 
     @property
     def has_room(self) -> bool:
-        """Whether a slot is free or can be evicted. Before a step has read or written any, that holds for every idle one."""
+        """Whether a state slot is free, or holds a snapshot that this step does not read and that can be evicted."""
         return bool(self._free) or len(self._saved) > len(self._reading)
 
     def take(self) -> int:
-        """Return a slot, which the caller has until `give_back`. There must be room."""
+        """Allocate a state slot until `give_back`, evicting the least recently used snapshot if needed. Needs `has_room`."""
         if self._free:
             return self._free.pop()
         return self._saved.pop(next(key for key in self._saved if key not in self._reading))
 
     def take_with_snapshot(self, key: int) -> tuple[int, int]:
-        """Return the slot of a snapshot that a new request starts from, and a slot that is taken for that request.
+        """Allocate a state slot for a new request that resumes from snapshot `key`. Return (snapshot's slot, new slot).
 
         If there is no other room, the request takes the snapshot's own slot.
         """
@@ -183,21 +186,21 @@ class StateSnapshots:
         return source, slot
 
     def give_back(self, slot: int) -> None:
-        """Free the slot of a request that has left."""
+        """Free the state slot of a request that has left the batch."""
         self._free.append(slot)
 
     def discard(self, key: int) -> None:
-        """Free a snapshot that a later one of the same response replaces."""
+        """Free a snapshot that a later one of the same response has replaced, unless this step reads it."""
         if key in self._saved and key not in self._reading:
             self._free.append(self._saved.pop(key))
 
     def retire(self, keys: Sequence[int]) -> None:
-        """Evict these snapshots first, because their conversation will not need them. Call it between two steps."""
+        """Make these snapshots the next to be evicted, since their conversation no longer needs them. Call between steps."""
         for key in filter(self._saved.__contains__, keys):
             self._saved.move_to_end(key, last=False)
 
     def rename(self, key: int, new: int) -> None:
-        """Give a snapshot of generated tokens its hash, which was not known when it was taken."""
+        """Move a snapshot of generated tokens from a temporary `key` to its hash, which was unknown when it was taken."""
         if key in self._saved and new not in self._saved:
             self._saved[new] = self._saved.pop(key)
         self.discard(key)

@@ -15,21 +15,24 @@ import numpy as np
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.cache.cache_size import CacheSize
 
-#: Admission leaves room for this share of the pages that the running requests need until their windows are their own.
+#: Admission reserves this fraction of the pages that running requests will need until their responses fill their windows.
 _RESERVED_SHARE = 0.5
-#: What an idle page is part of, in the order of reuse. Other requests rarely begin with a part of a response. They branch
+#: The kinds of idle pages, in the order of eviction. Other requests rarely begin with a part of a response. They branch
 #: off where a prompt ends or leaves a cached prefix, and a conversation's next turn begins at its last window.
 _UNNEEDED, _PROMPT, _BRANCH, _LAST_WINDOW = range(4)
-#: Branches keep one page for so many of last windows, which would otherwise fill the pool as conversations end.
+#: The ratio of idle last-window pages to idle branch pages. The former would otherwise fill the pool as conversations
+#: end.
 _LAST_PER_BRANCH = 3
 
 
 class WindowPages:
-    """Records which block has which page, and which pages each request holds. Requests are known by their slots.
+    """Allocates the pages of the sliding-window KV cache to KV blocks, and tracks which pages each request holds.
+
+    Requests are identified by their slots.
 
     Attributes:
         page_of: [blocks + 1], each block's page, or the spare page if it has none.
-        prefers_branches: Whether branches get the larger share, because templates rewrite the responses.
+        prefers_branches: Whether to keep more branch pages than last windows, because the template rewrites responses.
     """
 
     def __init__(self, size: CacheSize, config: EngineConfig) -> None:
@@ -61,35 +64,36 @@ class WindowPages:
         return np.flatnonzero(self._holders).tolist()
 
     def first_column(self, slot: int) -> int:
-        """Return the column of the oldest block whose page a request holds."""
+        """Return the block table column of the oldest block whose sliding-window page the request in `slot` holds."""
         return int(self._firsts[slot])
 
     def usable(self, blocks: list[int]) -> list[int]:
-        """Return the longest prefix of these cached blocks whose last window has all its pages."""
+        """Return the longest prefix of these cached blocks that can be a cache hit: its last window has all its pages."""
         ends = np.arange(1, len(blocks) + 1)
         complete_from = np.maximum.accumulate(np.where(self.page_of[blocks] == self._spare, ends, 0))
         return blocks[: ends[complete_from <= (ends - self._behind).clip(min=0)].max(initial=0)]
 
     def to_start(self, matched: list[int], tokens: int) -> int:
-        """Return the available pages that a new request takes if it computes `tokens` after its `matched` blocks."""
+        """Return how many available pages a new request needs, to compute `tokens` tokens after its `matched` blocks."""
         idle = np.count_nonzero(self._holders[self.page_of[matched[-self._behind :]]] == 0)
         return int(idle) + -(-tokens // self._block_size)
 
     def to_continue(self, slot: int, length: int) -> int:
-        """Return the available pages that a running request takes to reach `length` tokens."""
+        """Return how many more pages the running request in `slot` needs to reach `length` tokens."""
         return -(-length // self._block_size) - int(self._ends[slot])
 
     def reserve(self, slots: np.ndarray, tokens_left: np.ndarray, new_tokens: int) -> int:
-        """Return the pages to keep for the growth of the running requests, and of a new one with `new_tokens`.
+        """Return how many pages admission must reserve for the growth of the running requests and of a new one.
 
-        A request's prompt may be shared, so its need grows until its response fills the window.
+        The new request may generate `new_tokens`. A request's prompt may be shared, so its need grows until its response
+        fills the window.
         """
         generated = np.append(self._ends[slots] - 1 - self._prompt_blocks[slots], 0)
         growth = np.minimum(np.append(tokens_left, new_tokens) / self._block_size, self._behind - generated)
         return int(_RESERVED_SHARE * growth.clip(min=0).sum())
 
     def start(self, slot: int, matched: list[int], prompt_tokens: int, known: int = 0) -> None:
-        """Begin a request with the window at the end of its `matched` blocks, which must be `usable`.
+        """Start a request in `slot`, and hold the pages of the last window of its `matched` blocks, which must be `usable`.
 
         `known` is the number of its blocks in the prefix cache, with or without pages.
         """
@@ -115,9 +119,9 @@ class WindowPages:
             self._ends[slot] = counts[row]
 
     def slide(self, slots: np.ndarray, computed: np.ndarray) -> None:
-        """Let go of the pages that no token sees from position `computed` on.
+        """Release the pages that have left these requests' sliding windows, now that they have `computed` tokens.
 
-        A step that has been put together may still read them, because only later steps can overwrite them.
+        A step that is already scheduled may still read those pages, because only later steps can overwrite them.
         """
         self._filled[slots] = (computed + self._lookahead) // self._block_size
         firsts = computed // self._block_size - self._behind
@@ -128,14 +132,14 @@ class WindowPages:
             self._firsts[slot] = firsts[row]
 
     def remove(self, slots: Iterable[int]) -> None:
-        """Let go of all pages of these requests."""
+        """Release all sliding-window pages of the requests in `slots`."""
         for slot in slots:
             while held := self._held[slot]:
                 is_full = self._firsts[slot] + len(held) <= self._filled[slot]
                 self._release(held.pop(), _LAST_WINDOW if is_full else _UNNEEDED)
 
     def _kind(self, slot: int, column: int) -> int:
-        """Return what a page that has left a request's window is part of."""
+        """Return the eviction class of the page in block table `column` that has left a request's sliding window."""
         prompt = self._prompt_blocks[slot]
         if column >= prompt:
             return _UNNEEDED

@@ -1,4 +1,4 @@
-"""A script that compiles one grammar on trial, and prints it in llguidance's format or exits with the reason.
+"""A script that test-compiles one grammar, and prints it in llguidance's format or exits with the error.
 
 It runs in a process of its own, because llguidance cannot be interrupted and overflows its stack on a long chain of
 references. It imports nothing of this package, so that it starts quickly.
@@ -60,7 +60,7 @@ def _try(lark: str, tokenizer: llguidance.LLTokenizer, label: str = "") -> None:
 
 
 def compile_grammar(kind: str, text: str, lead: str, vocab_size: int) -> str:
-    """Return a regex, or a grammar in Lark or GBNF, in llguidance's format. The Lark expression `lead` precedes it."""
+    """Compile a regex, or a Lark or GBNF grammar, into llguidance's format. The Lark expression `lead` precedes it."""
     tokenizer = _placeholder_tokenizer(vocab_size)
     for label, body in map(json.loads, _REQUIREMENT.findall(text) if kind == "grammar" else ()):
         _try(f"start: {body}", tokenizer, f"{label}: ")

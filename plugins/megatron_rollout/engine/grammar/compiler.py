@@ -47,7 +47,7 @@ def lark_string(text: str) -> str:
 
 
 def lark_pieces(text: str, tags: Mapping[str, int]) -> list[str]:
-    """Return the Lark literals and tokens for a text, in which the added tokens `tags` must be written as such."""
+    """Split a text into Lark literals and token ids. An added token from `tags` must be generated as that one token."""
     present = sorted((tag for tag in tags if tag.startswith(("<", "[", "｜")) and tag in text), key=len, reverse=True)
     parts = re.split(f"({'|'.join(map(re.escape, present))})", text) if present else [text]
     return [f"<[{tags[part]}]>" if part in present else lark_string(part) for part in parts if part]
@@ -80,12 +80,14 @@ class Grammars:
         return -(-self._size // 32) * 4
 
     def covers_thought(self, params: SamplingParams) -> bool:
-        """Return whether a request's grammar names the closing tag, and thus describes the reasoning too."""
+        """Return whether a request's grammar also constrains the reasoning, which it does if it has the closing tag."""
         text = params.regex or params.grammar or ""
         return self.vocabulary().tags.close in text.replace("\\", "") and not text.startswith(AFTER_REASONING)
 
     def check(self, params: SamplingParams) -> LLMatcher | None:
-        """Return the request's compiled grammar, if it has one. Copy it before use. A new one takes some time.
+        """Return the request's compiled grammar, or None if it has none. Compiling a new grammar takes some time.
+
+        The result is shared, so copy it before use.
 
         Raises:
             ValueError: The grammar is invalid or exceeds a limit, or the tokenizer does not support the request.
@@ -123,7 +125,7 @@ class Grammars:
         return matcher
 
     def vocabulary(self) -> Vocabulary:
-        """Convert the tokenizer, once. Raises ValueError if there is none."""
+        """Return the tokenizer's `Vocabulary`, which the first call builds. Raises ValueError without a tokenizer."""
         if self._tokenizer is None or not self.eos_token_ids:
             raise ValueError("grammars and thinking budgets need a tokenizer and an EOS token; see --tokenizer-path")
         with self._loading:
@@ -133,7 +135,10 @@ class Grammars:
 
 
 def _compile_on_trial(kind: str, text: str, lead: str, vocab_size: int) -> str:
-    """Return the grammar in llguidance's format, after another process has compiled it. Raises ValueError."""
+    """Compile a grammar in a subprocess with CPU and memory limits, and return it in llguidance's format.
+
+    Raises ValueError if the grammar is invalid or exceeds a limit.
+    """
     command = [sys.executable, "-P", str(Path(__file__).with_name("check.py"))]
     task = json.dumps([kind, text, lead, vocab_size, MAX_CPU_S]).encode()
     try:

@@ -1,7 +1,7 @@
 """The tokens that a grammar or a thinking budget allows next, as one bit mask per row of a step.
 
-A step's masks depend on the tokens of the step before, and on its own drafts. The host waits for both only after it has
-queued the forward pass, so the device stays busy while the masks are computed. Only the cell's leader computes them.
+A step's masks depend on the previous step's tokens, and on its own draft tokens. The host waits for both only after it
+has queued the forward pass, so the device stays busy while the masks are computed. Only the cell's leader computes them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def _executor() -> LLExecutor:
 
 
 class Constraints:
-    """The constraints of the running samples. `masks` is collective over the cell.
+    """Tracks the grammars and thinking budgets of the running samples. `masks` is collective over the cell.
 
     Attributes:
         grammars: The compiler for the engine's tokenizer, which the engine sets.
@@ -51,7 +51,7 @@ class Constraints:
         self._drafts: tuple[Tensor, torch.cuda.Event] | None = None
 
     def admit(self, sample: Sample) -> None:
-        """Follow a sample from the step that completes its prefill."""
+        """Start tracking a sample's grammar or thinking budget, in the step that completes its prefill."""
         if sample.params.constrained and self._is_leader:
             constraint = self._running[sample.id] = ConstrainedResponse(sample.params, sample.stop_ids, self.grammars)
             for token in sample.output_ids:
@@ -60,13 +60,16 @@ class Constraints:
             self._running[sample.id] = None
 
     def note_drafts(self, drafts: Tensor) -> None:
-        """Start to copy the next step's drafts [decoding, drafts] to the host, ahead of its forward pass."""
+        """Start copying the next step's draft tokens [decoding, drafts] to the host, ahead of its forward pass."""
         if self._running and self._is_leader:
             self._drafts = to_host(drafts.clone()), torch.cuda.Event()
             self._drafts[1].record()
 
     def masks(self, step: Launched) -> Tensor | None:
-        """Return uint8 [rows of the constrained samples, bytes] on the device, or None if the step has no such row."""
+        """Return the bit masks of the allowed tokens for the step's constrained rows, or None if it has no such row.
+
+        The result is uint8 [constrained rows, bytes] on the device.
+        """
         if not self._running:
             return None
         self._running = {key: self._running[key] for key in step.ids if key in self._running}
@@ -89,7 +92,7 @@ class Constraints:
         return masks
 
     def _follow(self, step: Launched | None) -> None:
-        """Wait for an earlier step, whether or not the engine has collected it, and advance by its tokens."""
+        """Wait for an earlier step, whether or not the engine has collected it, and advance the grammars by its tokens."""
         if step is None or step.draws is None:
             return
         step.done.synchronize()
@@ -99,7 +102,7 @@ class Constraints:
                 constraint.advance(tokens[row])
 
     def _compute(self, step: Launched, widths: dict[int, int], shape: tuple[int, int]) -> np.ndarray:
-        """Fill the first mask of every sample, then those after one draft, and so on."""
+        """Compute the token masks on the host: first every sample's first row, then the rows after one draft token, etc."""
         from llguidance.numpy import fill_next_token_bitmask_par
 
         drafts: list[list[int]] = []
@@ -117,7 +120,7 @@ class Constraints:
             row += width
         before = [(constraint, constraint.position) for constraint, _, _ in live]
         while live:
-            if matchers := [(one.matcher, row) for one, row, _ in live if one.matcher]:
+            if matchers := [(response.matcher, row) for response, row, _ in live if response.matcher]:
                 fill_next_token_bitmask_par(_executor(), matchers, masks.view(np.int32))
             following = []
             for constraint, row, rest in live:

@@ -1,7 +1,8 @@
 """Follows one response through its reasoning and its grammar, and says which tokens may come next. It needs no torch.
 
-Like the parser of chat responses, it reads text, so a tag may be any number of tokens. A thought begins where the opening
-tag follows nothing but whitespace and earlier thoughts. The grammar applies to the text after the last one.
+Like the parser of chat responses, it reads text, so a tag may be any number of tokens. A thought (a block of reasoning)
+begins where the opening tag follows nothing but whitespace and earlier thoughts. The grammar applies to the text after
+the last thought.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _FIRST_PHASE = {"none": _Phase.ANSWERING, "optional": _Phase.MAY_THINK, "open": 
 
 
 class Position(NamedTuple):
-    """How far a response is.
+    """The state of a constrained response: its phase, its grammar's state and its length of reasoning.
 
     Attributes:
         matcher: The grammar's state. It is None without a grammar, and where only a thought can follow.
@@ -47,7 +48,7 @@ class Position(NamedTuple):
 
 
 class ConstrainedResponse:
-    """The state of one running sample. Its masks are uint8 rows with one bit per token, lowest bit first.
+    """The grammar and reasoning state of one running sample. Its masks are uint8 rows, one bit per token, lowest first.
 
     Attributes:
         error: Why the grammar has failed, if it has.
@@ -71,7 +72,7 @@ class ConstrainedResponse:
 
     @property
     def matcher(self) -> LLMatcher | None:
-        """The matcher from whose mask the next one starts, if any."""
+        """The grammar matcher that gives the initial mask of the next token, or None if no grammar applies to that token."""
         phase = self.position.phase
         return None if phase is _Phase.ENDED or (phase is _Phase.THINKING and self._waits) else self.position.matcher
 
@@ -95,7 +96,10 @@ class ConstrainedResponse:
                 self._lead(rest, self._vocabulary(rest))
 
     def _lead(self, text: bytes, tokens: list[int]) -> None:
-        """Take `text`, whose newest part is `tokens`, as all that has followed the prompt or the last thought."""
+        """Update the state for the text outside of reasoning, which may open a thought or begin the answer.
+
+        `text` is all that has followed the prompt or the last thought, and `tokens` are its newest part.
+        """
         opening = self._vocabulary.opening
         if text.lstrip().startswith(opening):
             self.position = self.position._replace(phase=_Phase.THINKING, matcher=self._start, tail=b"")
@@ -109,13 +113,17 @@ class ConstrainedResponse:
         self.position = self.position._replace(phase=phase, matcher=matcher, tail=text)
 
     def go_back(self, position: Position) -> None:
-        """Take back the tokens since `position`."""
+        """Roll the state back to an earlier `position`, which undoes the draft tokens since then."""
         if position.matcher and position.matcher is self.position.matcher and self.position.matched > position.matched:
             position.matcher.rollback(self.position.matched - position.matched)
         self.position = position
 
     def complete(self, mask: np.ndarray) -> None:
-        """Finish a mask that is the `matcher`'s, or else full. After a failure it allows nothing."""
+        """Apply the rules of reasoning and the thinking budget to the next token's `mask`, in place.
+
+        `mask` comes from the `matcher`, or else allows every token. If the grammar has failed, it is set to allow
+        nothing.
+        """
         phase, matcher, _, tail, thought = self.position
         if self._waits and matcher is None and phase is _Phase.ANSWERING:
             self.error = "the response so far does not match"

@@ -16,7 +16,7 @@ MAX_SPACES = 4
 
 
 class Vocabulary:
-    """Converts a tokenizer, which takes a second or two for a large one.
+    """A tokenizer in the form that llguidance needs. Building it takes a second or two for a large tokenizer.
 
     An added token matches its text in a grammar, unless it is special, because responses omit those. The tags of reasoning
     always match. llguidance by itself takes every added token in angle brackets for special.
@@ -64,7 +64,7 @@ class Vocabulary:
         return next(self._ids[text[:end]] for end in range(len(text), 0, -1) if text[:end] in self._ids)
 
     def toward_thought(self, written: bytes) -> list[int]:
-        """Return the tokens after which a response that began with `written` has opened a thought, or still can."""
+        """Return the tokens that open a reasoning block, or still could, in a response that so far is `written`."""
         return [
             token
             for text, token in self._pieces
@@ -74,7 +74,7 @@ class Vocabulary:
         ]
 
     def _overshooting(self, tail: bytes) -> list[tuple[int, list[int]]]:
-        """Return the tokens that close a thought after `tail` and begin the answer, each with its part of the answer."""
+        """Return the tokens that close the reasoning after `tail` and run into the answer, each with that excess."""
         rests = ((tail + text).partition(self.closing)[2] for text in self.tokens)
         return [(token, self(rest)) for token, rest in enumerate(rests) if rest]
 

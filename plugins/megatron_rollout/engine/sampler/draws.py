@@ -48,7 +48,7 @@ class Draws:
         return tuple(zip(ids.tolist(), logprobs.tolist(), strict=True))
 
     def packed_top_logprobs(self, row: int, count: int) -> bytes:
-        """Return the same as int32 ids, followed by float32 logprobs."""
+        """Return a row's `count` most likely tokens as bytes: their int32 ids, followed by their float32 logprobs."""
         ids, logprobs = self._top(row, count)
         return ids.astype(np.int32).tobytes() + logprobs.tobytes()
 
@@ -72,19 +72,19 @@ class Draws:
         values: list[bytes] = []
         with torch.cuda.stream(_side_stream()):  # The engine's stream is busy with the next step.
             for start in range(0, len(rows), size):
-                found = mask[start : start + size].flatten().nonzero()[:, 0].int()
-                places = found.cpu().numpy()
-                bounds = places.searchsorted(np.arange(1, min(size, len(rows) - start)) * vocab)
-                ids += [part.tobytes() for part in np.split(places % vocab, bounds)]
-                if self.kept_logprobs is not None and len(places):
-                    within = self.kept_logprobs[start : start + size].flatten().index_select(0, found).cpu().numpy()
+                indices = mask[start : start + size].flatten().nonzero()[:, 0].int()
+                host_indices = indices.cpu().numpy()
+                bounds = host_indices.searchsorted(np.arange(1, min(size, len(rows) - start)) * vocab)
+                ids += [part.tobytes() for part in np.split(host_indices % vocab, bounds)]
+                if self.kept_logprobs is not None and len(host_indices):
+                    within = self.kept_logprobs[start : start + size].flatten().index_select(0, indices).cpu().numpy()
                     values += [part.tobytes() for part in np.split(within, bounds)]
-                del found
+                del indices
         nuclei = dict(zip(rows, zip(ids, logprobs[rows].tolist(), strict=True), strict=True))
         return nuclei, dict(zip(rows, values, strict=False))
 
     def leave_device(self) -> None:
-        """Download the nuclei now, and free their device memory."""
+        """Copy the nuclei (the tokens that top-k and top-p have kept) to the host now, and free their device memory."""
         if self.nuclei:
             self.kept = self.kept_logprobs = None
 
@@ -95,7 +95,7 @@ def _side_stream() -> torch.cuda.Stream:
 
 
 class Nuclei:
-    """Collects on the device the nuclei of these `rows` of a batch's `logits`, in the order of `rows`."""
+    """Collects on the device the nuclei (the tokens that top-k and top-p keep) of a batch's `rows`, in that order."""
 
     def __init__(self, rows: list[int], logits: Tensor, *, distributions: bool) -> None:
         self._rows = rows
@@ -107,14 +107,17 @@ class Nuclei:
     def add(
         self, rows: Tensor, allowed: Tensor, tokens: Tensor, within: Tensor, temperature: Tensor, greedy: Tensor
     ) -> None:
-        """Add the next rows, whose `tokens` were drawn from the logits `allowed` with the logprobs `within`."""
-        place = slice(self._filled, self._filled + len(rows))
-        self._filled = place.stop
+        """Record the nuclei of the next `rows`, whose `tokens` were drawn from the truncated logits `allowed`.
+
+        `within` has the logprob of each token within its nucleus.
+        """
+        filling = slice(self._filled, self._filled + len(rows))
+        self._filled = filling.stop
         self._within[rows] = within = within.masked_fill(greedy, 0)
-        mask = torch.gt(allowed, -torch.inf, out=self._mask[place])
+        mask = torch.gt(allowed, -torch.inf, out=self._mask[filling])
         mask.masked_fill_(greedy[:, None], False).scatter_(1, tokens[:, None], True)
         if self._logprobs is not None:  # The token's logprob gives the normalizer.
-            out = self._logprobs[place].copy_(allowed)
+            out = self._logprobs[filling].copy_(allowed)
             out.sub_(out.gather(1, tokens[:, None])).div_(temperature[:, None]).add_(within[:, None])
             out.masked_fill_(~mask, -torch.inf)
 

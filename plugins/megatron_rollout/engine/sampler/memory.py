@@ -11,12 +11,12 @@ BYTES_PER_TOP_LOGPROB = 64
 
 
 def rows_at_once(vocab_size: int, bytes_per_logit: int) -> int:
-    """Return the rows of a slice, for work whose temporary tensors take `bytes_per_logit`."""
+    """Return how many rows of logits fit into one memory slice, if each logit needs `bytes_per_logit` of temporaries."""
     return max(1, _SLICE_BYTES // (vocab_size * bytes_per_logit))
 
 
 def power_of_two(at_least: int) -> int:
-    """Return the rows of a table that grows by doubling."""
+    """Return the smallest power of two that is at least `at_least`."""
     return 1 << (at_least - 1).bit_length()
 
 

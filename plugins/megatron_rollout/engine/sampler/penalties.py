@@ -61,7 +61,7 @@ class Penalties:
         self._counted_rows: Tensor | None = None
 
     def register(self, slot: int, params: SamplingParams, output_ids: Sequence[int], end_ids: Collection[int]) -> None:
-        """Give a slot to a sample that has generated `output_ids` and would end at one of `end_ids`."""
+        """Set the penalties of `slot` for a sample that has generated `output_ids` and would end at one of `end_ids`."""
         self.forget(slot)
         if not params.penalised:
             return
@@ -74,7 +74,7 @@ class Penalties:
             self.too_short[slot] = params.min_new_tokens - len(output_ids)
 
     def keep_only(self, slots: Collection[int]) -> None:
-        """Free the counts of all other slots."""
+        """Drop the penalties and token counts of all samples except those in `slots`."""
         for slot in self._samples.keys() - set(slots):
             self.forget(slot)
 
@@ -87,7 +87,7 @@ class Penalties:
             self._counted_rows = None
 
     def enter(self, slots: Sequence[int]) -> bool:
-        """Make `slots` the batch, and return whether any of them has a penalty. A slot may have several rows."""
+        """Prepare for a batch whose rows have these `slots`, and return whether any has a penalty. A slot may repeat."""
         self._slots = slots
         self._counted_rows = None
         if rows := {slot: row for row, slot in enumerate(slots) if slot in self.counted}:
@@ -96,15 +96,15 @@ class Penalties:
         return bool(rows) or not self.too_short.keys().isdisjoint(slots)
 
     def _place(self, slots: list[int]) -> None:
-        """Give these samples rows in the table of counts."""
+        """Allocate rows in the table of token counts for these samples, and count the tokens that they have already."""
         if len(self._counts) < len(self.counted):
             smaller = self._counts
             self._counts = smaller.new_zeros(power_of_two(len(self.counted)), self._vocab_size)
             self._counts[: len(smaller)] = smaller
-        for slot, place in zip(slots, set(range(len(self._counts))).difference(self.counted.values()), strict=False):
+        for slot, row in zip(slots, set(range(len(self._counts))).difference(self.counted.values()), strict=False):
             tokens = torch.tensor(self._samples[slot].output_ids, dtype=torch.long)
-            self._counts[place] = to_device(tokens.bincount(minlength=self._vocab_size).int(), self._device)
-            self.counted[slot] = place
+            self._counts[row] = to_device(tokens.bincount(minlength=self._vocab_size).int(), self._device)
+            self.counted[slot] = row
 
     def _upload(self, values: Sequence[object], dtype: torch.dtype = torch.long) -> Tensor:
         return to_device(torch.tensor(values, dtype=dtype), self._device)
@@ -120,7 +120,7 @@ class Penalties:
     def penalize(
         self, rows: PenalizedRows, logits: Tensor, drawn: Tensor, drafts: tuple[Tensor, Tensor] | None = None
     ) -> None:
-        """Change the logits [rows, vocabulary] in place. They must be float32 if the rows are in `counted`.
+        """Apply the penalties to the logits [rows, vocabulary] in place. They must be float32 for rows in `counted`.
 
         Args:
             rows: From `select`.
@@ -139,7 +139,7 @@ class Penalties:
         logits[at, ends] = logits[at, ends].masked_fill(drawn[at] < least, -torch.inf)
 
     def count(self, tokens: Tensor, times: Tensor | None = None) -> None:
-        """Count `tokens` [n] or [n, several] for the rows of the batch, once each or as often as `times` says.
+        """Add the generated `tokens` [n] or [n, several] to the penalty counts, once each or as often as `times` says.
 
         Of several rows with one slot, only the last counts.
         """
@@ -151,7 +151,7 @@ class Penalties:
         self._counts.view(-1).scatter_add_(0, index, added.int())
 
     def end_step(self) -> bool:
-        """Note that each sample of the batch has got a token or more. Return whether one has left `too_short`."""
+        """Count down `min_new_tokens` after a step, and return whether a sample of the batch has now reached it."""
         before = len(self.too_short)
         for slot in self.too_short.keys() & self._slots if before else ():
             self.too_short[slot] -= 1

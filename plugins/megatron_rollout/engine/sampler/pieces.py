@@ -18,7 +18,7 @@ from megatron_rollout.types import SamplingParams
 
 
 class Needs(NamedTuple):
-    """What a row needs beyond a draw.
+    """Which optional sampling features a row of logits needs. Rows with equal needs are sampled together.
 
     Attributes:
         cuts: Top-k or top-p.
@@ -45,7 +45,7 @@ class Needs(NamedTuple):
 
     @property
     def float32(self) -> bool:
-        """Whether bfloat16 is too coarse for its logits. Near 100, it would round them to halves."""
+        """Whether the row's logits must be float32 for a bias or penalty. Near 100, bfloat16 would round them to halves."""
         return self.biased or self.counted
 
 
@@ -106,7 +106,7 @@ class Piece:
     penalties: PenalizedRows | None = None
 
     def take(self, tensor: Tensor) -> Tensor:
-        """Return its rows of a tensor for the whole batch. They are a copy unless the piece is `whole`."""
+        """Return the piece's rows of a tensor for the whole batch. They are a copy unless the piece is `whole`."""
         return tensor if self.whole else tensor[self.rows]
 
 
@@ -119,7 +119,7 @@ def divide(
     vocab_size: int,
     distributions: bool,
 ) -> list[Piece]:
-    """Return the pieces of a batch.
+    """Divide a batch into pieces whose rows need the same sampling features.
 
     Args:
         batch, slots: Each row's slot, on the host and on the device.
@@ -131,27 +131,30 @@ def divide(
     groups: dict[Needs, list[int]] = defaultdict(list)
     counted = penalties.counted
     too_short = penalties.too_short
-    for row, (slot, own) in enumerate(zip(batch, needs, strict=True)):
+    for row, (slot, row_needs) in enumerate(zip(batch, needs, strict=True)):
         if slot in counted or slot in too_short:
-            own = own._replace(counted=slot in counted, too_short=slot in too_short)
-        groups[own].append(row)
+            row_needs = row_needs._replace(counted=slot in counted, too_short=slot in too_short)
+        groups[row_needs].append(row)
     # The kernel for top-k and top-p costs the other rows less than a copy would.
-    if not (distributions or any(own.altered for own in groups)) and len({own.nucleus for own in groups}) == 1:
+    if (
+        not (distributions or any(row_needs.altered for row_needs in groups))
+        and len({row_needs.nucleus for row_needs in groups}) == 1
+    ):
         numbers = list(range(len(batch)))
         return [Piece(max(groups), numbers, torch.arange(len(batch), device=slots.device), slots, whole=True)]
-    masked = sorted(row for own, rows in groups.items() if own.masked for row in rows)
+    masked = sorted(row for row_needs, rows in groups.items() if row_needs.masked for row in rows)
     mask_rows = {row: index for index, row in enumerate(masked)}
     pieces = []
-    for own, rows in groups.items():
-        size = rows_at_once(vocab_size, 24 if own.float32 else 4)
+    for row_needs, rows in groups.items():
+        size = rows_at_once(vocab_size, 24 if row_needs.float32 else 4)
         for start in range(0, len(rows), size):
             numbers = rows[start : start + size]
             index = to_device(torch.tensor(numbers), slots.device)
-            piece = Piece(own, numbers, index, slots[index])
-            if own.filtered:
-                its_masks = [mask_rows[row] for row in numbers if own.masked]
+            piece = Piece(row_needs, numbers, index, slots[index])
+            if row_needs.filtered:
+                its_masks = [mask_rows[row] for row in numbers if row_needs.masked]
                 piece.filters = Filters([requests[row] for row in numbers], its_masks, slots.device)
-            if own.counted or own.too_short:
+            if row_needs.counted or row_needs.too_short:
                 piece.penalties = penalties.select([batch[row] for row in numbers])
             pieces.append(piece)
     return pieces

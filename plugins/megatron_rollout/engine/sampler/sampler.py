@@ -79,9 +79,10 @@ def signed_seed(seed: int) -> int:
 
 
 class _Parameters(NamedTuple):
-    """One request's entries in the device tables. `draw` counts the tokens that it has.
+    """One request's entries in the sampler's device tables. `draw` is its RNG counter, the number of its tokens.
 
-    A negative `top_p` stands for that share of the whole distribution, so that other requests upload no further column.
+    A negative `top_p` stands for that fraction of the whole distribution, before top-k. The sign saves a column in the
+    upload.
     """
 
     top_k: int
@@ -93,7 +94,7 @@ class _Parameters(NamedTuple):
 
 
 class Chains(NamedTuple):
-    """The rows of a step with drafts, on the device. A request has one row for its newest token and one per draft.
+    """The rows of a speculative decoding step, on the device. Each request has its newest token and its drafts.
 
     Attributes:
         inputs: [n or more], the input token of each decode row.
@@ -135,7 +136,8 @@ class RequestSampler:
         self.invariant = invariant
         self.device = device
         self.fused = device.type == "cuda" and os.environ.get(KERNELS_VARIABLE) != "0"
-        #: Whether the kernels bound Gumbel noise before they draw it. Only engines with drafts turn this on.
+        #: Whether the kernels bound Gumbel noise before they draw it. Only engines with speculative decoding turn this
+        #: on.
         self.bound_noise = False
         types = (torch.long, torch.bool, torch.long, torch.long, torch.float, torch.float)
         self._tables = {
@@ -166,7 +168,7 @@ class RequestSampler:
 
     def register(self, slot: int, params: SamplingParams, seed: int, drawn: int) -> None:
         """Set the sampling parameters of `slot` for a sample that has already generated `drawn` tokens."""
-        self._new[slot] = own = _Parameters(
+        self._new[slot] = parameters = _Parameters(
             temperature=1.0 if params.greedy else params.temperature,
             top_p=-params.top_p if params.top_p_first and params.top_p < 1 else params.top_p,
             top_k=0 if params.top_k <= 0 or params.top_k >= self.vocab_size else params.top_k,
@@ -176,7 +178,7 @@ class RequestSampler:
         )
         self._requests[slot] = params
         self._needs[slot] = Needs(
-            cuts=(own.top_k > 0 or own.top_p < 1) and not own.greedy,
+            cuts=(parameters.top_k > 0 or parameters.top_p < 1) and not parameters.greedy,
             nucleus=params.return_nucleus,
             filtered=bool(params.logit_bias or params.min_p or params.constrained),
             masked=params.constrained,
@@ -206,7 +208,7 @@ class RequestSampler:
             table[index] = column.to(table.dtype)
 
     def _enter(self, slots: list[int]) -> None:
-        """Make `slots` the batch. Nothing is uploaded while it stays the same."""
+        """Prepare the sampler for a batch whose rows have these `slots`. Nothing is uploaded if the batch is unchanged."""
         if slots == self._rows:
             return
         if self._new:
@@ -269,7 +271,7 @@ class RequestSampler:
         return tokens, draws
 
     def _wide_top(self, logits: torch.Tensor) -> dict[int, tuple[torch.Tensor, torch.Tensor]]:
-        """Start copying the top logprobs of the wide rows to the host, so that the device holds one slice of them."""
+        """Start copying to the host the top logprobs of the rows that ask for very many, one memory slice at a time."""
         tops: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
         for part in batched(self._wide_rows, rows_at_once(self.vocab_size, 16 + BYTES_PER_TOP_LOGPROB)):
             counts, rows = zip(*part, strict=True)
@@ -279,9 +281,10 @@ class RequestSampler:
         return tops
 
     def _make_room(self, slots: list[int]) -> None:
-        """Move the last step's nuclei to the host if it or this step returns distributions, which are too large for two.
+        """Move the previous step's nuclei to the host if that step or this one returns whole nucleus distributions.
 
-        The forward pass is queued by now, so the device stays busy during the wait.
+        The device has no room for two steps' distributions. The forward pass is queued by now, so the device stays busy
+        during the wait.
         """
         if self._unread is None:
             return
@@ -326,7 +329,7 @@ class RequestSampler:
             logprobs = scaled - normalizers[:, 1]
         else:
             slices = zip(*(x.split(rows_at_once(self.vocab_size, 16)) for x in (piece.rows, tokens)), strict=True)
-            logprobs = torch.cat([_pick(self._log_softmax(logits[rows], rows), own) for rows, own in slices])
+            logprobs = torch.cat([_pick(self._log_softmax(logits[rows], rows), picked) for rows, picked in slices])
         if piece.filters:
             logprobs = logprobs.masked_fill(~within.isfinite() & ~logprobs.isnan(), -torch.inf)
         return tokens, logprobs
@@ -335,7 +338,7 @@ class RequestSampler:
         self, piece: Piece, logits: torch.Tensor, chains: Chains | None, masks: torch.Tensor | None
     ) -> torch.Tensor:
         """Return the logits of a piece with their penalties, biases and masks."""
-        own = piece.take(logits).float() if piece.needs.float32 else piece.take(logits)
+        altered = piece.take(logits).float() if piece.needs.float32 else piece.take(logits)
         if piece.penalties:
             drawn = self._tables["draw"][piece.slots]
             drafts = None
@@ -344,10 +347,10 @@ class RequestSampler:
                 drawn += ahead
                 proposed = chains.inputs[piece.take(chains.siblings)[:, 1:]]
                 drafts = proposed, torch.arange(proposed.shape[1], device=self.device) < ahead[:, None]
-            self.penalties.penalize(piece.penalties, own, drawn, drafts)
+            self.penalties.penalize(piece.penalties, altered, drawn, drafts)
         if piece.filters:
-            piece.filters.bias_and_mask(own, masks)
-        return own
+            piece.filters.bias_and_mask(altered, masks)
+        return altered
 
     def _count(self, tokens: torch.Tensor, times: torch.Tensor | None = None) -> None:
         self.penalties.count(tokens, times)
@@ -355,11 +358,14 @@ class RequestSampler:
             self._rows = None  # A row now belongs to another piece.
 
     def advance(self, slots: torch.Tensor, counts: torch.Tensor) -> None:
-        """Move the generators of `slots` on by `counts`. This fits into a CUDA graph."""
+        """Advance the RNG counters of `slots` by `counts`. A CUDA graph can capture this."""
         self._tables["draw"][slots] += counts  # A slot that is named several times moves once.
 
     def penalize_kept(self, tokens: torch.Tensor, chains: Chains, counts: torch.Tensor) -> None:
-        """Count for the penalties the first `counts[slot]` of each request's `tokens`, which `sample` has just returned."""
+        """Add the tokens that each request keeps after verifying its draft tokens to the penalty counts.
+
+        A request keeps the first `counts[slot]` of its `tokens`, which `sample` has just returned.
+        """
         if self._penalized:
             kept = torch.arange(chains.siblings.shape[1], device=self.device) < counts[self._slots, None]
             self._count(tokens[chains.siblings], kept)
@@ -379,7 +385,7 @@ class RequestSampler:
     def draw(
         self, logits: torch.Tensor, slots: torch.Tensor, ahead: torch.Tensor | None = None
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return tokens and logprobs [n] at each request's temperature, without truncation or penalties.
+        """Sample and return tokens and logprobs [n] at each request's temperature, without truncation or penalties.
 
         Args:
             logits: [n, at least the vocabulary].
@@ -414,7 +420,9 @@ class RequestSampler:
         return tokens, _pick(scaled.log_softmax(-1), tokens)
 
     def coming_noise(self, slots: torch.Tensor, count: int) -> Callable[[int, torch.Tensor], torch.Tensor]:
-        """Foresee the Gumbel noise of the next `count` tokens of these requests, which must have been in a call of `sample`.
+        """Return a function that gives the Gumbel noise with which these requests' next `count` tokens will be sampled.
+
+        The requests must have been in a call of `sample`.
 
         Returns:
             A function of i < `count` and tokens [requests, a, b]. It gives their noise, in units of the unscaled logits.
@@ -442,7 +450,7 @@ def _pick(rows: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
 def apply_top_k_top_p(logits: torch.Tensor, top_k: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
     """Return logits [n, vocabulary] with -inf outside each row's top-k (0 is off) and, within it, its top-p nucleus.
 
-    A negative top-p is a share of the whole distribution, and a positive one a share of the top-k.
+    A negative top-p is a fraction of the whole distribution, and a positive one a fraction of the top-k.
     """
     ordered, order = logits.sort(dim=-1, descending=True, stable=True)
     rank = torch.arange(logits.shape[-1], device=logits.device)

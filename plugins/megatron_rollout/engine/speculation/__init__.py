@@ -1,1 +1,1 @@
-"""Speculative decoding that changes no sample: a draft is accepted only if it is the token that was sampled anyway."""
+"""Speculative decoding that never changes the output: a draft token is accepted only if it was sampled anyway."""

@@ -1,4 +1,4 @@
-"""The interface of a source of drafts."""
+"""The interface of a drafter, which proposes the draft tokens for speculative decoding."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ DRAFT_KERNELS_VARIABLE = "MEGATRON_ROLLOUT_DRAFT_KERNELS"
 
 
 def uses_draft_kernels() -> bool:
-    """Return whether drafts have their own Triton kernels, as on a GPU unless `DRAFT_KERNELS_VARIABLE` is 0."""
+    """Return whether speculative decoding uses its Triton kernels, as on a GPU unless `DRAFT_KERNELS_VARIABLE` is 0."""
     return on_gpu() and os.environ.get(DRAFT_KERNELS_VARIABLE) != "0"
 
 
 @dataclass
 class Verified:
-    """What a step has computed. The tensors are on the device.
+    """A step's results after its draft tokens are verified, for a drafter to learn from. Tensors are on the device.
 
     Attributes:
         batch: The step.
@@ -47,13 +47,13 @@ class Verified:
 
 
 class Drafter(Protocol):
-    """Guesses tokens without waiting for the device. Any guess is safe, provided that all ranks make the same one."""
+    """Proposes draft tokens without waiting for the device. Any guess is safe, provided that all ranks make the same one."""
 
     def capture(self, graphs: CudaGraphs, dummy: Batch) -> None:
         """Add CUDA graphs to those of the decoder, using a decode batch that touches no running request."""
 
     def propose(self, batch: Batch, slots: Tensor, locations: Tensor, chain: Tensor) -> None:
-        """Write the drafts into `chain[:, 1:]`.
+        """Write the draft tokens into `chain[:, 1:]`.
 
         Args:
             batch: The step that will verify them.
@@ -63,4 +63,4 @@ class Drafter(Protocol):
         """
 
     def observe(self, step: Verified) -> None:
-        """Learn from a step. Every step is observed, with drafts or without."""
+        """Update the drafter with a step's results. It is called for every step, with or without draft tokens."""

@@ -1,7 +1,8 @@
-"""Drafts from a multi-token prediction (MTP) head, applied repeatedly as in EAGLE.
+"""Draft tokens from a multi-token prediction (MTP) head, which is applied repeatedly as in EAGLE.
 
 At position i, the head reads the decoder's output there and token i + 1, and predicts token i + 2. It has a single layer,
-whose keys and values depend only on that input. So a step only has to cache them, and the whole layer runs just for drafts.
+whose keys and values depend only on that input. So a step only has to cache them, and the whole layer runs only to
+propose draft tokens.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class MTPDrafter:
         self._target.cache_keys(self._head.decoder.layers[0], self._inputs(hidden))
 
     def _draft(self, size: int) -> None:
-        """Replace the first `size` hidden states and tokens by those of the next position."""
+        """Run the MTP head once: replace the first `size` hidden states and tokens by those of the next position."""
         self._hidden[:size] = hidden = self._forward(self._inputs(self._hidden[:size]))
         logits = output_logits(self._target.model, hidden)
         self._tokens[:size], _ = self._sampler.draw(logits, self._slots[:size], self._ahead[:size])

@@ -1,4 +1,4 @@
-"""Drafts without a model, from what the policy predicted after the same suffix before.
+"""N-gram speculative decoding: draft tokens come from what the policy predicted earlier after the same suffix.
 
 Everything but the start of a request happens on the device. A suffix tree on the host would need a step's tokens
 before the next one is launched, which rules out asynchronous scheduling.
@@ -32,7 +32,7 @@ _REMEMBERED = 1 << 16
 
 
 class Groups:
-    """Finds the group of a prompt: that of an earlier prompt which it repeats or continues, or else a new one.
+    """Assigns prompts to groups that share n-grams. A prompt that repeats or continues another joins its group.
 
     The first prompts of groups are kept in a table of fixed size, in which a newer one may replace an older one.
     """
@@ -41,20 +41,20 @@ class Groups:
         self._known = np.zeros(_REMEMBERED, np.int64)
 
     def find(self, prompt: Sequence[int]) -> tuple[int, bool]:
-        """Return the group's number, and whether the group was known."""
+        """Return the id of a prompt's group, and whether an earlier prompt had that group."""
         mixed = (np.array(prompt, np.int64) + (np.arange(1, len(prompt) + 1) << 24)) * -7046029254386353131
         prefixes = ((mixed ^ mixed >> 29) * -4658895280553007687).cumsum()
         prefixes = prefixes[min(len(prompt), _SLACK) - 1 :]
-        places = prefixes >> 32 & _REMEMBERED - 1
-        if len(found := prefixes[self._known[places] == prefixes]):
-            return int(found[0]), True
+        buckets = prefixes >> 32 & _REMEMBERED - 1
+        if len(matches := prefixes[self._known[buckets] == prefixes]):
+            return int(matches[0]), True
         stem = max(0, len(prefixes) - 1 - _SLACK)
-        self._known[places[stem]] = prefixes[stem]
+        self._known[buckets[stem]] = prefixes[stem]
         return int(prefixes[stem]), False
 
 
 class NgramDrafter:
-    """A `Drafter` with a `SuffixTable`. On a GPU, learning from a step takes two kernels, and drafting takes one.
+    """Proposes n-gram draft tokens from a `SuffixTable`. On a GPU, learning takes two kernels per step, and drafting one.
 
     Args:
         config: The engine's settings.
@@ -74,7 +74,7 @@ class NgramDrafter:
         self._ones = torch.ones(config.max_requests, dtype=torch.long, device=device())
 
     def capture(self, graphs: CudaGraphs, dummy: Batch) -> None:
-        """Add no graphs. Copying a step into their buffers would take more launches than the kernels do."""
+        """Capture no CUDA graphs. Copying a step into their buffers would take more launches than the kernels do."""
 
     def warm_up(self, logits: Tensor) -> None:
         """Compile the kernels for one row of the model's `logits`, and learn nothing. The sampler must have run."""
@@ -116,22 +116,22 @@ class NgramDrafter:
         self._table.learn_fused(slots, counts, tokens, decoding=decoding, width=width, likeliest=likeliest)
 
     def _learn(self, step: Verified, counts: Tensor, requests: slice, rows: slice) -> None:
-        """Learn from some requests of a step, which have equal shares of its `rows`."""
+        """Add some `requests` of a step to the suffix table, in plain torch. Each has the same number of the `rows`."""
         tokens = step.tokens[rows, None].long()
         logits = torch.zeros_like(tokens, dtype=torch.float)
         if self._sampler:
             assert step.logits is not None
             whole = step.logits[rows, : self._sampler.vocab_size // self._classes * self._classes]
-            of_classes, places = whole.unflatten(1, (-1, self._classes)).max(1)
+            of_classes, positions = whole.unflatten(1, (-1, self._classes)).max(1)
             ranked = of_classes.float().sort(descending=True, stable=True)
-            largest, classes = (each[:, : CANDIDATES - 1] for each in ranked)
+            largest, classes = (part[:, : CANDIDATES - 1] for part in ranked)
             logits = torch.cat((step.logits[rows].gather(1, tokens).float(), largest), 1) - largest[:, :1]
-            tokens = torch.cat((tokens, places.gather(1, classes) * self._classes + classes), 1)
+            tokens = torch.cat((tokens, positions.gather(1, classes) * self._classes + classes), 1)
         shape = requests.stop - requests.start, -1, tokens.shape[1]
         self._table.learn(step.slots[requests], counts[requests], tokens.view(shape), logits.view(shape))
 
     def _start(self, samples: list[Sample], slots: Tensor) -> None:
-        """Index the text of requests whose prefill has just ended, except for what their groups have had already."""
+        """Add the tokens of requests whose prefill has just ended to the suffix table, except what their group has added."""
         ends = []
         texts = []
         for sample in samples:

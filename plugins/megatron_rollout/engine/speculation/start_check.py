@@ -1,4 +1,4 @@
-"""Checks at an engine's start on a GPU: that default drafts fit into memory, and that the sampling kernels are right.
+"""Checks at an engine's start on a GPU: that speculative decoding fits into memory, and that sampling kernels are right.
 
 A wrong sampler would be silent, because it would still report the right logprobs of its tokens. So every engine compares the
 kernels that choose and accept its tokens with torch, and refuses to start if they differ.
@@ -38,9 +38,10 @@ _ROUNDING = 2e-4
 
 
 def reason_to_drop_drafts(runner: ModelRunner) -> str:
-    """Return and log why a warmed-up runner cannot keep its default n-gram drafts, or "". Collective over the cell.
+    """Return why a warmed-up runner must turn off its default n-gram speculative decoding, or "" if it need not.
 
-    Drafts that the user has asked for stay in any case.
+    The reason is also logged. Speculative decoding that the user has asked for always stays on. This is collective over
+    the cell.
     """
     if not (on_gpu() and "speculative_algorithm" in runner.config.draft_defaults):
         return ""
@@ -76,7 +77,10 @@ def require_sound_kernels(runner: ModelRunner) -> None:
 
 
 def samples_like_torch(vocab_size: int, dtype: torch.dtype, gumbel: bool, *, bound_noise: bool, drafts: bool) -> bool:
-    """Return whether the kernels draw the right tokens and advance the generators. `drafts` adds a verifying step."""
+    """Return whether the sampling kernels draw the same tokens as torch on test logits, and advance the RNG counters.
+
+    With `drafts`, the test includes a step that verifies draft tokens.
+    """
     logits = _test_logits(vocab_size).to(dtype).to(device())
     sampler = RequestSampler(vocab_size, device(), gumbel=gumbel)
     sampler.bound_noise = bound_noise

@@ -1,4 +1,4 @@
-"""What followed each suffix, in device memory of a fixed size.
+"""The n-gram table of speculative decoding: which tokens followed each suffix, in device memory of a fixed size.
 
 A ring has a record for each of the latest positions: the token that was sampled there, the likeliest tokens, and their
 logits. A hash table leads from suffixes of several lengths to a few records each, both within a group and among all groups.
@@ -39,7 +39,10 @@ _CHECK_MASK = (1 << _CHECK_BITS) - 1
 
 
 class SuffixTable:
-    """The records, and the latest tokens and the group of each of `slots` requests. A record has `candidates` tokens."""
+    """Maps n-gram suffixes to the tokens that followed them, and proposes draft tokens from those.
+
+    It also holds the prompt group and the latest tokens of each of `slots` requests. A record has `candidates` tokens.
+    """
 
     def __init__(self, slots: int, candidates: int) -> None:
         zeros = functools.partial(torch.zeros, dtype=torch.long, device=device())
@@ -70,9 +73,9 @@ class SuffixTable:
         """Add a record for each of `contexts` [n, group and suffix] that is `valid`, under the chosen `keys`."""
         serials = self._serial + valid.cumsum(0)
         self._serial.copy_(serials[-1])
-        places = torch.where(valid, serials % _RECORDS, _RECORDS)
-        self._tokens[places, : tokens.shape[1]] = tokens.int()
-        self._logits[places, : tokens.shape[1]] = logits.half()
+        records = torch.where(valid, serials % _RECORDS, _RECORDS)
+        self._tokens[records, : tokens.shape[1]] = tokens.int()
+        self._logits[records, : tokens.shape[1]] = logits.half()
         buckets, checks = self._hash(contexts)
         serials = serials[:, None, None]
         ways = (serials * 0x9E3779B1 >> 20) % _WAYS
@@ -81,11 +84,11 @@ class SuffixTable:
         self._entries.view(-1).scatter_reduce_(0, (buckets * _WAYS + ways).flatten(), entries.flatten(), "amax")
 
     def start(self, slots: Tensor, requests: Sequence[Sequence[int]]) -> None:
-        """Give each slot to a request, which is described by its group and its last `SUFFIX` tokens."""
+        """Start requests in these `slots`. Each of `requests` is a prompt group followed by the last `SUFFIX` tokens."""
         self._requests[slots] = to_device(torch.tensor(requests), device())
 
     def index(self, texts: Sequence[tuple[int, Sequence[int]]]) -> None:
-        """Add the tokens of (group, text) pairs for their groups only. A text's first `SUFFIX` tokens are just context."""
+        """Add the n-grams of (group, tokens) pairs, for that group only. The first `SUFFIX` tokens are just context."""
         parts = [
             np.insert(np.lib.stride_tricks.sliding_window_view(np.array(text), SUFFIX + 1), 0, group, 1)
             for group, text in texts
@@ -98,7 +101,7 @@ class SuffixTable:
             self._insert(rows[:, :-1], valid, tokens, torch.zeros_like(tokens), self._factors[:, :1] != 0)
 
     def learn(self, slots: Tensor, counts: Tensor, tokens: Tensor, logits: Tensor) -> None:
-        """Add the first `counts` positions of each request, and advance its suffix.
+        """Add a record for each request's first `counts` new tokens, and advance the request's suffix.
 
         Args:
             slots: [n]. Those with a count of 0 are padding.
@@ -116,19 +119,19 @@ class SuffixTable:
         self._requests[slots, 1:] = text.gather(1, counts[:, None] + self._columns[:SUFFIX])
 
     def draft(self, slots: Tensor, count: int, noise: Callable[[int, Tensor], Tensor] | None) -> Tensor:
-        """Return `count` drafts for each slot. `noise(i, tokens)` is what the sampler adds to their logits at draft i."""
+        """Return `count` draft tokens for each slot. `noise(i, tokens)` is the sampler's noise at draft i."""
         contexts = self._requests[slots]
         drafts = []
         for index in range(count):
             buckets, checks = self._hash(contexts)
             entries = self._entries[buckets[..., 0]]
             serials = entries >> _CHECK_BITS
-            found = (entries & _CHECK_MASK == checks) & (serials > self._serial - _RECORDS)
-            weights = (found * self._weights).flatten(1)
-            places = serials.flatten(1) % _RECORDS
-            votes = self._tokens[places].long()
+            matches = (entries & _CHECK_MASK == checks) & (serials > self._serial - _RECORDS)
+            weights = (matches * self._weights).flatten(1)
+            records = serials.flatten(1) % _RECORDS
+            votes = self._tokens[records].long()
             if noise:
-                votes = votes.gather(2, (self._logits[places] + noise(index, votes)).argmax(2, keepdim=True))
+                votes = votes.gather(2, (self._logits[records] + noise(index, votes)).argmax(2, keepdim=True))
             totals = ((votes == votes.mT) * weights[:, None]).sum(2)
             drafts.append(votes[..., 0].gather(1, totals.argmax(1, keepdim=True)))
             contexts = torch.cat((contexts[:, :1], contexts[:, 2:], drafts[-1]), 1)
@@ -143,7 +146,7 @@ class SuffixTable:
     def learn_fused(
         self, slots: Tensor, counts: Tensor, tokens: Tensor, *, decoding: int, width: int, likeliest: Likeliest | None
     ) -> None:
-        """Learn from a whole step. The arguments are those of `kernels.suffix_table.learn`."""
+        """Add a whole step's tokens to the table with the Triton kernels. See `kernels.suffix_table.learn`."""
         from megatron_rollout.kernels.suffix_table import learn
 
         step = slots, counts, tokens
@@ -151,7 +154,7 @@ class SuffixTable:
         self._serial, self._next_serial = self._next_serial, self._serial
 
     def draft_fused(self, slots: Tensor, chain: Tensor, generators: tuple[Tensor, ...] | None) -> None:
-        """Write drafts into `chain[:, 1:]`. The arguments are those of `kernels.suffix_table.draft`."""
+        """Write draft tokens into `chain[:, 1:]` with the Triton kernel. See `kernels.suffix_table.draft`."""
         from megatron_rollout.kernels.suffix_table import draft
 
         draft(self._for_kernels(), slots, chain, generators)

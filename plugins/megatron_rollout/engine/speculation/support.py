@@ -1,4 +1,4 @@
-"""Decides whether the requested drafts can be used. Without them, the engine gives the same samples."""
+"""Decides whether the requested speculative decoding can be used. Without it, the engine gives the same samples."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ logger = logging.getLogger(__name__)
 
 
 def without_unusable_drafts(spec: RolloutSpec) -> RolloutSpec:
-    """Return `spec`, or warn and return it without speculative decoding."""
+    """Return `spec`, but with a warning and without speculative decoding if the requested algorithm cannot be used."""
     if not spec.engine.speculative_algorithm or (reason := _obstacle(spec)) is None:
         return spec
     logger.warning("speculative-algorithm has no effect on Megatron rollout cells here: %s", reason)

@@ -7,7 +7,8 @@ length in a row, and keeps only their ratios, for all loads that are similar.
 The ranks of a cell must choose the same length. So a sweep counts steps, not seconds, and the ranks agree on each time
 before they use it.
 
-While drafts do not pay, a probe, which is a single step with one draft, regularly shows whether that has changed.
+While speculative decoding does not pay, a probe (a single step with one draft token) regularly shows whether that has
+changed.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _DECODE_STEPS, _ANY_STEPS = 3, 16
 _DRIFT = 0.2
 #: The steps at one load between two sweeps. The interval doubles from the first number to the second.
 _FIRST_INTERVAL, _LAST_INTERVAL = 512, 4096
-#: The share of the time that sweeps may lose on lengths that are slower than no drafts.
+#: The fraction of the time that sweeps may lose on draft lengths that are slower than plain decoding.
 _SWEEP_LOSS = 0.003
 #: The time between two probes, in units of a probe's own.
 _PROBE_INTERVAL = 64
@@ -47,7 +48,7 @@ _RISE = 0.1
 
 @dataclass
 class _Costs:
-    """What is known about one range of loads.
+    """The measured step times of each draft length, for one range of loads.
 
     Attributes:
         ratios: The step times for 0, 1, ... drafts, relative to the first.
@@ -62,7 +63,10 @@ class _Costs:
 
     @property
     def probe_interval(self) -> float:
-        """The steps without drafts before a probe. There is none if even drafts that are always right would not pay."""
+        """The number of plain decode steps before the next probe, a single step that tries one draft token.
+
+        It is infinite if speculative decoding would not pay even with every draft token accepted.
+        """
         if len(self.ratios) == 1:
             return _PROBE_INTERVAL
         if all(ratio >= tokens for tokens, ratio in enumerate(self.ratios, 1)):
@@ -70,7 +74,7 @@ class _Costs:
         return _PROBE_INTERVAL * self.ratios[1]
 
     def add(self, seconds: list[float]) -> None:
-        latest = [each / seconds[0] for each in seconds]
+        latest = [step_seconds / seconds[0] for step_seconds in seconds]
         if any(abs(new / old - 1) > _DRIFT for new, old in zip(latest, self.ratios, strict=False)):
             self.interval = _FIRST_INTERVAL
         self.sweeps.append(latest)
@@ -85,7 +89,7 @@ class _Costs:
 
 @dataclass
 class _Sweep:
-    """A measurement in progress. `seconds` has one time per finished length, and the lists hold those of the next one."""
+    """Times each draft length in turn. `seconds` has a time per finished length, and the other lists time the next."""
 
     costs: _Costs
     requests: int
@@ -94,7 +98,7 @@ class _Sweep:
     steps: list[float] = field(default_factory=list)
 
     def take_time(self) -> float | None:
-        """Return this rank's time for the current length and start over, or return None if more steps are needed."""
+        """Return this rank's median step time for the current draft length and reset, or None after too few steps."""
         if len(self.decode_steps) < _DECODE_STEPS and len(self.steps) < _ANY_STEPS:
             return None
         seconds = median(self.decode_steps if len(self.decode_steps) >= _DECODE_STEPS else self.steps)
@@ -104,7 +108,7 @@ class _Sweep:
 
 
 class TimedDraftLength:
-    """Maximizes the expected tokens per second. All requests of a step get the same number of drafts.
+    """Chooses the draft length that maximizes the expected tokens per second. It is the same for all requests of a step.
 
     Args:
         config: The engine's settings.
@@ -134,7 +138,7 @@ class TimedDraftLength:
         self._previous = 0.0, -1, False
 
     def observe(self, accepted: np.ndarray, drafts: int, *, prefill: bool = False) -> None:
-        """Record a step that has just ended. Each request had `drafts` drafts, of which `accepted` [requests] were right."""
+        """Record a finished step, in which each request had `drafts` draft tokens and accepted `accepted` [requests]."""
         if not self._adaptive:
             return
         now = self._clock()
@@ -153,7 +157,7 @@ class TimedDraftLength:
                 self._right[index] += left
 
     def choose(self, requests: int, keys: int) -> int:
-        """Return the draft length for a step of so many decoding requests, which have `keys` cached tokens in all."""
+        """Return the draft length for a step with `requests` decoding requests, which have `keys` cached tokens in all."""
         most = max(0, min(self._config.draft_tokens, self._config.max_verified_tokens // requests - 1))
         if not self._adaptive:
             return most
@@ -175,7 +179,7 @@ class TimedDraftLength:
         self._right = [count * factor for count in self._right]
 
     def _fastest(self, costs: _Costs, requests: int, most: int) -> int:
-        """Return the best length up to `most`, or the one that a sweep is timing."""
+        """Return the fastest draft length up to `most`, or the length that a running sweep is timing."""
         gains = [gain for gain in self._reached(prior=1) if gain >= _MARGIN][:most]
         tokens = list(itertools.accumulate(gains, initial=1.0))
         costs.due -= 1
@@ -201,20 +205,23 @@ class TimedDraftLength:
         return best
 
     def _costs_at(self, requests: int, keys: int) -> _Costs:
-        """Loads are similar within a factor of 1.4 in requests, and of 2 in their mean length."""
+        """Return the measured step times for loads like this one, and create their entry if there is none.
+
+        Loads are similar within a factor of 1.4 in requests, and of 2 in their mean length.
+        """
         load = int(2 * math.log2(requests)), (keys // requests >> 8).bit_length()
         if load not in self._costs:
             # Until a sweep, borrow from more requests or shorter ones, for which drafts cost at least as much.
-            worse = [other for other in self._costs if other[0] >= load[0] and other[1] <= load[1]]
+            worse = [known for known in self._costs if known[0] >= load[0] and known[1] <= load[1]]
             nearest = min(worse, key=lambda other: other[0] - other[1], default=None)
             self._costs[load] = _Costs(self._costs[nearest].ratios if nearest else [1.0])
         return self._costs[load]
 
     def _advance(self, sweep: _Sweep, tokens: list[float]) -> None:
-        """Go on to the next length once the current one is timed. End at the first that is slower than the one before."""
-        if (own := sweep.take_time()) is None:
+        """Move a sweep to the next draft length once the current one is timed, or end it if that length was slower."""
+        if (local_seconds := sweep.take_time()) is None:
             return
-        sweep.seconds.append(self._agree(own))
+        sweep.seconds.append(self._agree(local_seconds))
         speeds = [count / seconds for count, seconds in zip(tokens, sweep.seconds, strict=False)]
         if len(sweep.seconds) < len(tokens) and speeds[-1] == max(speeds):
             return
@@ -226,6 +233,6 @@ class TimedDraftLength:
             self._pause = min(lost * (_DECODE_STEPS + 2) / _SWEEP_LOSS, _LAST_INTERVAL)
 
     def _reached(self, prior: int) -> Iterator[float]:
-        """Yield for each draft the chance that it is accepted, counting `prior` successes that were not observed."""
+        """Yield for each draft position the chance that it is accepted, assuming `prior` extra successes."""
         chances = ((right + prior) / (tried + 1) for tried, right in zip(self._tried, self._right, strict=True))
         return itertools.accumulate(chances, operator.mul)

@@ -28,7 +28,7 @@ _KNOWN = {
     "Family": """qkv_bias qk_norm experts normalized sigmoid interleaved_rope norms_after joint_gate_up prefix head
         embedding final_norm attention mlp partial_rotary config_type mtp norms windows reads output_bias latent delta""",
     "MoEConfig": "layers num_experts top_k ffn_hidden_size shared_size normalized sigmoid scale names",
-    "EngineConfig": " ".join(one.name for one in dataclasses.fields(EngineConfig) if one.metadata.get("exact")),
+    "EngineConfig": " ".join(spec.name for spec in dataclasses.fields(EngineConfig) if spec.metadata.get("exact")),
 }
 _NAMES = {
     "latent": "MLA",
