@@ -114,7 +114,7 @@ def test_with_too_little_memory_the_samples_are_those_of_a_plain_engine(make_ran
     expected = samples(make_rank("small-cpu", **SMALL).engine)
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda *_: (2**20, 2**37))
     engine = make_rank("small-cpu", **SMALL | DEFAULT).engine
-    assert caplog.text.count(DROPPED) == 1 and "too little memory left for drafts" in caplog.text
+    assert caplog.text.count(DROPPED) == 1 and "too little memory left for speculative decoding" in caplog.text
     assert samples(engine) == expected and not engine.draft_counts.steps and engine.drafts_off_reason == LACKS_MEMORY
     asked_for = make_rank("small-cpu", **SMALL | DEFAULT | dict(draft_defaults=("sampling_noise",))).engine
     assert asked_for.config.draft_tokens and asked_for.sampler.gumbel

@@ -119,8 +119,9 @@ class RoutedExperts:
         needed = blocks * block_size * stored * top_k * dtype.itemsize
         if needed > (memory := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")):
             raise ValueError(
-                f"replay needs {needed / 1e9:.0f} GB of host memory for the {blocks * block_size:,} tokens of the KV "
-                f"cache, and the host has {memory / 1e9:.0f} GB; lower --rollout-kv-cache-gb"
+                f"recording the routed experts or selected keys for replay needs {needed / 1e9:.0f} GB of host memory "
+                f"for the {blocks * block_size:,} tokens of the KV cache, and the host has {memory / 1e9:.0f} GB; "
+                "lower --rollout-kv-cache-gb"
             )
         self._table = np.zeros((blocks, block_size, stored, top_k), dtype)
         self._lent: dict[int, _Page] = {}  # Outputs may still refer to these blocks.

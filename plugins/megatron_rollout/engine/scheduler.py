@@ -186,7 +186,7 @@ class Scheduler(DynamicInferenceEngine):
         if part == _HELD and sample.continuation:
             heapq.heappush(self._held, (sample.continuation.next_arrival, sample.id))
         chunked = self.context.chunked_prefill_request_id != -1
-        bisect.insort(self.waiting_request_ids, sample.id, lo=chunked, key=lambda one: self.samples[one].place)
+        bisect.insort(self.waiting_request_ids, sample.id, lo=chunked, key=lambda queued: self.samples[queued].place)
 
     def _move(self, sample: Sample, part: int) -> None:
         self.waiting_request_ids.remove(sample.id)
@@ -278,7 +278,8 @@ class Scheduler(DynamicInferenceEngine):
             self.schedule_chunked_prefill()
             if self._evicted:
                 self._move(self._evicted, _HELD)
-            if (len(self.waiting_request_ids) == before and not self._evicted) or self.context.snapshots is not None:
+            made_progress = len(self.waiting_request_ids) != before or bool(self._evicted)
+            if not made_progress or self.context.snapshots is not None:
                 break
 
     def _can_schedule_chunked_prefill(self, req: DynamicInferenceRequest) -> bool:

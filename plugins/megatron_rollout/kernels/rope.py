@@ -72,5 +72,5 @@ class RotaryTable:
     def _check(self, dim: int, x: torch.Tensor) -> None:
         if dim != self.dim or x.stride(-1) != 1:
             raise ValueError(
-                f"the rotary table has dimension {self.dim}, contiguous; got {dim} of stride {x.stride(-1)}"
+                f"the RoPE table needs contiguous heads of size {self.dim}, got size {dim} with stride {x.stride(-1)}"
             )

@@ -35,7 +35,8 @@ class FlashAttention(FusedAttention):
         prompts = slice(batch.decoding, len(batch.slots))
         count = prompts.stop - prompts.start
         serves_layer = self.plain and self.keys.shape[-1] <= _WIDEST_HEAD
-        if not (serves_layer and batch.has_prefill) or len(q) <= MAX_PREFILL_GRAPH or count > _MOST_PROMPTS:
+        is_large_prefill = batch.has_prefill and len(q) > MAX_PREFILL_GRAPH
+        if not (serves_layer and is_large_prefill) or count > _MOST_PROMPTS:
             return super().attend(q)
         out, _ = flash_attn_varlen_func(
             q[batch.decode_tokens :],

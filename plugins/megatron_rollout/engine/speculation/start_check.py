@@ -24,7 +24,7 @@ from megatron_rollout.types import SamplingParams
 logger = logging.getLogger(__name__)
 
 DROPPED = "This server runs as with --no-rollout-drafts"
-LACKS_MEMORY = "the GPU has too little memory left for drafts; lower --mem-fraction-static"
+LACKS_MEMORY = "the GPU has too little memory left for speculative decoding; lower --mem-fraction-static"
 _WRONG_KERNELS = (
     "the {} kernels differ from torch on this GPU, so samples would be wrong; set {}=0 in the environment of every rank "
     "to run without those kernels, and please report this"

@@ -23,10 +23,10 @@ def without_unusable_drafts(spec: RolloutSpec) -> RolloutSpec:
 
 def _obstacle(spec: RolloutSpec) -> str | None:
     if spec.engine.speculative_algorithm == "ngram":
-        reason = "n-gram drafts depend on earlier requests, which --deterministic excludes"
+        reason = "n-gram speculative decoding depends on earlier requests, which --deterministic does not allow"
         return reason if spec.engine.deterministic else None
     if spec.pp > 1 or (spec.sequence_parallel and spec.tp > 1):
-        return "MTP drafts do not support pipeline or sequence parallelism"
+        return "MTP speculative decoding does not support pipeline or sequence parallelism"
     if (architecture := read_architecture(spec.hf_checkpoint)).family.mtp is None:
         return "this model family has no MTP head that the engine implements; use NGRAM"
     try:

@@ -18,9 +18,10 @@ def require_same_bits(name: str, ours: Mapping[str, str], other_name: str, their
     """Raise RuntimeError, with the likely cause, if two processes got different results for the fixed probe batch."""
     if differing := [result for result in _RESULTS if ours[result] != theirs[result]]:
         causes = [f"{cause} {ours[cause]} against {theirs[cause]}" for cause in _CAUSES if ours[cause] != theirs[cause]]
-        remedy = "Use the same on both sides" if causes else "Install the same packages on both sides"
+        remedy = "Make these equal in both processes" if causes else "Install the same packages in both processes"
         raise RuntimeError(
-            f"--true-on-policy: {name} and {other_name} compute other bits for a fixed batch ({', '.join(differing)}). "
+            f"--true-on-policy: {name} and {other_name} get different results for the same test batch "
+            f"({', '.join(differing)}). "
             f"They have {'; '.join(causes) or 'the same GPU type and the same Triton'}. {remedy}, or remove the option."
         )
 
