@@ -15,13 +15,13 @@ from trainer_hooks.zero_advantages import SavingAdvice, StepTimes
 logger = logging.getLogger(__name__)
 
 _GRADED_LABELS = 16
-#: The number of consecutive rollouts without a signal that gets a warning.
+#: Warn after this many consecutive rollouts whose rewards give no learning signal.
 _PATIENCE = 3
 
 
 def warn_about_options(args: argparse.Namespace) -> None:
     """Warn about options that have no effect, or that keep the policy from learning. The defaults must be filled in."""
-    estimator, single = args.advantage_estimator, args.num_steps_per_rollout == 1
+    estimator, is_single_step = args.advantage_estimator, args.num_steps_per_rollout == 1
     for names, is_ignored, when in (
         ("gamma", estimator not in ("ppo", "reinforce_plus_plus"), f"with {estimator}"),
         ("disable-grpo-std-normalization", estimator != "grpo", f"with {estimator}"),
@@ -29,8 +29,12 @@ def warn_about_options(args: argparse.Namespace) -> None:
         ("kl-loss-type", not (args.kl_coef or args.kl_loss_coef or args.use_kl_loss), "without a KL term"),
         ("micro-batch-size", args.use_dynamic_batch_size, "with --use-dynamic-batch-size"),
         ("global-batch-size", args.use_dynamic_global_batch_size, "with --use-dynamic-global-batch-size"),
-        ("eps-clip eps-clip-high eps-clip-c", single and not args.use_rollout_logprobs, "with one step per rollout"),
-        ("value-clip", single, "with one step per rollout"),
+        (
+            "eps-clip eps-clip-high eps-clip-c",
+            is_single_step and not args.use_rollout_logprobs,
+            "with one step per rollout",
+        ),
+        ("value-clip", is_single_step, "with one step per rollout"),
     ):
         for name in names.split():
             if is_ignored and name.replace("-", "_") in args.given:
@@ -51,10 +55,15 @@ def warn_about_options(args: argparse.Namespace) -> None:
 
 
 def warn_about_prompts(args: argparse.Namespace, tokenizer: Any, data: PromptData) -> None:
-    """Count the prompts that fill the context, and let a built-in reward grade some labels as if they were responses."""
+    """Warn about prompts that leave no room for a response, and about labels that a built-in reward cannot match.
+
+    For the second check, some labels are graded as if they were responses. Each should earn the full reward.
+    """
     limit, prompts = args.rollout_max_context_len, data.prompts
-    long = (one.prompt for one in prompts if len(one.prompt.encode()) + 1 >= limit)  # A token has at least one byte.
-    if count := sum(len(prompt_ids(tokenizer, text)) >= limit for text in long):
+    long_prompts = (
+        record.prompt for record in prompts if len(record.prompt.encode()) + 1 >= limit
+    )  # A token has at least one byte.
+    if count := sum(len(prompt_ids(tokenizer, text)) >= limit for text in long_prompts):
         problem = f"{count} of {len(prompts)} prompts leave no room for a response, and cannot earn a reward"
         logger.warning("%s: %s. Remove them, or raise --rollout-max-context-len %d.", data.option, problem, limit)
     for prompt in () if args.custom_rm_path else prompts[:: -(-len(prompts) // _GRADED_LABELS)]:
@@ -72,7 +81,7 @@ def warn_about_prompts(args: argparse.Namespace, tokenizer: Any, data: PromptDat
 
 
 def saving_advice(args: argparse.Namespace) -> SavingAdvice:
-    """Return the advice on passes that do not change this run's gradient."""
+    """Return the advisor that points out passes which cost time without changing this run's gradient."""
     can_skip = not (getattr(args, "skip_zero_advantages", False) or any(skip_problems(args)))
     return SavingAdvice(lambda: can_skip, args.use_kl_loss and not (args.kl_loss_coef or args.kl_coef))
 
@@ -84,7 +93,10 @@ def step_times(row: Mapping[str, float]) -> StepTimes:
 
 
 class SignalWatch:
-    """Warns when the rewards of consecutive rollouts favor no response, and again after 10 and 100 times as many."""
+    """Warns when several consecutive rollouts give no learning signal, because their rewards are all equal.
+
+    The warning comes after 3 such rollouts, or after `total` in a shorter run, and again after 30 and 300.
+    """
 
     def __init__(self, total: int) -> None:
         self._patience = min(_PATIENCE, total)
@@ -92,7 +104,10 @@ class SignalWatch:
         self._rollouts = 0
 
     def see(self, samples: Sequence[Sample], data: Mapping[str, Any]) -> None:
-        """Take a rollout's samples and their batch, whose `rewards` are relative if the estimator uses groups."""
+        """Check one rollout for a learning signal.
+
+        `data` is the training batch of `samples`. Its `rewards` are group-relative if the estimator uses groups.
+        """
         # The advantages would hide the lack of a signal behind a critic's errors or a KL penalty.
         rewards = {reward for reward, mask in zip(data["rewards"], data["loss_masks"], strict=True) if any(mask)}
         self._rollouts = (self._rollouts if len(self._rewards | rewards) <= 1 else 0) + (len(rewards) <= 1)

@@ -55,6 +55,8 @@ class RunLost(RuntimeError):
 class Checkpoints:
     """Saves and restores each role's training state, the data position, the open rollouts and the weight version.
 
+    The open rollouts are those that `--max-rollouts-ahead` has started but not yet trained.
+
     All cells of a role hold the same state, so one of them saves it. Training pauses only for a copy to CPU memory. A
     checkpoint is complete once every file has been read back. A failed save is retried after the next rollout.
     """
@@ -88,7 +90,11 @@ class Checkpoints:
             self.spill.forget_through(math.inf)
 
     def keep(self, rollout_id: int, samples: Sequence[Sample]) -> None:
-        """Spill a finished rollout, with open rollouts in the background. Call this before logging it as accepted."""
+        """Write a finished rollout to the spill directory, if the run saves checkpoints.
+
+        Call this before logging the rollout as accepted. With `--max-rollouts-ahead`, the open rollouts are stored too,
+        and the file is written in the background.
+        """
         self._accepted.add(rollout_id)
         if not (self.args.save or self.args.save_interval):
             return
@@ -101,15 +107,17 @@ class Checkpoints:
         self._thread.submit(lambda: self.spill.write(rollout_id, batch, text.result()))
 
     def kept(self, rollout_id: int) -> list[Sample] | None:
-        """Return a rollout that was accepted before a restore, or None if it has to be generated."""
+        """Return the spilled samples of a rollout that was accepted before a restore, or None if it must be generated."""
         samples = self.spill.read(rollout_id) if rollout_id in self._accepted else None
         if samples is not None:
             self._load_open(self.spill.open_after(rollout_id))
         return samples
 
     def _load_open(self, text: str) -> None:
-        saved = json.loads(text or "{}", object_hook=lambda own: Sample.from_dict(own) if "status" in own else own)
-        self.open_rollouts.restore(saved)
+        saved_state = json.loads(
+            text or "{}", object_hook=lambda own: Sample.from_dict(own) if "status" in own else own
+        )
+        self.open_rollouts.restore(saved_state)
         self._open_json = self._thread.submit(str, text if self.open_rollouts.groups else "")
 
     def resume(self) -> int:
@@ -125,20 +133,21 @@ class Checkpoints:
             RunLost: Fault tolerance is off, no cell could be restarted, no checkpoint is usable, or the spill hangs.
         """
         self._settle(wait=True)
-        found = self._resumable()
-        if not found or not self.args.use_fault_tolerance:
-            raise RunLost(f"{cause}; {_hint(found)}") from cause
+        checkpoints = self._resumable()
+        if not checkpoints or not self.args.use_fault_tolerance:
+            raise RunLost(f"{cause}; {_hint(checkpoints)}") from cause
         try:
-            return self._restore(found)
+            return self._restore(checkpoints)
         except (NoLiveCells, CheckpointDamaged) as error:
-            raise RunLost(f"{error}; {_hint(found)}") from error
+            raise RunLost(f"{error}; {_hint(checkpoints)}") from error
 
     def _resumable(self) -> list[Path]:
-        """List this run's checkpoints or, if it has not saved one yet, the one that it began with."""
+        """List the checkpoints to recover from: those that this run has saved, or else the one that it was started from."""
         saves = self.args.save or self.args.save_interval  # Otherwise the directory belongs to another run.
-        if saves and (found := complete(self.directory)):
-            return found
-        if self._origin is not None:  # Its own run may have gone on, and saved later ones or replaced it.
+        if saves and (checkpoints := complete(self.directory)):
+            return checkpoints
+        # The run that wrote it may have continued, and saved later checkpoints or overwritten this one.
+        if self._origin is not None:
             checkpoint, state = self._origin
             with suppress(OSError, CheckpointDamaged):
                 if read_state(checkpoint)["files"] == state["files"]:
@@ -146,7 +155,10 @@ class Checkpoints:
         return []
 
     def _await_spill(self) -> None:
-        """Wait for the spill, or raise RunLost. The run cannot go on without it, because its thread also saves."""
+        """Wait for the background writes of spill files, and raise RunLost on a timeout.
+
+        The run cannot continue after a hung write, because the same thread saves the checkpoints.
+        """
         try:
             self._thread.submit(int).result(_SPILL_S)
         except TimeoutError:
@@ -195,7 +207,7 @@ class Checkpoints:
                 self._begin(rollout_id)
 
     def finish(self, note: Callable[[str], None]) -> None:
-        """Let a checkpoint that has begun finish, unless Ctrl-C is pressed meanwhile. No further one begins."""
+        """Wait for the checkpoint that is being written, unless Ctrl-C is pressed meanwhile, and allow no further saves."""
         self._ending = True
         try:
             if self._saving.locked():
@@ -206,12 +218,12 @@ class Checkpoints:
             self._abandoned = True
 
     def interrupt(self, note: Callable[[str], None]) -> None:
-        """Call `finish`, and tell `note` how to resume."""
+        """Handle Ctrl-C: wait for the save in progress, and print through `note` how to resume the run."""
         self.finish(note)
-        found = complete(self.directory) if self.args.save or self.args.save_interval else []
-        if found:
-            how = "the same command resumes from it" if "output_dir" in self.args.given else _hint(found)
-            note(f"the latest checkpoint is {found[-1]}; {how}")
+        checkpoints = complete(self.directory) if self.args.save or self.args.save_interval else []
+        if checkpoints:
+            how = "the same command resumes from it" if "output_dir" in self.args.given else _hint(checkpoints)
+            note(f"the latest checkpoint is {checkpoints[-1]}; {how}")
 
     def _settle(self, *, wait: bool) -> None:
         """Collect the result of the save in progress, and raise its error if saves keep failing."""

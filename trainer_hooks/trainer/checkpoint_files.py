@@ -32,7 +32,8 @@ logger = logging.getLogger(__name__)
 
 #: The driver's state. It is written last, so its presence marks a checkpoint as complete.
 STATE = "run.json"
-#: The options whose defaults have changed. The state records them, and a resumed run keeps them unless they are given.
+#: The options whose defaults have changed between releases. A checkpoint records their values, and a resumed run keeps
+#: those unless the command line sets them.
 KEPT_OPTIONS = frozenset({"tool_key", "kl_loss_type", "task_defaults"})
 _FIELDS = {"run": str, "shards": str, "rollout_id": int, "version": int, "data": dict, "steps": dict, "files": dict}
 _DIMENSIONS = ("num_layers", "hidden_size", "ffn_hidden_size", "num_attention_heads", "num_query_groups", "vocab_size")
@@ -119,30 +120,30 @@ def goes_on(args: argparse.Namespace) -> bool:
 def resume_interrupted(args: argparse.Namespace) -> None:
     """If an explicit `--output-dir` holds an unfinished run, point `--load` at that run's checkpoints.
 
-    This applies only to a command that would otherwise be rejected for saving among them. If the run has no checkpoint,
-    a warning says what is lost.
+    This applies only to a command that would otherwise be rejected for saving into a directory that has checkpoints.
+    If the run has no checkpoint, a warning says what is lost.
     """
-    log, own = Path(args.output_dir) / "events.jsonl", copy(args)
-    own.load = str(save_directory(args))
+    log, resume_args = Path(args.output_dir) / "events.jsonl", copy(args)
+    resume_args.load = str(save_directory(args))
     if "output_dir" not in args.given or not log.exists() or goes_on(args):
         return
-    finished, last = False, -1
+    finished, last_rollout = False, -1
     with suppress(ValueError):  # A resume reports a damaged log later, and a new run sets it aside.
         for event in iter_events(log):
             if event.kind in ("run_started", "run_finished"):
                 finished = event.kind == "run_finished"
             elif event.kind == "committed":
-                last = event["rollout_id"]
+                last_rollout = event["rollout_id"]
     if finished:
         return
-    if (args.save or args.save_interval) and goes_on(own):
-        logger.warning("Resuming the unfinished run in %s from %s.", args.output_dir, own.load)
-        args.load = own.load
-    elif last >= 0 and not complete(Path(own.load)):
+    if (args.save or args.save_interval) and goes_on(resume_args):
+        logger.warning("Resuming the unfinished run in %s from %s.", args.output_dir, resume_args.load)
+        args.load = resume_args.load
+    elif last_rollout >= 0 and not complete(Path(resume_args.load)):
         logger.warning(
             "The unfinished run in %s has no checkpoint, so its training up to rollout %d cannot be resumed. "
             "Set or lower --save-interval to prevent this.",
-            args.output_dir, last,
+            args.output_dir, last_rollout,
         )  # fmt: skip
 
 
@@ -156,11 +157,11 @@ def check_checkpoints(args: argparse.Namespace, prompts: PromptData) -> None:
     if args.load is not None:
         _check_load(args, prompts)
     directory = save_directory(args)
-    own = args.load is not None and Path(args.load).resolve() == directory.resolve()
-    if (args.save or args.save_interval) and not own and (found := complete(directory)):
+    saves_where_it_loads = args.load is not None and Path(args.load).resolve() == directory.resolve()
+    if (args.save or args.save_interval) and not saves_where_it_loads and (checkpoints := complete(directory)):
         option = "--save" if args.save else "--output-dir"
         raise ValueError(
-            f"{option}: {directory} holds checkpoints of another run, up to {found[-1].name}; "
+            f"{option}: {directory} holds checkpoints of another run, up to {checkpoints[-1].name}; "
             f"resume it (--load {directory}) or save somewhere else"
         )
 

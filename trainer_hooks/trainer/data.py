@@ -119,9 +119,9 @@ class PromptData:
         option: The flag that error messages name.
         tokenizer: Its chat template renders the prompts, with `template_kwargs`. None uses them as they are.
         shuffle: Whether to shuffle each epoch. The order depends only on `seed` and the epoch.
-        day: When the run started. It is saved with the position (see `on_day`).
-        metadata_columns: The further columns that are added to the metadata, by default all. A resume ignores changes.
-        legacy_reading: Whether to read the file as 31bfec3 did. It is saved with the position.
+        day: The date that chat templates see, which is the run's start (see `on_day`). It is saved with the position.
+        metadata_columns: The further columns that are added to the metadata, by default all. A resume may change them.
+        legacy_reading: Whether to read the file as release 31bfec3 did. It is saved with the position.
 
     Raises:
         OSError: The file cannot be read.
@@ -242,7 +242,7 @@ class PromptData:
         self._samples, self._groups = state["samples"], state["groups"]
 
     def _identity(self) -> dict[str, Any]:
-        """Return what the sequence of prompts depends on. The chat template is not part of it."""
+        """Return the values that determine the sequence of prompts, except the chat template. A resume checks them."""
         identity = {"prompts": f"{len(self.prompts)} prompts", "content": self._content, "shuffle": self.shuffle}
         return {**identity, "seed": self.seed} if self.shuffle else identity
 
@@ -278,9 +278,11 @@ def _value(record: Mapping[str, Any], key: str, option: str, where: str) -> Any:
 
 
 def _reject_whole_table(where: str, record: Mapping[str, Any], key: str) -> None:
-    """Raise ValueError if the only record of a file wraps the rows, or holds them by column."""
+    """Raise ValueError if a file's only record is really a whole table, as a wrapped list of rows or as columns."""
     prompt = record.get(key)
-    is_prompt = isinstance(prompt, str) or (isinstance(prompt, list) and all(isinstance(one, dict) for one in prompt))
+    is_prompt = isinstance(prompt, str) or (
+        isinstance(prompt, list) and all(isinstance(message, dict) for message in prompt)
+    )
     if not is_prompt and any(isinstance(value, dict | list) for value in record.values()):
         raise ValueError(
             f"{where}: no prompt under {key!r} (--input-key) in the file's only object, which has "

@@ -1,4 +1,4 @@
-"""Keep the policy that a warm-up has made, because it is the reference of a KL term that a resumed run may add.
+"""Save the policy after the supervised warm-up, as the reference model for a KL term that a resumed run may add.
 
 A checkpoint has a reference model only if its run had a KL term. So the warmed-up policy is saved once beside the
 checkpoints, each of which records its name as `warmed_up`. Without a warm-up, the initial policy is `--hf-checkpoint`.
@@ -22,7 +22,10 @@ _PREFIX = "warmed-up-"
 
 
 def find_initial_policy(args: argparse.Namespace) -> None:
-    """Set `args.warmed_up`, which is None without a warm-up, and `args.reference_checkpoint` if a resume needs it.
+    """Set `args.warmed_up` and, if a resumed run needs it, `args.reference_checkpoint`.
+
+    `warmed_up` names the directory of the warmed-up policy, and is None without a warm-up. `reference_checkpoint` is
+    that directory's path, from which the KL term's reference model is loaded.
 
     Raises:
         ValueError: The run has a KL term, and `--load` lacks its reference.

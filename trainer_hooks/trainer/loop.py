@@ -1,4 +1,4 @@
-"""The built-in training loop: generate, compute logprobs and advantages, train and refit, once per rollout."""
+"""The built-in training loop: generate, compute logprobs and advantages, train, and update the servers' weights."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
 
 
 def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report, rollout_id: int) -> None:
-    """Run one iteration. Raises NoLiveCells if the training state is lost."""
+    """Generate one rollout, train on it and update the servers' weights. Raises NoLiveCells if all trainer state is lost."""
     args = job.args
     runtime.begin(rollout_id)
     report.begin(rollout_id, live_cells=(len(runtime.group.live), len(runtime.generation.live_cells)))
@@ -168,7 +168,7 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
 
 
 def refit(runtime: Runtime, report: Report) -> None:
-    """Send the current weights to the rollout cells. Raises RuntimeError if none has them and none can recover."""
+    """Send the current weights to the servers. Raises RuntimeError if no server received them and none can recover."""
     results = runtime.refit()
     seconds = max((r.seconds for r in results), default=0.0)
     report.add({"refit/seconds": seconds, "refit/failed": float(sum(not r.ok for r in results))})
@@ -184,15 +184,15 @@ def warm_up(job: Job, runtime: Runtime, report: Report) -> None:
         (prompt_ids(tokenizer, prompt.prompt), [*prompt_ids(tokenizer, str(prompt.label)), tokenizer.eos_token_id])
         for prompt in job.warmup
     ]
-    order = random.Random(args.seed)
+    rng = random.Random(args.seed)
     size = min(args.warmup_batch_size or len(examples), len(examples))
     report.note(f"supervised warm-up: {args.warmup_steps} steps on {len(examples)} examples (not counted as learning)")
-    rl = runtime.group.spec.optimizer
+    rl_optimizer = runtime.group.spec.optimizer
     lr = args.warmup_lr if args.warmup_lr is not None else args.lr
-    runtime.group.use_optimizer(replace(rl, lr=lr, min_lr=0.0, lr_decay_style="constant", lr_warmup_steps=0))
+    runtime.group.use_optimizer(replace(rl_optimizer, lr=lr, min_lr=0.0, lr_decay_style="constant", lr_warmup_steps=0))
     with report.phase("warm-up"):
         for step in range(args.warmup_steps):
-            chosen = order.sample(examples, size)
+            chosen = rng.sample(examples, size)
             data = {
                 "tokens": [[*prompt, *answer] for prompt, answer in chosen],
                 "response_lengths": [len(answer) for _, answer in chosen],
@@ -201,7 +201,7 @@ def warm_up(job: Job, runtime: Runtime, report: Report) -> None:
             at = Step("actor", -1, step)  # Negative rollout ids sort before the first rollout.
             metrics = runtime.group.train_step(at, as_step(data, per_token=True), objective="supervised")
     report.note(f"supervised warm-up done: cross entropy {metrics['loss']:.3f}")
-    runtime.group.use_optimizer(rl)
+    runtime.group.use_optimizer(rl_optimizer)
     critic = runtime.groups.get("critic")
     if critic is not None and args.critic_load is None:  # Initialize its backbone from the policy.
         with TemporaryDirectory(prefix="warmed-up-", dir=args.output_dir) as files:

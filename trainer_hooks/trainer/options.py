@@ -264,8 +264,8 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     parser = build_parser()
     defaults = {action.dest: action.default for action in parser._actions if action.default != argparse.SUPPRESS}
     parsed = parser.parse_args(argv, argparse.Namespace(**dict.fromkeys(defaults)))
-    given = {name: value for name, value in vars(parsed).items() if value is not None}
-    args = argparse.Namespace(**(defaults | given), given=frozenset(given.keys() & defaults))
+    explicit = {name: value for name, value in vars(parsed).items() if value is not None}
+    args = argparse.Namespace(**(defaults | explicit), given=frozenset(explicit.keys() & defaults))
     if not args.given & {"rollout_backend", "rollout_external_engine_addrs"}:
         args.rollout_backend = "megatron"
     args.output_dir = directory(args.output_dir)
@@ -337,8 +337,8 @@ def _without_effect(parser: argparse.ArgumentParser, args: argparse.Namespace) -
             continue
         option, _, value = needs.partition(" ")
         name = option[2:].replace("-", "_")
-        brought = args.hf_checkpoint is None and name in ("warmup_steps", "warmup_data", "eval_prompt_data")
-        if not brought and (str(getattr(args, name)) != value if value else name not in args.given):
+        task_supplies_it = args.hf_checkpoint is None and name in ("warmup_steps", "warmup_data", "eval_prompt_data")
+        if not task_supplies_it and (str(getattr(args, name)) != value if value else name not in args.given):
             yield f"{action.option_strings[0]} needs {needs}"
 
 
@@ -488,7 +488,9 @@ def _layout(args: argparse.Namespace) -> Iterator[str]:
             yield f"--true-on-policy takes no --rollout-attention-backend {args.rollout_attention_backend}"
         elif not runs_triton():
             yield "--true-on-policy needs a GPU"
-    of_trainers = packing_problems(args)
-    yield from of_trainers
+    trainer_problems = packing_problems(args)
+    yield from trainer_problems
     if args.use_critic:
-        yield from (f"critic: {problem}" for problem in packing_problems(args, "critic_") if problem not in of_trainers)
+        yield from (
+            f"critic: {problem}" for problem in packing_problems(args, "critic_") if problem not in trainer_problems
+        )

@@ -34,7 +34,7 @@ class Profile:
         self.path = Path(args.output_dir) / "timeline.json"
 
     def resumed(self, rollout_id: int) -> None:
-        """Start the timeline no earlier than `rollout_id`, at which the run resumes."""
+        """Move the start of the profiled range to `rollout_id`, where the run resumes, if the range began before that."""
         self._start = max(self._start, rollout_id)
         if self._wanted and self._start >= self._end:
             self._wanted = False
@@ -64,13 +64,13 @@ class Profile:
             cells = sorted(rollouts.items())
             processes += [(f"rollout cell {i}, rank {r}", a) for i, c in cells for r, a in enumerate(c.actors)]
         answers = [(name, actor.take_timeline.remote()) for name, actor in processes]
-        found, until = [("driver", take_spans())], time.monotonic() + _ANSWER_S
+        timelines, deadline = [("driver", take_spans())], time.monotonic() + _ANSWER_S
         for name, answer in answers:
             try:
-                found.append((name, get([answer], max(0.0, until - time.monotonic()))[0]))
+                timelines.append((name, get([answer], max(0.0, deadline - time.monotonic()))[0]))
             except (RayError, TimeoutError) as error:
                 logger.warning("--profile: the timeline lacks %s: %s", name, first_line(error))
-        return found
+        return timelines
 
 
 def chrome_trace(processes: Iterable[tuple[str, Sequence[Span]]]) -> dict[str, Any]:
@@ -82,8 +82,8 @@ def chrome_trace(processes: Iterable[tuple[str, Sequence[Span]]]) -> dict[str, A
         tracks = {track: tid for tid, track in enumerate(dict.fromkeys(span.track for span in spans))}
         for track, tid in tracks.items():
             events.append({"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": track}})
-        for one in spans:
-            where = {"pid": pid, "tid": tracks[one.track]}
-            when = {"ts": one.begin * 1e6, "dur": (one.end - one.begin) * 1e6}
-            events.append({"ph": "X", "name": one.name, **where, **when, "args": one.details})
+        for record in spans:
+            where = {"pid": pid, "tid": tracks[record.track]}
+            when = {"ts": record.begin * 1e6, "dur": (record.end - record.begin) * 1e6}
+            events.append({"ph": "X", "name": record.name, **where, **when, "args": record.details})
     return {"traceEvents": events, "displayTimeUnit": "ms"}

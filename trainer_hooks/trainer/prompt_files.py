@@ -61,13 +61,13 @@ def split_slice(path: str | Path) -> tuple[str, slice]:
 
 
 def files_of(path: str | Path) -> list[str]:
-    """List the files that a file name, a folder or a glob stands for, sorted. A folder's subfolders do not count."""
+    """List the files that a file name, a folder or a glob selects, sorted. A folder's subfolders are not searched."""
     name = split_slice(path)[0]
     if name and Path(name).is_dir():
-        found = [str(file) for file in Path(name).iterdir() if _IN_FOLDER.fullmatch(file.name)]
+        candidates = [str(file) for file in Path(name).iterdir() if _IN_FOLDER.fullmatch(file.name)]
     else:
-        found = [name] if Path(name).exists() else glob.glob(name, recursive=True)
-    return sorted(file for file in found if Path(file).is_file())
+        candidates = [name] if Path(name).exists() else glob.glob(name, recursive=True)
+    return sorted(file for file in candidates if Path(file).is_file())
 
 
 def skipped_in(path: str | Path) -> list[str]:
@@ -76,8 +76,8 @@ def skipped_in(path: str | Path) -> list[str]:
     if not (name and Path(name).is_dir()):
         return []
     read = set(files_of(path))
-    others = (file for file in Path(name).iterdir() if str(file) not in read and not file.name.startswith("."))
-    return sorted(f"{file}/" if file.is_dir() else str(file) for file in others)
+    skipped = (file for file in Path(name).iterdir() if str(file) not in read and not file.name.startswith("."))
+    return sorted(f"{file}/" if file.is_dir() else str(file) for file in skipped)
 
 
 def read_records(
@@ -97,7 +97,7 @@ def read_records(
             A key such as "a.b" is a column of that name, or else the field "b" of the column "a", and "a.0" is
             the first item of a list.
         further: Whether the other columns are needed too. If not, they may be missing from the records.
-        legacy: Whether to skip the checks and corrections that 31bfec3 lacked, so that its runs keep their prompts.
+        legacy: Whether to skip the checks and corrections that release 31bfec3 lacked, so its runs keep their prompts.
         counts: Receives the number of records from each file, in their order.
 
     Raises:
@@ -170,7 +170,7 @@ def _read(file: BufferedReader, request: _Request, *, may_be_table: bool) -> Ite
 
 
 def _sliced[T](items: Iterable[T], part: slice) -> Iterable[T]:
-    """Apply a slice, without reading past its end unless it counts from there."""
+    """Apply a slice lazily, so that items after its end are not read. A negative bound requires reading all items."""
     if min(part.start or 0, part.stop or 0) < 0:
         return list(items)[part]
     return islice(items, part.start, part.stop)
@@ -219,10 +219,10 @@ def _parquet_rows(file: BufferedReader, request: _Request) -> Iterator[tuple[str
 
 
 def _parquet_columns(types: dict[str, str], request: _Request) -> list[str] | None:
-    """Choose the columns to read. Binary ones, such as images, and the index of pandas are read only by name."""
+    """Return the Parquet columns to read, or None for all. Binary columns and pandas' index are read only if named."""
     named = {name.casefold() for key in (*request.keys, *request.optional) for name in (key, column_of(key))}
-    there = set(map(str.casefold, types))
-    if not request.keys or not all({key, column_of(key)} & there for key in map(str.casefold, request.keys)):
+    present = set(map(str.casefold, types))
+    if not request.keys or not all({key, column_of(key)} & present for key in map(str.casefold, request.keys)):
         return None  # The error will list the columns that there are.
     further = {name for name, kind in types.items() if "binary" not in kind and not name.startswith("__index_level_")}
     return [name for name in types if name.casefold() in named or (request.further and name in further)]

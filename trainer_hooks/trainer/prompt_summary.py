@@ -12,7 +12,7 @@ from trainer_hooks.trainer.prompt_files import FOLDER_RULE, skipped_in, split_sl
 
 logger = logging.getLogger(__name__)
 
-#: A longer list of files is cut off.
+#: The most files that a list shows.
 _LISTED = 10
 
 
@@ -29,7 +29,7 @@ def summarize(args: Namespace, prompts: PromptData, held_out: PromptData | None,
 
 
 def print_files(data: PromptData) -> None:
-    """Print how many prompts each file has given, and what else is in their folder."""
+    """Print how many prompts came from each file, and which files in the folder were skipped."""
     lines = [f"{data.option} {data.path}: {len(data.prompts)} prompts"]
     if list(data.counts) != [split_slice(data.path)[0]]:
         lines += _cut([f"  {count} from {file}" for file, count in data.counts.items() if count])
@@ -70,7 +70,7 @@ def warn_about_overlap(held_out: PromptData, trained: PromptData) -> None:
 
 
 def _contents(data: PromptData) -> Iterator[tuple[int, str, str]]:
-    """Yield each prompt as a hash that ignores its spacing, its text and its file."""
+    """Yield (hash, text, file) for each prompt. The hash ignores differences in whitespace."""
     files = (file for file, count in data.counts.items() for _ in range(count))
     for prompt, file in zip(data.prompts, files, strict=True):
         yield hash(" ".join(prompt.prompt.split())), prompt.prompt, file

@@ -30,7 +30,7 @@ type _Row = tuple[int, list[str]]
 
 @dataclass
 class _Header:
-    """The line that names the columns. `index` counts from 0, and `padded` says whether spaces follow the delimiters."""
+    """A table's header line. `index` is its line number from 0, and `padded` says whether spaces follow the delimiters."""
 
     index: int
     delimiter: str
@@ -97,7 +97,10 @@ def _decode(data: bytes, source: str) -> str:
 
 
 def _parse(lines: list[str], source: str, keys: Sequence[str]) -> tuple[_Header, list[_Row]]:
-    """Return the header and the rows below it. With a single column, only the rows can tell the delimiter."""
+    """Return the header and the rows below it.
+
+    If several delimiters fit the header, as with a single column, choose the one with the fewest overlong rows.
+    """
     problem = None
     tables = []
     for header in _headers(lines, source, keys):
@@ -111,29 +114,32 @@ def _parse(lines: list[str], source: str, keys: Sequence[str]) -> tuple[_Header,
 
 
 def _headers(lines: list[str], source: str, keys: Sequence[str]) -> list[_Header]:
-    """Return the readings of the first line that names the most of `keys`, with the most columns."""
-    found = []
+    """Find the header line, and return one `_Header` for each delimiter that parses it best.
+
+    The best parse names the most of `keys`. Ties go to the earlier line, and then to the parse with more columns.
+    """
+    candidates = []
     for index, line in enumerate(lines[:_HEADER_LINES]):
         for delimiter in _DELIMITERS:
             names = _names(next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), []), keys)
             if names and not re.fullmatch(r'"?sep=.\W*', line):
-                found.append(_Header(index, delimiter, names, padded=f"{delimiter} " in line))
+                candidates.append(_Header(index, delimiter, names, padded=f"{delimiter} " in line))
 
     def merit(header: _Header) -> tuple[int, int, int]:
         return sum(key in header.names for key in keys), -header.index, len(header.names)
 
-    best = max(found, key=merit, default=None)
+    best = max(candidates, key=merit, default=None)
     if best is None or (keys and not {keys[0], column_of(keys[0])} & set(best.names)):
         columns = ", ".join(best.names)[:200] if best else "none"
         raise ValueError(
             f"{source}: no column {''.join(keys[:1])!r} (--input-key); a header row must name the columns, "
             f"and this one has {columns}"
         )
-    return [header for header in found if merit(header) == merit(best)]
+    return [header for header in candidates if merit(header) == merit(best)]
 
 
 def _names(cells: list[str], keys: Sequence[str]) -> list[str]:
-    """Return the column names, in the spelling of the keys."""
+    """Return the column names in a header's cells. A name that matches a key except for case is spelled as the key."""
     names = [cell.strip().lstrip("\ufeff") for cell in cells]
     while names and not names[-1]:
         names.pop()
@@ -141,7 +147,10 @@ def _names(cells: list[str], keys: Sequence[str]) -> list[str]:
 
 
 def respelled(names: Sequence[str], keys: Sequence[str]) -> list[str]:
-    """Give a name that differs from a key only in case the key's spelling, unless another name has it."""
+    """Return `names`, with each name that differs from a key only in case replaced by that key.
+
+    A key that already occurs in `names` with its exact spelling replaces no other name.
+    """
     spelling = {key.casefold(): key for key in keys if key not in names}
     return [name if name in keys else spelling.get(name.casefold(), name) for name in names]
 
@@ -173,24 +182,26 @@ def _overflows(cells: list[str], header: _Header) -> bool:
 
 
 def _is_unquoted(lines: list[str], header: _Header, rows: list[_Row], source: str) -> bool:
-    """Return whether the quotes of a TSV file are part of its text. `rows` were read as if they enclosed values.
+    """Return whether the quotes of a TSV file are literal text. `rows` were parsed as if quotes enclosed values.
 
     Raises:
-        ValueError: Both readings give a whole table, with different rows.
+        ValueError: The file is ambiguous: both interpretations give a complete table, with different rows.
     """
     table = [line for line in lines[header.index :] if line.strip()]
     if '"' in table[0] or not all("\t" in line for line in table):
         return False
-    whole = len({line.count("\t") for line in table}) == 1
+    is_rectangular = len({line.count("\t") for line in table}) == 1
     for number, cells in rows:
-        if any("\t" in cell and (whole or "\n" in cell) for cell in cells):
+        if any("\t" in cell and (is_rectangular or "\n" in cell) for cell in cells):
             problem = (
                 f'{source}, line {number}: a " begins either a value with tabs, or plain text that a later " would '
                 "merge with the cells that follow; save the file as CSV or JSONL, or quote every cell and the header"
             )
-            if whole:
+            if is_rectangular:
                 raise ValueError(problem)
             logger.warning("%s. It is read as one value.", problem)
             return False
     # A program that quotes would have quoted a cell with a quote inside.
-    return whole and any('"' in cell and cell.lstrip()[0] != '"' for line in table for cell in line.split("\t"))
+    return is_rectangular and any(
+        '"' in cell and cell.lstrip()[0] != '"' for line in table for cell in line.split("\t")
+    )

@@ -29,7 +29,10 @@ def is_empty(value: object) -> bool:
 
 
 def decoded(value: object) -> object:
-    """Return what a text spells, or None for an empty value. Anything else is returned as it is."""
+    """Parse a string as JSON or as a Python or NumPy literal.
+
+    Return None for an empty value. A value that is no string, or cannot be parsed, is returned unchanged.
+    """
     if is_empty(value):
         return None
     if isinstance(value, str):
@@ -45,12 +48,12 @@ def _as_literal(match: re.Match[str]) -> str:
 
 
 def column_of(key: str) -> str:
-    """Return the column in which a dotted key begins."""
+    """Return the column name of a dotted key, such as "a" for "a.b"."""
     return key.partition(".")[0]
 
 
 def fields_of(value: object) -> dict[str, object]:
-    """Return the fields of an object, or the items of a list by their position. Anything else has none."""
+    """Return the fields of an object, or the items of a list keyed by position. Any other value gives an empty dict."""
     value = decoded(value)
     if isinstance(value, list):
         return {str(position): item for position, item in enumerate(value)}
@@ -58,23 +61,30 @@ def fields_of(value: object) -> dict[str, object]:
 
 
 def nested_values(record: dict[str, object], keys: Iterable[str]) -> dict[str, object]:
-    """Return the values of the dotted `keys` that lead somewhere in `record`. Names match in any case."""
-    found = {}
+    """Look up each dotted key, such as "a.b", in `record`, and return the values that exist. Names match in any case."""
+    values = {}
     for key in keys:
         value: object = record
         for name in key.split("."):
             fields = fields_of(value)
-            matches = [name] if name in fields else [one for one in fields if one.casefold() == name.casefold()]
+            matches = (
+                [name]
+                if name in fields
+                else [candidate for candidate in fields if candidate.casefold() == name.casefold()]
+            )
             if len(matches) != 1:
                 break
             value = fields[matches[0]]
         else:
-            found[key] = value
-    return found
+            values[key] = value
+    return values
 
 
 def conversation(prompt: object, where: str) -> object:
-    """Return the messages that a prompt spells, or else the prompt. Raise ValueError if they are damaged."""
+    """Parse a prompt that is a list of chat messages written as a string. Return any other prompt unchanged.
+
+    Raises ValueError if the string looks like such a list but cannot be parsed.
+    """
     if not isinstance(prompt, str) or not _MESSAGES.match(prompt):
         return prompt
     if isinstance(messages := decoded(prompt), list):

@@ -85,11 +85,12 @@ class Report:
     def add_steps(self, steps: Sequence[Mapping[str, float]], *, mismatch_moves: bool = False) -> None:
         """Add the mean of each metric over the rollout's optimizer steps that have it, under `train/`.
 
-        With `mismatch_moves`, the logprob mismatch includes the updates of earlier steps, so only the first counts.
+        With `mismatch_moves`, the train-rollout logprob mismatch is taken from the first step alone, because in later
+        steps it also includes the effect of the optimizer's updates.
         """
         for name in dict.fromkeys(chain(*steps)):
-            own = steps[:1] if mismatch_moves and name in _MISMATCH_METRICS else steps
-            if values := [step[name] for step in own if name in step]:
+            counted_steps = steps[:1] if mismatch_moves and name in _MISMATCH_METRICS else steps
+            if values := [step[name] for step in counted_steps if name in step]:
                 self._row[f"train/{name}"] = sum(values) / len(values)
         count, first, second = (self._row.pop(f"train/ess_moment_{power}", 0.0) for power in range(3))
         if second:

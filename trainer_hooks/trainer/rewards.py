@@ -118,14 +118,14 @@ class RewardProcess:
     def __init__(self, args: argparse.Namespace) -> None:
         self.timeout_s = args.rm_timeout
         self.name = f"reward {(args.custom_rm_path or args.rm_type).rpartition('.')[2]}"
-        self._connection, theirs = Pipe()
+        self._connection, child_end = Pipe()
         self._process = subprocess.Popen(
-            [sys.executable, "-c", f"from {__name__} import serve; serve({theirs.fileno()})"],
-            pass_fds=[theirs.fileno()],
+            [sys.executable, "-c", f"from {__name__} import serve; serve({child_end.fileno()})"],
+            pass_fds=[child_end.fileno()],
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
             start_new_session=True,  # Lets `close` kill its children too, and keeps Ctrl-C away from it.
         )
-        theirs.close()
+        child_end.close()
         self._connection.send(args)
         if problem := self._receive(_IMPORT_S, f"not imported within {_IMPORT_S:g} s"):
             self.close()

@@ -78,9 +78,9 @@ def prepare(args: argparse.Namespace) -> Job:
         else:
             saved = loaded_state(args)
             vars(args).update({name: saved[name] for name in saved.keys() & (KEPT_OPTIONS - args.given)})
-        tries_task = args.hf_checkpoint is None and args.load is not None and not _has_own_task(args)
+        stages_task = args.hf_checkpoint is None and args.load is not None and not _has_own_task(args)
         if args.hf_checkpoint is None:
-            use_task(args, Path(scratch) if tries_task else None)
+            use_task(args, Path(scratch) if stages_task else None)
         count_cells(args)
         count_steps(args)
         check_cells(args)
@@ -93,12 +93,12 @@ def prepare(args: argparse.Namespace) -> Job:
             check_types(args, data.prompts, data.option)
             warn_about_prompts(args, tokenizer, data)
         task = Path(args.output_dir) / "task"
-        if tries_task:
+        if stages_task:
             vars(args).update({name: path for name, path in task_files(task).items() if name not in args.given})
         rewards = opened.enter_context(closing(RewardProcess(args)))
         if args.load is not None:
             lock_directories(args, opened)
-        if tries_task:
+        if stages_task:
             _write_task(args, task)
         if not goes_on(args):
             for name in ("events.jsonl", "metrics.jsonl", "samples", "run.png", "timeline.json", "error.log"):
@@ -192,17 +192,17 @@ def count_cells(args: argparse.Namespace) -> None:
     else:
         cells = _cells(args.num_rollout_cells, rollout_ranks(args), "rollout", args.rollout_num_gpus)
         args.num_rollout_cells = cells or args.num_trainer_cells
-    of_critics = args.num_trainer_cells * args.trainer_cell_size
-    if args.use_critic and args.critic_num_gpus not in (None, of_critics):
+    critic_gpus = args.num_trainer_cells * args.trainer_cell_size
+    if args.use_critic and args.critic_num_gpus not in (None, critic_gpus):
         raise ValueError(
             f"--critic-num-gpus {args.critic_num_gpus}: there are as many critic cells as trainer cells, of as many "
-            f"ranks, which makes {of_critics}"
+            f"ranks, which makes {critic_gpus}"
         )
-    there, count = gpu_count(), processes(args)
+    available_gpus, count = gpu_count(), processes(args)
     needed = count * args.num_gpus_per_actor
-    if 0 < there < needed and args.ray_address is None:  # An existing cluster may still grow.
+    if 0 < available_gpus < needed and args.ray_address is None:  # An existing cluster may still grow.
         raise ValueError(
-            f"{count} processes need {needed:g} GPUs, this machine has {there}: fewer cells or --colocate need "
+            f"{count} processes need {needed:g} GPUs, this machine has {available_gpus}: fewer cells or --colocate need "
             "fewer, and with --num-gpus-per-actor below 1 colocated cells share one"
         )
 
@@ -221,13 +221,16 @@ def _cells(cells: int | None, ranks: int, side: str, gpus: int | None) -> int | 
 def count_steps(args: argparse.Namespace) -> None:
     """Set the optimizer steps per rollout from `--num-steps-per-rollout` or `--global-batch-size`, which must agree."""
     samples = args.rollout_batch_size * args.n_samples_per_prompt
-    asked, size = args.num_steps_per_rollout, None if args.use_dynamic_global_batch_size else args.global_batch_size
-    made = None if size is None else math.ceil(samples / size)
-    if asked is not None and made is not None and asked != made:
+    requested, size = (
+        args.num_steps_per_rollout,
+        None if args.use_dynamic_global_batch_size else args.global_batch_size,
+    )
+    derived = None if size is None else math.ceil(samples / size)
+    if requested is not None and derived is not None and requested != derived:
         raise ValueError(
-            f"--num-steps-per-rollout {asked}: {samples} samples with --global-batch-size {size} make {made} steps"
+            f"--num-steps-per-rollout {requested}: {samples} samples with --global-batch-size {size} make {derived} steps"
         )
-    args.num_steps_per_rollout = asked or made or 1
+    args.num_steps_per_rollout = requested or derived or 1
     args.disable_rollout_trim_samples = True  # Leftover samples form a smaller step.
 
 
@@ -247,7 +250,7 @@ def check_cells(args: argparse.Namespace) -> None:
 
 
 def add_dimensions(args: argparse.Namespace) -> None:
-    """Copy the model's dimensions and context length into `args` under Megatron's option names."""
+    """Copy the model's dimensions and context length into `args`, under Megatron's option names."""
     model = read_architecture(args.hf_checkpoint)
     args.num_layers, args.hidden_size, args.ffn_hidden_size = model.num_layers, model.hidden_size, model.active_ffn_size
     args.num_attention_heads, args.num_query_groups = model.num_heads, model.num_kv_heads

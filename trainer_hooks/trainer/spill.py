@@ -57,7 +57,9 @@ class Spill:
         try:
             header = dict(json.loads(first))
             check_format(header.get("format", 1), SPILL_FORMAT, path)
-            if header.get("ahead", 0) > self._ahead or any(header[key] != own for key, own in self._options.items()):
+            if header.get("ahead", 0) > self._ahead or any(
+                header[key] != value for key, value in self._options.items()
+            ):
                 return None
             if changed_options(header.get("digest", {}), self._digest):
                 return None
@@ -74,7 +76,10 @@ class Spill:
         return samples
 
     def open_after(self, rollout_id: int) -> str:
-        """Return the open rollouts that were stored with a rollout that `read` has returned."""
+        """Return the open rollouts (see `OpenRollouts`) that were stored with a rollout, as JSON text, or "" if none were.
+
+        Call this only after `read` has returned that rollout's samples.
+        """
         with open(self._path(rollout_id), "rb") as file:
             return str(json.loads(file.readline()).get("open", ""))
 

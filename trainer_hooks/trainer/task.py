@@ -22,7 +22,7 @@ _WARM_UP = 512
 _BACKWARDS = "ab"
 _COPIES = 2
 
-#: Defaults that learn the task on two CPU cores within minutes. They are chosen by the worst seed, whose warm-up is slow.
+#: Defaults that learn the task on two CPU cores within minutes. They were tuned for the seed with the slowest warm-up.
 RECIPE: dict[str, Any] = dict(
     num_rollout=45,
     rollout_batch_size=32,
@@ -54,7 +54,7 @@ PPO_RECIPE = RECIPE | dict(
 
 
 def make_task(directory: Path, *, seed: int, kind: str = "qwen3") -> dict[str, str]:
-    """Write the task's model and data, and return `task_options`. Different files in `directory` are set aside.
+    """Write the task's model and data, and return `task_options`. If `directory` has other contents, it is moved aside.
 
     The prompt "fac>" has the answer "caf", which alone earns reward 1. The supervised warm-up teaches the format but
     leaves the answer ambiguous: most of its targets copy the string instead of reversing it. Any further gain on the

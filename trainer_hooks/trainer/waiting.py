@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def waiting_for(what: Callable[[], str], every_s: float = 15.0) -> Iterator[None]:
-    """Print `what()` at this interval until the block ends."""
+    """Print "waiting for" and `what()` every `every_s` seconds until the block ends."""
     began, ended = time.monotonic(), threading.Event()
 
     def remind() -> None:

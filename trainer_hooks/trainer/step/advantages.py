@@ -50,7 +50,9 @@ def grpo_rewards(
         segments.setdefault(group, {}).setdefault(rollout, []).append(float(reward))
     means, divisors = {}, {}
     for group, rollouts in segments.items():
-        x = torch.tensor([mean(own) for own in rollouts.values()], dtype=torch.float64)  # Exact for equal rewards.
+        x = torch.tensor(
+            [mean(segment_rewards) for segment_rewards in rollouts.values()], dtype=torch.float64
+        )  # Exact for equal rewards.
         means[group] = float(x.mean())
         if bool((x == x[0]).all()):  # Avoid amplifying rounding errors by 1 / eps. This covers groups of one.
             divisors[group] = math.inf
@@ -67,14 +69,14 @@ def token_rewards(
     rewards: Sequence[float], loss_masks: Sequence[Tensor], penalties: Sequence[Tensor] | None = None
 ) -> list[Tensor]:
     """Return per-token rewards [R]: each sample's reward at its last unmasked token, minus the unmasked penalties."""
-    found = []
+    rows = []
     for i, mask in enumerate(loss_masks):
         counts = mask != 0
         row = torch.zeros(mask.shape) if penalties is None else torch.where(counts, -penalties[i], 0.0)
         if counts.any():
             row[counts.nonzero()[-1]] += float(rewards[i])
-        found.append(row)
-    return found
+        rows.append(row)
+    return rows
 
 
 def gae(
@@ -106,8 +108,8 @@ def gae(
         following = torch.where(counts[t] != 0, advantage, following)
         next_value = torch.where(counts[t] != 0, v[t].double(), next_value)
         advantages[t] = torch.where(counts[t] != 0, advantage, 0.0)
-    found = [advantages[: len(value), i] for i, value in enumerate(values)]
-    return found, [a + value.detach() for a, value in zip(found, values, strict=True)]
+    per_sample = [advantages[: len(value), i] for i, value in enumerate(values)]
+    return per_sample, [a + value.detach() for a, value in zip(per_sample, values, strict=True)]
 
 
 def compute_advantages(

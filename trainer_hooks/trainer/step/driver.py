@@ -21,7 +21,8 @@ from trainer_hooks.cells.train_group import NoCellCanGoOn, Share, TrainGroup
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
 from trainer_hooks.zero_advantages import means_of_trained
 
-#: The column that says which samples no cell computes. The space keeps it apart from a sample's custom attributes.
+#: The batch column that marks the samples that `--skip-zero-advantages` leaves out. The space in its name prevents a
+#: collision with a sample's custom attributes.
 SKIPPED = "is skipped"
 
 
@@ -82,18 +83,21 @@ class TrainSpec:
 def split_batch(
     args: argparse.Namespace, data: Mapping[str, Any], cells: int, weights: Sequence[float] | None = None
 ) -> list[Share]:
-    """Split one step's batch. Batch-wide columns are dropped, because they grow with the run and no rank reads them."""
+    """Split one step's batch into a shard for each cell.
+
+    Batch-wide columns are dropped, because they grow with the run and no rank reads them.
+    """
     skipped = [row for row, is_skipped in enumerate(data.get(SKIPPED, ())) if is_skipped]
-    shares = []
+    cell_shards = []
     for shard in split_train_data_by_dp(args, data, dp_size=cells, weights=weights, skip=set(skipped)):
-        own = {name: column for name, column in shard.items() if name not in BATCH_WIDE}
-        shares.append(Share(own, [shard.get("sample_indices", ())], sum(map(len, shard.get("tokens", ())))))
-    shares[0] = replace(shares[0], skipped=[[data["sample_indices"][row] for row in skipped]])
-    return shares
+        columns = {name: column for name, column in shard.items() if name not in BATCH_WIDE}
+        cell_shards.append(Share(columns, [shard.get("sample_indices", ())], sum(map(len, shard.get("tokens", ())))))
+    cell_shards[0] = replace(cell_shards[0], skipped=[[data["sample_indices"][row] for row in skipped]])
+    return cell_shards
 
 
 def metrics_of_trained(data: Mapping[str, Any], metrics: Mapping[str, float]) -> dict[str, float]:
-    """Return the `metrics` of the step `data` as means over the samples that were not skipped."""
+    """Rescale a step's `metrics` to means over only those samples of its batch `data` that were not skipped."""
     if not any(data.get(SKIPPED, ())):
         return dict(metrics)
     weights = [float(np.sum(row)) for row in data["weights"]]
@@ -138,7 +142,8 @@ class ModelGroup(TrainGroup):
         """Take one optimizer step on the live cells and return its metrics, or raise StepFailed or NoLiveCells."""
         try:
             answers = self.train([step], data, lambda a, shard, number: a.train.remote(number, step, shard, objective))
-        except NoCellCanGoOn as error:  # The checkpoint needs new processes, and their budgets limit the restarts.
+        # Loading a checkpoint needs new processes, and the cells' restart budgets bound how often this repeats.
+        except NoCellCanGoOn as error:
             for cell in self.live:
                 self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, str(error)))
             raise
@@ -175,8 +180,8 @@ class ModelGroup(TrainGroup):
 
     def weight_checksums(self) -> dict[int, str]:
         """Return a checksum of the whole model for each live cell."""
-        found = self.on_all(lambda a: a.checksum.remote(), self.timeouts.checkpoint_s)
-        return {cell: ranks[0] for cell, ranks in found.items()}
+        checksums = self.on_all(lambda a: a.checksum.remote(), self.timeouts.checkpoint_s)
+        return {cell: ranks[0] for cell, ranks in checksums.items()}
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
 

@@ -72,11 +72,11 @@ def _routing_mismatch(model: torch.nn.Module, batches: Sequence[MicroBatch]) -> 
         return {}
     spec, groups = batches[0].spec, batches[0].groups
     routers = sum(isinstance(module, Router) for module in model.modules())
-    found = torch.stack([sum(replay.mismatch for replay in replays), torch.tensor(routers, device=device())]).double()
-    dist.all_reduce(found, group=groups.mp)
-    dist.all_reduce(found[:1], group=groups.dp_cp)
+    totals = torch.stack([sum(replay.mismatch for replay in replays), torch.tensor(routers, device=device())]).double()
+    dist.all_reduce(totals, group=groups.mp)
+    dist.all_reduce(totals[:1], group=groups.dp_cp)
     # Both are sums over TP ranks, which see the same tokens unless sequence parallel.
-    mismatch, routers = found.tolist()
+    mismatch, routers = totals.tolist()
     return {"train_rollout_routing_diff": mismatch / routers * (spec.tp if spec.sequence_parallel else 1)}
 
 
@@ -92,10 +92,10 @@ def forward_only(
     model.eval()
     results = _run_schedule(model, batches, lambda b, out: b.responses(read(b, out)), train=False)
     model.train(was_training)
-    own = [pair for result in results for pair in result]  # Only the last pipeline stage has results.
-    found = dict(pair for part in from_all_ranks(own, groups.dp) for pair in part)
+    local_rows = [pair for result in results for pair in result]  # Only the last pipeline stage has results.
+    by_row = dict(pair for part in from_all_ranks(local_rows, groups.dp) for pair in part)
     if groups.pp.size() > 1:
-        box = [found]
+        box = [by_row]
         dist.broadcast_object_list(box, group=groups.pp, group_src=groups.pp.size() - 1)
-        found = box[0]
-    return [found[row] for row in sorted(found)]
+        by_row = box[0]
+    return [by_row[row] for row in sorted(by_row)]

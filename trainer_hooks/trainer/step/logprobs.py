@@ -16,7 +16,7 @@ from torch.distributed import ProcessGroup
 
 from megatron_rollout.types import GREEDY_BELOW
 
-#: A finite stand-in for log(0), because 0 * -inf would be NaN.
+#: A finite substitute for log(0), because 0 * -inf would be NaN.
 _LOG_ZERO = -1.0e4
 #: The number of logits per chunk on the CPU.
 _AT_ONCE = 2**24
@@ -70,12 +70,12 @@ class _TokenScores(torch.autograd.Function):
         column = column.masked_fill(elsewhere, -1)
         peak, sums = _sums(logits, column, divisor)
         if group is not None:
-            own = peak.clone()
+            local_peak = peak.clone()
             dist.all_reduce(peak, op=dist.ReduceOp.MAX, group=group)
-            fall = (own - peak).clamp_min_(_LOG_ZERO)
-            sums[1] = (sums[1] + fall).masked_fill_(elsewhere, 0)
-            sums[2] = (sums[2] + fall * sums[0]) * fall.exp()
-            sums[0] *= fall.exp()
+            shift = (local_peak - peak).clamp_min_(_LOG_ZERO)
+            sums[1] = (sums[1] + shift).masked_fill_(elsewhere, 0)
+            sums[2] = (sums[2] + shift * sums[0]) * shift.exp()
+            sums[0] *= shift.exp()
             dist.all_reduce(sums, group=group)
         log_sum = sums[0].log()
         entropy = log_sum - sums[2] / sums[0]
@@ -102,15 +102,15 @@ def _sums(logits: Tensor, column: Tensor, divisor: float) -> tuple[Tensor, Tenso
         from megatron_rollout.kernels import logprobs as logprobs_kernels
 
         return logprobs_kernels.score_sums(logits, column, divisor, _LOG_ZERO)
-    found = []
+    chunks = []
     for at in _slices(logits):
         z = logits[at].to(torch.promote_types(logits.dtype, torch.float32)).div(divisor)
         peak = z.amax(-1)
         z.sub_(peak[:, None])
         e = z.exp()
         chosen = z.gather(-1, column[at].clamp(min=0)[:, None])[:, 0]
-        found.append(torch.stack([peak, e.sum(-1), chosen, e.mul_(z.clamp_min_(_LOG_ZERO)).sum(-1)]))
-    peak, *sums = torch.cat(found, 1)
+        chunks.append(torch.stack([peak, e.sum(-1), chosen, e.mul_(z.clamp_min_(_LOG_ZERO)).sum(-1)]))
+    peak, *sums = torch.cat(chunks, 1)
     return peak, torch.stack(sums)
 
 

@@ -191,12 +191,12 @@ def value_loss(
     error = (v - ret).square()
     # Where nothing is clipped the two errors are the same number, and max() would split the gradient between them.
     clipped = (old + (v - old).clamp(-value_clip, value_clip) - ret).square()
-    clipped_share = ((v - old).abs() > value_clip) & (clipped > error)
-    error = torch.where(clipped_share, clipped, error)
+    is_clipped = ((v - old).abs() > value_clip) & (clipped > error)
+    error = torch.where(is_clipped, clipped, error)
     loss = 0.5 * (weights * error).sum()
     metrics = {
         "value_loss": loss.detach().clone(),
-        "value_clipfrac": _sum(weights, clipped_share),
+        "value_clipfrac": _sum(weights, is_clipped),
         "value_mean": _sum(weights, v),
     }
     return loss, metrics

@@ -50,25 +50,25 @@ class MicroBatch:
         self.vocabulary_group = groups.tp if spec.tp > 1 else None
         self.rows = pack.rows
         self.response_lengths = [int(shard["response_lengths"][row]) for row in pack.rows]
-        where, cp_rank = device(), groups.cp.rank()
+        target_device, cp_rank = device(), groups.cp.rank()
         whole = torch.arange(pack.total_length)[None]
         held = pack.local(whole, spec.cp, cp_rank)[0]
-        place = torch.full((pack.total_length,), -1)  # Maps a position in the pack to one on this rank.
-        place[held] = torch.arange(len(held))
+        local_position = torch.full((pack.total_length,), -1)  # Maps a position in the pack to one on this rank.
+        local_position[held] = torch.arange(len(held))
         predictors = torch.cat([held[:0], *pack.unpack_response(whole, shard["response_lengths"])])
-        own = (place[predictors] >= 0).nonzero()[:, 0]
-        predictors = predictors[own]
-        self.own = own.to(where)
-        self.positions = place[predictors].to(where)
-        self.targets = pack.input_ids[0, predictors + 1].to(where)
-        self.columns = {c: pack.pack_response(shard[c])[0, predictors].to(where) for c in COLUMNS if c in shard}
-        self.input_ids = pack.local(pack.input_ids, spec.cp, cp_rank).to(where)
-        self.position_ids = pack.local(pack.position_ids, spec.cp, cp_rank).to(where)
+        local_indices = (local_position[predictors] >= 0).nonzero()[:, 0]
+        predictors = predictors[local_indices]
+        self.own = local_indices.to(target_device)
+        self.positions = local_position[predictors].to(target_device)
+        self.targets = pack.input_ids[0, predictors + 1].to(target_device)
+        self.columns = {c: pack.pack_response(shard[c])[0, predictors].to(target_device) for c in COLUMNS if c in shard}
+        self.input_ids = pack.local(pack.input_ids, spec.cp, cp_rank).to(target_device)
+        self.position_ids = pack.local(pack.position_ids, spec.cp, cp_rank).to(target_device)
         self.packing = None
         if spec.qkv_format == "bshd":
             self.input_ids, self.position_ids = pack.as_rows(self.input_ids), pack.as_rows(self.position_ids)
         else:
-            self.packing = PackedSeqParams(**pack.attention_kwargs(where))
+            self.packing = PackedSeqParams(**pack.attention_kwargs(target_device))
             self.packing.segment_lengths = list(pack.padded_lengths)  # type: ignore[attr-defined]  # what attention reads
         self.replay = Replay(pack, shard, spec, groups, layers) if "rollout_routed_experts" in shard else None
 
@@ -120,8 +120,8 @@ def micro_batches(shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> li
         packed = bins(costs, (spec.max_tokens_per_gpu or 0) * spec.cp)
     else:
         packed = [list(rows) for rows in batched(range(len(costs)), spec.micro_batch_size)]
-    mine = schedule_micro_batches(packed, costs, ranks=groups.dp.size())[groups.dp.rank()]
-    packs = pack_sequences(tokens, mine, multiple_of=multiple_of, pad_sequences_alike=spec.qkv_format == "bshd")
+    rank_bins = schedule_micro_batches(packed, costs, ranks=groups.dp.size())[groups.dp.rank()]
+    packs = pack_sequences(tokens, rank_bins, multiple_of=multiple_of, pad_sequences_alike=spec.qkv_format == "bshd")
     tensors = {c: [_tensor(x, torch.float32) for x in shard[c]] for c in COLUMNS if c in shard}
     return [MicroBatch(pack, {**shard, **tensors}, spec, groups, layers) for pack in packs]
 

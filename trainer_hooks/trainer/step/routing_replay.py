@@ -30,9 +30,9 @@ class Replay:
         experts = shard["rollout_routed_experts"]  # Each sample has [tokens - 1, layers, k].
 
         def seen(packed: torch.Tensor) -> torch.Tensor:
-            own = pack.local(packed, spec.cp, groups.cp.rank())
-            own = (pack.as_rows(own) if spec.qkv_format == "bshd" else own).transpose(0, 1).flatten(0, 1)
-            return (own.chunk(spec.tp)[groups.tp.rank()] if spec.sequence_parallel else own).to(device())
+            local = pack.local(packed, spec.cp, groups.cp.rank())
+            local = (pack.as_rows(local) if spec.qkv_format == "bshd" else local).transpose(0, 1).flatten(0, 1)
+            return (local.chunk(spec.tp)[groups.tp.rank()] if spec.sequence_parallel else local).to(device())
 
         top_k = experts[0].shape[-1] if len(experts) else 1
         known = np.full((1, pack.total_length, layers, top_k), -1, np.int32)

@@ -151,8 +151,10 @@ class TrainerRank:
         )
         if self.reference is not None:
             with torch.no_grad():
-                for kept, present in zip(self.reference.parameters(), self.model.parameters(), strict=True):
-                    kept.copy_(present)
+                for reference_param, policy_param in zip(
+                    self.reference.parameters(), self.model.parameters(), strict=True
+                ):
+                    reference_param.copy_(policy_param)
 
     def logprobs(self, shard: Shard, *, reference: bool = False) -> list[torch.Tensor]:
         """Return each response's logprobs [R] under the policy or the reference model, on the CPU.
@@ -235,11 +237,11 @@ class TrainerRank:
         self.model.load_state_dict(state["model"], strict=False)
         if self.reference is not None and state["reference"]:
             self.reference.load_state_dict(state["reference"], strict=False)
-        saved, own = state["scheduler"], self.spec.optimizer
+        saved, configured = state["scheduler"], self.spec.optimizer
         self._bound_learning_rates(saved["max_lr"], saved["min_lr"])  # megatron-core matches groups by these.
         load_optimizer_state(self.optimizer, state["optimizer"])
         if not keep_schedule:
-            self._bound_learning_rates(own.lr, min(own.min_lr, own.lr))
+            self._bound_learning_rates(configured.lr, min(configured.min_lr, configured.lr))
         self.scheduler.override_opt_param_scheduler = not keep_schedule
         self.scheduler.num_steps = 0  # megatron-core adds the saved count to this.
         self.scheduler.load_state_dict(state["scheduler"])

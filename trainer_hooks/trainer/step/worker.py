@@ -55,7 +55,7 @@ def _as_training() -> Iterator[None]:
 
 
 def at_work[F: Callable[..., Any]](phase: str) -> Callable[[F], F]:
-    """Run the decorated method on the training thread, as part of `phase`."""
+    """Return a decorator that runs a worker's method on the training thread, and reports `phase` in its heartbeats."""
 
     def decorate(method: F) -> F:
         @functools.wraps(method)
@@ -99,13 +99,17 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @ray.method(concurrency_group="health", enable_task_events=False)  # Ray would keep 4 KB for each heartbeat.
     def beat(self) -> tuple[int, str, str]:
-        """Report the trainer's activity if it is busy, and otherwise the engine's. Both count as progress."""
+        """Answer a heartbeat with (progress counter, activity, phase).
+
+        The activity and the phase are the trainer's if it is busy, and otherwise the engine's. The counter includes
+        both.
+        """
         progress, activity, phase = CellRank.beat(self)
         turns, generating, generation = RolloutWorker.beat(self)
         return (progress + turns, activity, phase) if phase else (progress + turns, generating, generation)
 
     def in_order[T](self, work: Callable[[], T]) -> T:
-        """Run `work` on the training thread with the weights onloaded. The caller's `ray.get` sets the deadline."""
+        """Run `work` on the training thread, with the weights onloaded. The caller's `ray.get` sets the timeout."""
 
         def with_weights() -> T:
             if self._offloaded is not None:
@@ -145,7 +149,7 @@ class TrainerWorker(CellRank, RolloutWorker):
     def start_colocated_rollout(self, spec: RolloutSpec, *, cell: int) -> None:
         """Start an engine in this process. All ranks of the trainer cell must call this.
 
-        The engine shares the trainer's tensors if their layouts match. Otherwise refits fill a second model.
+        The engine shares the trainer's tensors if their layouts match. Otherwise weight updates fill a second model.
         """
         from megatron_rollout.rank.rollout_rank import RolloutRank
 
@@ -177,14 +181,14 @@ class TrainerWorker(CellRank, RolloutWorker):
     def logprobs(self, shard: Shard, reference: bool = False) -> list[Any] | None:
         """Compute one array of response logprobs per sample. All ranks take part, and rank 0 returns the result."""
         with _as_training():
-            found = self.trainer.logprobs(self._fetch(shard), reference=reference)
-        return [x.numpy() for x in found] if dist.get_rank() == 0 else None
+            per_sample = self.trainer.logprobs(self._fetch(shard), reference=reference)
+        return [x.numpy() for x in per_sample] if dist.get_rank() == 0 else None
 
     @at_work("values")
     def values(self, shard: Shard) -> list[Any] | None:
         """Compute one array of critic values per sample. All ranks take part, and rank 0 returns the result."""
-        found = self.trainer.values(self._fetch(shard))
-        return [x.numpy() for x in found] if dist.get_rank() == 0 else None
+        per_sample = self.trainer.values(self._fetch(shard))
+        return [x.numpy() for x in per_sample] if dist.get_rank() == 0 else None
 
     def _fetch(self, shard: Shard) -> Mapping[str, Any]:
         return ray.get(shard[0], timeout=self.timeouts.progress_s)
@@ -218,12 +222,12 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("refit")
     def join_refit_group(self, transport: str = "reshard", **arguments: Any) -> None:
-        """Become a source of a refit group (see `refit.transports`)."""
+        """Join a weight update group as a sender (see `refit.transports`)."""
         self._refit.join(arguments, transport=transport, source=self.trainer)
 
     @at_work("refit")
     def send_weights(self, version: int, within_s: float | None = None) -> None:
-        """Send the current weights to the refit group as `version`. After TransferFailed, the group has been left."""
+        """Send the current weights to the weight update group as `version`. On TransferFailed, the rank leaves the group."""
         fault_point("refit")
         self._refit.prepare(version, within_s)
         self._refit.move()
@@ -239,7 +243,7 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("refit")
     def onload_weights(self) -> None:
-        """Undo `offload_weights`. The decorator does this for every training call."""
+        """Move the weights back after `offload_weights`. The body is empty because `at_work` does this for every call."""
 
     @ray.method(concurrency_group="health")
     def abort_refit(self, name: str, reason: str) -> None:
