@@ -73,11 +73,11 @@ def random_kills(rollouts: int, seed: int) -> list[Fault]:
             f"--soak {rollouts}: each of {KILLS} kills needs a rollout of its own, so give {KILLS + 2} or more"
         )
     rng = random.Random(seed)
-    found = []
+    kills = []
     for rollout in rng.sample(range(1, rollouts - 1), KILLS):
         side = rng.choice(tuple(_MOMENTS))
-        found.append(Fault(rng.choice(_MOMENTS[side]), "SIGKILL", side, rng.randrange(2), rollout))
-    return found
+        kills.append(Fault(rng.choice(_MOMENTS[side]), "SIGKILL", side, rng.randrange(2), rollout))
+    return kills
 
 
 class BuiltIn(Chaos):
@@ -95,21 +95,21 @@ class BuiltIn(Chaos):
         problems = list(audit(events).problems)
         if (killed := sum(event.kind == "fault_injected" for event in events)) != KILLS:
             problems.append(f"{killed} cells were killed, not {KILLS}")
-        without, held_out = (_rewards(output, "eval/reward")[-1] for output in outputs)
-        if abs(held_out - without) > REWARD_BAND:
-            problems.append(f"held-out reward {held_out:.3f}, without failures {without:.3f}")
+        baseline_reward, held_out = (_rewards(output, "eval/reward")[-1] for output in outputs)
+        if abs(held_out - baseline_reward) > REWARD_BAND:
+            problems.append(f"held-out reward {held_out:.3f}, without failures {baseline_reward:.3f}")
         expected, curve = (_rewards(output, "rollout/reward") for output in outputs)
-        apart = curve_distance(expected, curve)
-        if apart > REWARD_BAND:
-            problems.append(f"the reward curve is {apart:.3f} from that without failures, on average")
+        curve_gap = curve_distance(expected, curve)
+        if curve_gap > REWARD_BAND:
+            problems.append(f"the reward curve is {curve_gap:.3f} from that without failures, on average")
         figures = {
             "rollouts": rollouts,
             "kills": killed,
             "heal_s": median(heals(events)),
             "seconds": events[-1].time - events[0].time,
             "reward": held_out,
-            "reward_undisturbed": without,
-            "reward_curve_distance": apart,
+            "reward_undisturbed": baseline_reward,
+            "reward_curve_distance": curve_gap,
         }
         return problems, figures
 
@@ -136,18 +136,21 @@ def curve_distance(one: Sequence[float], other: Sequence[float], windows: int = 
 def _rewards(output: Path, name: str) -> list[float]:
     """Return a metric by rollout. For a repeated rollout, the last value counts."""
     rows = [json.loads(line) for line in (output / "metrics.jsonl").read_text().splitlines()]
-    found = {row["rollout_id"]: row[name] for row in rows if name in row}
-    if not found:
+    by_rollout = {row["rollout_id"]: row[name] for row in rows if name in row}
+    if not by_rollout:
         raise SessionFailed(f"{output} holds no {name}")
-    return [found[rollout] for rollout in sorted(found)]
+    return [by_rollout[rollout] for rollout in sorted(by_rollout)]
 
 
-# These are the time limits in seconds for one session, and for each rollout of a soak test.
+# The timeouts in seconds for one training run, and for each rollout of a soak test.
 _SESSION_S, _ROLLOUT_S = 1200.0, 15.0
 
 
 def chosen(options: argparse.Namespace) -> list[Trial]:
-    """Return the requested trials, except those that --resume records as passed. A random trial has only one attempt."""
+    """Return the trials that the command line selects, without those that the --resume file records as passed.
+
+    A random trial gets only one attempt, so it is also skipped if the file records a failure.
+    """
     count = getattr(options, "random", None)
     quick, everything = quick_trials(), all_trials()
     if options.host:
@@ -238,7 +241,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             check_machine()
         except NoTestNetwork as error:
             raise SystemExit(f"error: {error}") from None
-    verdicts: list[Verdict] = []
+    results: list[Verdict] = []
     began = time.monotonic()
     output: Any = nullcontext(options.keep) if options.keep else tempfile.TemporaryDirectory(prefix="chaos-")
     with output as directory, ExitStack() as stack:
@@ -263,15 +266,17 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(group[0].name if options.random else f"{setup}: {len(group)} trials", flush=True)
             started = time.monotonic()
             if isinstance(group[0], NetworkTrial):
-                found = network_session(chaos, forked, group, Path(tempfile.mkdtemp(prefix="hosts-", dir=runs[0])))
+                run_results = network_session(
+                    chaos, forked, group, Path(tempfile.mkdtemp(prefix="hosts-", dir=runs[0]))
+                )
             else:
-                found = chaos.session(setup, group)
-            verdicts += found
+                run_results = chaos.session(setup, group)
+            results += run_results
             if options.resume:
                 with open(options.resume, "a") as file:
-                    for v in found:
+                    for v in run_results:
                         row = {"trial": v.trial.name, "held": v.held, "why": v.why, "seconds": v.seconds}
                         row |= {"seed": options.seed, "run_seconds": round(time.monotonic() - started)}
                         file.write(json.dumps(row) + "\n")
-    show(verdicts, options.seed, console)
-    return 0 if verdicts and all(v.held for v in verdicts) else int(bool(trials))
+    show(results, options.seed, console)
+    return 0 if results and all(v.held for v in results) else int(bool(trials))

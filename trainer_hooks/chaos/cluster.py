@@ -11,7 +11,7 @@ from trainer_hooks.chaos.slime import DISTANCE, SlimeChaos, distance, weights
 from trainer_hooks.chaos.trials import SessionFailed, Setup, Trial, Verdict
 from trainer_hooks.log import read_events
 
-#: The scenarios of `testbed/scenarios.py` that share a run, and the rollouts by which each advances it.
+#: Each entry is one training run: its scenarios of `testbed/scenarios.py`, and the rollouts that each one trains.
 _RUNS = (
     {"straggler": 3, "pause": 1, "server-killed": 2},
     {"router-killed": 1, "all-servers-lost": 2},
@@ -21,9 +21,9 @@ _RUNS = (
     {"server-nan": 2, "server-stopped": 2, "server-hangs": 2, "server-rank-hangs": 2},
     {"trainer-hangs": 4, "manager-stopped": 2},
 )
-#: The scenarios that continue from another one.
+#: The scenarios that start from the state that another scenario leaves, mapped to that scenario.
 _FOLLOWS = {"node-joins": "node-lost", "restart-grows": "restart-shrinks"}
-#: `network.py` has these on hosts with their own addresses. On loopback, they run only if they are named.
+#: `network.py` runs these scenarios on hosts with their own addresses. On loopback, they run only if they are named.
 _ON_HOSTS = {*_FOLLOWS, *_FOLLOWS.values()}
 #: After these scenarios, the run also trains the rollout that they have interrupted.
 _INTERRUPT = {*_RUNS[2], *_RUNS[3], "restart-shrinks", "manager-stopped"}
@@ -42,19 +42,19 @@ class ClusterTrial(Trial):
 
 
 def cluster_trials(*, lost_nodes: bool = True) -> list[Trial]:
-    """Return the scenarios, with colocated engines and with engines on separate GPUs."""
+    """Return one trial for each scenario with colocated servers, and one with servers on separate GPUs."""
     names = [name for name in _ROLLOUTS if lost_nodes or name not in _ON_HOSTS]
     return [ClusterTrial(Setup(2, "continue", kind), (), name) for kind in ("colocated", "separate") for name in names]
 
 
 def cluster_sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
     """Group the cluster trials among `trials` into runs."""
-    ours = [trial for trial in trials if isinstance(trial, ClusterTrial)]
+    selected = [trial for trial in trials if isinstance(trial, ClusterTrial)]
     return [
         (setup, group)
-        for setup in sorted({trial.setup for trial in ours})
+        for setup in sorted({trial.setup for trial in selected})
         for run in _RUNS
-        if (group := [trial for trial in ours if trial.setup == setup and trial.scenario in run])
+        if (group := [trial for trial in selected if trial.setup == setup and trial.scenario in run])
     ]
 
 
@@ -76,7 +76,10 @@ class ClusterChaos(SlimeChaos):
         return [Verdict(trial, "", None) for trial in trials]
 
     def _run_scenarios(self, setup: Setup, names: Sequence[str]) -> None:
-        """Raise SessionFailed unless the run ends with a clean audit and the fault-free baseline's weights."""
+        """Run the named scenarios in one training run.
+
+        Raises SessionFailed unless the run ends with a clean audit and the same weights as the fault-free baseline.
+        """
         baseline = self.baseline()
         last = sum(_ROLLOUTS[name] for name in names)
         last += names[-1] in _INTERRUPT

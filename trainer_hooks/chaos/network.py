@@ -1,6 +1,6 @@
-"""Chaos trials on hosts with their own addresses: silent hosts, cuts between two hosts, and restarts on fewer hosts.
+"""Chaos trials on simulated hosts: unreachable nodes, network partitions, and restarts on fewer nodes.
 
-`network_faults.py` has the scenarios. A trial's seconds are those until the next rollout begins.
+`network_faults.py` has the scenarios. Each trial reports the time until the next rollout begins.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from trainer_hooks.chaos.slime import DISTANCE, SlimeChaos, distance, weights
 from trainer_hooks.chaos.trials import Chaos, SessionFailed, Setup, TrainerRun, Trial, Verdict, weights_by_version
 from trainer_hooks.log import Event, read_events
 
-#: The second worker has a cell and a server.
+#: The second worker host has both a trainer cell and a server.
 MIXED = Layout((0, 1, 2, 1))
 APART = Layout((0, 1, 1, 1, 1))
 COLOCATED = Layout((0, 1, 1), colocated=True, options=["--colocate"])
 #: With three of the four cells, the servers would begin in the middle of a host.
 TWO_GPUS = Layout((0, 2, 2, 2, 2), cells=4, servers=4)
-#: By kind of run, the layout and the scenarios of each run.
+#: For each kind of setup, its training runs, each as a layout and the scenarios that it goes through.
 _RUNS = {
     "separate": (
         (MIXED, ("silent-in-update", "silent-in-generation")),
@@ -53,7 +53,7 @@ ROOT = Path(__file__).parents[2]
 
 @dataclass(frozen=True)
 class NetworkTrial(Trial):
-    """A scenario in the run with the number `run` among those of its kind."""
+    """A trial that runs one network scenario. `run` is the index of its training run among the `_RUNS` of its kind."""
 
     scenario: str
     run: int
@@ -83,7 +83,10 @@ def network_sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Tria
 
 
 def framework_options(layout: Layout, output: Path, *, always_saves: bool) -> list[str]:
-    """Return the options of slime or Miles for a run in this layout, which saves after its last rollout or after each."""
+    """Return slime's or Miles' options for a run in `layout`.
+
+    With `always_saves`, the run saves a checkpoint after every rollout, and otherwise only after the last one.
+    """
     per_node = min(filter(None, layout.ranks))
     sizes = f"""--num-trainer-cells {layout.cells} --rollout-num-gpus {layout.servers} --num-gpus-per-node {per_node}
         --actor-num-nodes {layout.cells // per_node} --actor-num-gpus-per-node {per_node}
@@ -94,7 +97,9 @@ def framework_options(layout: Layout, output: Path, *, always_saves: bool) -> li
 def run_scenarios(
     stack: Stack, layout: Layout, program: Sequence[str], output: Path, seconds: dict[str, float | None]
 ) -> list[Event]:
-    """Run the scenarios that are the keys of `seconds`, and set their values. Return the events of the finished run.
+    """Run the scenarios named by the keys of `seconds` in one training run, and return the finished run's events.
+
+    Each scenario's recovery time is stored in `seconds`.
 
     Raises:
         SessionFailed: A scenario, the end of the run or its audit has failed.
@@ -117,10 +122,14 @@ def run_scenarios(
 
 
 def network_session(chaos: Chaos, stack: Stack, trials: Sequence[Trial], output: Path) -> list[Verdict]:
-    """Run and judge the trials of one run, in slime if `chaos` is for it. Raises NoTestNetwork."""
-    ours = [trial for trial in trials if isinstance(trial, NetworkTrial)]
-    layout, scenarios = _RUNS[ours[0].setup.kind][ours[0].run]
-    needed = {trial.scenario for trial in ours}
+    """Run network trials that share one training run, and return their results.
+
+    The trainer is slime if `chaos` is a `SlimeChaos`, and otherwise the built-in one. Raises NoTestNetwork if this
+    machine cannot create the hosts.
+    """
+    selected = [trial for trial in trials if isinstance(trial, NetworkTrial)]
+    layout, scenarios = _RUNS[selected[0].setup.kind][selected[0].run]
+    needed = {trial.scenario for trial in selected}
     needed |= {"restart-shrinks"} if "restart-grows" in needed else set()
     seconds: dict[str, float | None] = {scenario: None for scenario in scenarios if scenario in needed}
     problem = ""
@@ -131,11 +140,11 @@ def network_session(chaos: Chaos, stack: Stack, trials: Sequence[Trial], output:
             _in_built_in(chaos, stack, layout, seconds, output)
     except (SessionFailed, ValueError) as error:
         problem = str(error)
-    return [Verdict(trial, problem, seconds[trial.scenario]) for trial in ours]
+    return [Verdict(trial, problem, seconds[trial.scenario]) for trial in selected]
 
 
 def stack_of(chaos: Chaos) -> AbstractContextManager[Stack]:
-    """Return the context with slime and our servers if `chaos` is for slime, and otherwise with the built-in trainer."""
+    """Return a context manager that starts fork servers, and yields the `Stack` for the trainer that `chaos` tests."""
     if isinstance(chaos, SlimeChaos):
         slime = chaos.slime
         stack = Stack(slime.python, {"PYTHONPATH": slime._variables()["PYTHONPATH"]}, [ROOT, slime.root])
@@ -165,13 +174,18 @@ def _in_slime(chaos: SlimeChaos, stack: Stack, layout: Layout, seconds: dict[str
 
 
 def _in_built_in(chaos: Chaos, stack: Stack, layout: Layout, seconds: dict[str, float | None], output: Path) -> None:
-    """The weights must have the bits of a fault-free run for as long as no trainer cell has died."""
+    """Run the scenarios with the built-in trainer, and compare its weights with those of a fault-free run.
+
+    The weights must be bitwise equal at every version before the first death of a trainer cell.
+    """
     options = [*_BUILT_IN.split(), "--seed", str(chaos.seed), *chaos.extra]
     events = run_scenarios(stack, layout, ["built-in", *options], output, seconds)
-    found = weights_by_version(takewhile(lambda one: (one.kind, one.get("side")) != ("cell_dead", "trainer"), events))
-    options += ["--num-rollout", str(max(found) - 1)]
+    checksums = weights_by_version(
+        takewhile(lambda one: (one.kind, one.get("side")) != ("cell_dead", "trainer"), events)
+    )
+    options += ["--num-rollout", str(max(checksums) - 1)]
     with TrainerRun(output / "baseline", options, environment=stack.variables) as run:
         run.finish(chaos.deadline_s)
     expected = weights_by_version(read_events(output / "baseline/events.jsonl"))
-    if differing := [version for version in found if found[version] != expected[version]]:
+    if differing := [version for version in checksums if checksums[version] != expected[version]]:
         raise SessionFailed(f"the weights of version {differing[0]} are not those of the baseline")

@@ -1,4 +1,4 @@
-"""Break the network under a run on the hosts of `testbed/hosts.py`, and time its recovery with the default limits."""
+"""Inject network faults into a run on the hosts of `testbed/hosts.py`, and time its recovery with the default timeouts."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from trainer_hooks.chaos.trials import SessionFailed
 from trainer_hooks.log import Event, read_events
 
 ON_HOST = "trainer_hooks.chaos.testbed.on_host"
-#: The seconds before each of the rollouts within which a run must return to its full size.
+#: The pauses in seconds before each of the rollouts within which a run must have all its cells and servers back.
 _RETURN_S = (20.0, 20.0, 40.0, 80.0)
 _SHORT_CUT_S = 20.0
-#: By then Ray has given a silent host up.
+#: After this many seconds, Ray has declared an unreachable node dead.
 _NOTICED_S = 70.0
 _WAIT_S = 660.0
 _GONE_S = 60.0
@@ -42,12 +42,12 @@ _VARIABLES = {
 
 @dataclass(frozen=True)
 class Stack:
-    """A trainer with its servers.
+    """The software environment in which a trainer and its servers run on the simulated hosts.
 
     Attributes:
         python: The interpreter of the trainer and of Ray.
         variables: The environment variables of all processes.
-        paths: What the hosts must see besides the directory that holds the run's.
+        paths: The directories that the hosts must see, besides the parent of the run's output directory.
         has_gpus: Whether Ray places the ranks by simulated GPUs. Otherwise each needs one CPU.
         restarts_in_update: Whether the run restarts from a checkpoint when a weight update fails.
     """
@@ -61,7 +61,11 @@ class Stack:
 
 @dataclass(frozen=True)
 class Layout:
-    """The ranks that fit on each host, and the cells and servers, of one rank each. The first host has the driver."""
+    """The size of a test cluster and of its run.
+
+    `ranks` has the number of ranks that fit on each host. Each trainer cell and server has one rank, and the driver
+    runs on the first host.
+    """
 
     ranks: Sequence[int]
     cells: int = 2
@@ -71,7 +75,7 @@ class Layout:
 
 
 def rollouts_of(scenarios: int) -> int:
-    """Return the length of a run with this many scenarios. Between two, it returns to its full size."""
+    """Return how many rollouts a run needs for this many scenarios, including those in which it recovers between two."""
     return 2 + scenarios + len(_RETURN_S) * (scenarios - 1)
 
 
@@ -82,11 +86,19 @@ def with_forks(
     variables: Mapping[str, str] = MappingProxyType({}),
     name: str = forks.VARIABLE,
 ) -> Iterator[Stack]:
-    """Yield `stack` with fork servers, which the variable `name` names. See `fork_servers` for the other arguments."""
-    # The forks run on the hosts, where the first process stands in for their raylet.
-    own = {holds.VARIABLE: "", ADDRESS_VARIABLE: "127.0.0.1", "SGLANG_HOST_IP": "127.0.0.1", "RAY_RAYLET_PID": "1"}
-    with fork_servers(imports, {**_VARIABLES, **stack.variables, **own, **variables}) as servers:
-        interpreters = [path.parents[1] for one in map(Path, imports) for path in (one, one.resolve())]
+    """Start fork servers, and yield a copy of `stack` whose processes use them.
+
+    `name` is the environment variable that points to the fork servers. See `fork_servers` for the other arguments.
+    """
+    # The forks run on the hosts, where process 1 takes the role of their raylet.
+    overrides = {
+        holds.VARIABLE: "",
+        ADDRESS_VARIABLE: "127.0.0.1",
+        "SGLANG_HOST_IP": "127.0.0.1",
+        "RAY_RAYLET_PID": "1",
+    }
+    with fork_servers(imports, {**_VARIABLES, **stack.variables, **overrides, **variables}) as servers:
+        interpreters = [path.parents[1] for python in map(Path, imports) for path in (python, python.resolve())]
         paths = [*stack.paths, *interpreters, servers.directory]
         yield replace(stack, variables={**stack.variables, name: str(servers.directory)}, paths=paths)
 
@@ -97,7 +109,7 @@ def network_run(stack: Stack, layout: Layout, program: Sequence[str], output: Pa
 
     Raises:
         NoTestNetwork: This machine cannot make the hosts.
-        SessionFailed: The run has not got that far.
+        SessionFailed: The run did not finish its first rollout.
     """
     output.mkdir(parents=True, exist_ok=True)
     with network_of(len(layout.ranks), output / "hosts", [output.parent, *stack.paths]) as network:
@@ -105,7 +117,10 @@ def network_run(stack: Stack, layout: Layout, program: Sequence[str], output: Pa
 
 
 class NetworkRun:
-    """A run that waits before each rollout. Each scenario is a method that returns the seconds until the next rollout."""
+    """A training run on simulated hosts that pauses before each rollout, so that a scenario can break the network.
+
+    Each scenario is a method, which returns the seconds from its fault until the next rollout begins.
+    """
 
     def __init__(self, network: Network, stack: Stack, layout: Layout, program: Sequence[str], output: Path) -> None:
         self._network = network
@@ -127,12 +142,12 @@ class NetworkRun:
         self._advance()
 
     def run(self, scenario: str) -> float:
-        """Run a scenario, and return its seconds. Raises SessionFailed."""
+        """Run the named scenario, and return the run's recovery time in seconds. Raises SessionFailed."""
         seconds: float = getattr(self, scenario.replace("-", "_"))()
         return seconds
 
     def finish(self) -> None:
-        """Let the run go to its end. Raises SessionFailed."""
+        """Let the run finish without further pauses. Raises SessionFailed if it fails, hangs or leaves processes behind."""
         assert (driver := self._driver) is not None
 
         def has_ended() -> bool:
@@ -157,7 +172,10 @@ class NetworkRun:
         return self._silent_at("checkpoint", self._hosts)
 
     def silent_in_update(self) -> float:
-        """Lose a server's host, and if possible a cell with it. The other cell and the other server then wait for them."""
+        """Make a server's host unreachable during a weight update, if possible a host that also has a trainer cell.
+
+        The surviving cell and server then wait for the lost ones.
+        """
         hosts = [host for host in self._hosts if self._holds.has_reached(host.name, "generate")]
         with_a_cell = self._cell_hosts()[-1:] if self._layout.colocated or max(self._layout.ranks) > 1 else []
         return self._silent_at("refit", with_a_cell or hosts, may_restart=self._stack.restarts_in_update)
@@ -166,7 +184,7 @@ class NetworkRun:
         return self._silent_at("refit", self._cell_hosts()[-1:], may_restart=self._stack.restarts_in_update)
 
     def silent_in_heal(self) -> float:
-        """Lose a cell's host again while its replacement receives the state."""
+        """Make a trainer cell's host unreachable for a second time, while the cell's replacement is being healed."""
         host = self._cell_hosts()[-1]
         if host.is_on:
             self.silent_in_reduce()
@@ -184,7 +202,7 @@ class NetworkRun:
         self._holds.release()
         self._until(self._gate.exists, "the next rollout")
         seconds = self._survived(began)
-        self._expect("the cells that have died", [one["cell"] for one in self._deaths("trainer")], [1])
+        self._expect("the cells that have died", [death["cell"] for death in self._deaths("trainer")], [1])
         return seconds
 
     def short_cut(self) -> float:
@@ -202,11 +220,11 @@ class NetworkRun:
         return self._cut_pair(self._cell_hosts()[-1], self._hosts[-1], "rollout")
 
     def cells_cut(self) -> float:
-        one, other = self._cell_hosts()
-        return self._cut_pair(one, other, "trainer")
+        first, second = self._cell_hosts()
+        return self._cut_pair(first, second, "trainer")
 
     def restart_shrinks(self) -> float:
-        """Lose the hosts of all cells, of which one stays away."""
+        """Power off the hosts of all trainer cells, reboot all but one, and expect a restart with fewer cells or servers."""
         began = self._begin()
         hosts = self._cell_hosts()
         for host in hosts:
@@ -223,7 +241,7 @@ class NetworkRun:
         return seconds
 
     def restart_grows(self) -> float:
-        """Count the seconds from the return of the missing host."""
+        """Reboot the missing host, and expect a restart that loses no rollout. Return the seconds since the reboot."""
         self._first_event = len(self._events())
         began = time.monotonic()
         self._reboot([host for host in self._hosts if not host.is_on])
@@ -235,14 +253,14 @@ class NetworkRun:
         self._expect("the lost rollouts", [event["lost_rollouts"] for event in self._new("restored")], [[]])
         return time.monotonic() - began
 
-    # Their parts
+    # Helpers of the scenarios
 
     def _silent_at(self, point: str, hosts: Sequence[Host], *, may_restart: bool = False) -> float:
         self._begin()
         host = self._hold(point, hosts)
         began = self._lose(host)
         self._holds.release()
-        if may_restart:  # A smaller run is another scenario.
+        if may_restart:  # Bring the host back, because a restart on fewer hosts is a different scenario.
             time.sleep(_NOTICED_S)
             self._reboot([host])
         self._until(self._gate.exists, "the next rollout")
@@ -257,7 +275,7 @@ class NetworkRun:
         self._network.cut(one, [other])
         self._advance()
         seconds = self._survived(began)
-        # The cut lasts, so a replacement on the same host may fail too.
+        # The partition persists, so a replacement on the same host may fail too.
         left_out = {(death["side"], death["cell"]) for death in self._new("cell_dead")}
         self._expect("the sides of those that are left out", [side for side, _ in left_out], [side_that_leaves])
         self._network.mend(one)
@@ -273,13 +291,14 @@ class NetworkRun:
         self._expect("restarts from a checkpoint", self._new("restored"), [])
         self._expect("excluded GPUs", self._new("gpus_excluded"), [])
         if deaths is not None:
-            wait_until(lambda: len(self._new("cell_dead")) >= deaths, _GONE_S, 0.5)  # Nobody may have waited for one.
-            causes = [f"{one['side']} {one['cell']}: {one['cause']}" for one in self._new("cell_dead")]
+            # A death that blocks nobody may be logged late.
+            wait_until(lambda: len(self._new("cell_dead")) >= deaths, _GONE_S, 0.5)
+            causes = [f"{death['side']} {death['cell']}: {death['cause']}" for death in self._new("cell_dead")]
             self._expect(f"the number of the deaths {causes}", len(causes), deaths)
         return seconds
 
     def _hold(self, point: str, hosts: Sequence[Host]) -> Host:
-        """Begin the next rollout, and return the first of `hosts` on which a process stands at `point`."""
+        """Begin the next rollout, pause the first process on `hosts` that reaches `point`, and return its host."""
         self._holds.request(point, [host.name for host in hosts])
         self._gate.unlink()
         self._until(lambda: self._holds.holder() or self._gate.exists(), f"the point {point}")
@@ -288,7 +307,7 @@ class NetworkRun:
         return next(host for host in hosts if host.name == self._holds.holder())
 
     def _lose(self, host: Host) -> float:
-        """End a host without a word to its peers, and return the time."""
+        """Drop a host's packets and then power it off, so that its peers get no connection resets. Return the time."""
         self._network.cut(host)
         began = time.monotonic()
         host.power_off()
@@ -373,7 +392,7 @@ class NetworkRun:
         return [event for event in self._new("cell_dead") if event["side"] == side]
 
     def _in_service(self) -> tuple[int, int]:
-        """Return how many of the cells of the last step live, and how many of the servers with the last weights."""
+        """Return the number of live cells among those of the last step, and of live servers that have the latest weights."""
         cells: set[int] = set()
         versions: dict[int, int] = {}
         for event in self._events():

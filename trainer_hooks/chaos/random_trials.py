@@ -73,7 +73,11 @@ def problem_of(schedule: Schedule, events: Sequence[Event]) -> str:
 
 @dataclass(frozen=True)
 class ForkingSlime(Slime):
-    """Starts runs from fork servers. `variables` make a process use them, and `rollout_python` sets these."""
+    """A `Slime` whose runs start from fork servers.
+
+    A process uses the fork servers if it has the environment `variables`. `rollout_python` is the interpreter wrapper
+    for the rollout servers.
+    """
 
     variables: dict[str, str] = field(repr=False)
     rollout_python: Path = field(repr=False)
@@ -85,7 +89,7 @@ class ForkingSlime(Slime):
 
 @contextlib.contextmanager
 def forking(slime: Slime) -> Iterator[ForkingSlime]:
-    """Run a fork server for slime's environment and one for this one. Raises SystemExit if one does not start."""
+    """Start one fork server for slime's Python environment and one for ours. Raises SystemExit if either fails to start."""
     variables = slime._variables() | {"TESTBED_GPUS_BY_NODE": "1", "RAY_ENABLE_AUTO_CONNECT": "0"}
     imports = {slime.python: _SLIME_MODULES, sys.executable: _SERVER_MODULES}
     with contextlib.ExitStack() as stack:
@@ -110,9 +114,13 @@ class RandomChaos(SlimeChaos):
     def session(self, setup: Setup, trials: Sequence[Trial]) -> list[Verdict]:
         try:
             baseline = self.baseline()
-        except SessionFailed as error:  # This is no attempt at any seed.
+        except SessionFailed as error:  # No seed has been attempted, so no result is recorded.
             raise SystemExit(f"error: the fault-free baseline failed: {error}") from error
-        return [Verdict(one, self._problem(one.seed, baseline), None) for one in trials if isinstance(one, RandomTrial)]
+        return [
+            Verdict(trial, self._problem(trial.seed, baseline), None)
+            for trial in trials
+            if isinstance(trial, RandomTrial)
+        ]
 
     def _problem(self, seed: int, baseline: Path) -> str:
         schedule = draw(seed)

@@ -1,4 +1,4 @@
-"""What the seed of a random chaos trial decides: the layout, and two faults that overlap."""
+"""The schedule of a random chaos trial, which is drawn from a seed: a parallel layout and two overlapping faults."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _IN_CELL = {
     "tp": "--tensor-model-parallel-size 2 --make-vocab-size-divisible-by 4",  # Padding would change the softmax.
     "pp": "--pipeline-model-parallel-size 2",
 }
-#: The kinds of fault with their weights. What is frozen or hangs is rare, because the run waits a minute for it.
+#: The kinds of first fault, with their sampling weights. Freezes and hangs are rare, because each costs a minute.
 _FIRST = {
     "rank-killed": 8,
     "rank-paused": 2,
@@ -35,7 +35,7 @@ _FIRST = {
     "router-killed": 1,
     "router-paused": 1,
 }
-#: These need an earlier fault, or would leave nothing for a later one to hit.
+#: The additional kinds come only second: they need an earlier fault, or would leave no target for a later one.
 _SECOND = _FIRST | {"replacement-killed": 6, "manager-killed": 1, "driver-killed": 1}
 _PHASES = {"generate": 4, **dict.fromkeys(STEP_MOMENTS, 1), "checkpoint": 3, "refit": 4}
 
@@ -52,7 +52,7 @@ class Mishap(NamedTuple):
 
 @dataclass(frozen=True)
 class Schedule:
-    """One trial. Node i holds cell i, and further nodes hold the servers unless they are colocated.
+    """The layout and faults of one trial. Node i holds cell i, and further nodes hold servers that are not colocated.
 
     Attributes:
         parallelism: What the two ranks of a cell do: "dp", "tp" or "pp".
@@ -78,12 +78,15 @@ class Schedule:
 
     @property
     def held_rank(self) -> int:
-        """The rank of cell 0 that waits at `point`. With DP or TP, only the first one broadcasts weights."""
+        """The rank of cell 0 that is paused at `point`. With DP or TP, only the first rank broadcasts weights."""
         return 0 if self.point == "refit" and self.parallelism != "pp" and not self.colocated else CELL_SIZE - 1
 
     @property
     def rollouts(self) -> int:
-        """The last rollout must run at full size. A colocated cell needs one more to start on a new node."""
+        """The number of rollouts, chosen so that the last one has all cells and servers back.
+
+        A colocated cell needs one more rollout to start on a new node.
+        """
         return SETTLED_ROLLOUT + 1 + (self.colocated and any(fault.kind == "node-lost" for fault in self.faults))
 
     @property
@@ -111,14 +114,14 @@ class Schedule:
 
     @property
     def may_restart(self) -> bool:
-        """Whether the faults can take all copies of the state. Otherwise the run must not need its checkpoint."""
+        """Whether the run may restart from its checkpoint, because the faults kill all cells, the manager or the driver."""
         return len(self.dying_cells) == CELLS or self.faults[1].kind in ("manager-killed", "driver-killed")
 
     def __str__(self) -> str:
         batches = "dynamic" if self.dynamic_batches else "static"
-        place = "colocated" if self.colocated else "separate"
+        placement = "colocated" if self.colocated else "separate"
         faults = f"{self.faults[0]} at {self.point}, {self.faults[1]} after {self.delay_s:g} s"
-        return f"{self.parallelism.upper()} 2, {place} servers of TP {self.server_tp}, {batches} batches; {faults}"
+        return f"{self.parallelism.upper()} 2, {placement} servers of TP {self.server_tp}, {batches} batches; {faults}"
 
 
 def draw(seed: int) -> Schedule:
@@ -145,7 +148,7 @@ def draw(seed: int) -> Schedule:
 
 
 def _has_two_faults(schedule: Schedule) -> bool:
-    """Return whether the second fault has a target of its own, and whether the run can end in minutes."""
+    """Return whether a drawn schedule is usable: its faults have distinct targets, and the run can finish in minutes."""
     first, second = schedule.faults
     if second.kind == "replacement-killed":
         return first.kind == "rank-killed"

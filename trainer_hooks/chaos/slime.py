@@ -56,22 +56,25 @@ class Slime:
         if root is None or not (Path(root) / "train.py").is_file():
             problems.append(f"--host-root or $SLIME_ROOT must be a checkout of slime (now {root}: it has no train.py)")
         probe = "import importlib.util as u; assert u.find_spec('sglang') and u.find_spec('megatron.training')"
-        found = shutil.which(str(python))
-        if found is None or subprocess.run([found, "-c", probe], capture_output=True).returncode:
+        interpreter = shutil.which(str(python))
+        if interpreter is None or subprocess.run([interpreter, "-c", probe], capture_output=True).returncode:
             problems.append(
                 f"--host-python or $SLIME_PYTHON must be the Python of an environment for slime (now {python}): "
                 "see docs/design/contributing.md#tests"
             )
         if problems:
             raise SystemExit("\n".join(f"error: {problem}" for problem in problems))
-        return Slime(Path(str(root)).resolve(), os.path.abspath(str(found)))
+        return Slime(Path(str(root)).resolve(), os.path.abspath(str(interpreter)))
 
     def start(self, job: Path, output: Path, options: Sequence[str], runner: str = "train_host") -> TrainerRun:
         """Start the testbed's program `runner` with these options."""
         return TrainerRun(output, options, self._program(job, runner), self._variables())
 
     def write_rollout_python(self, directory: Path) -> Path:
-        """Write a wrapper of this interpreter, with which the servers find the testbed. The launcher removes PYTHONPATH."""
+        """Write a script that runs this interpreter with the testbed on PYTHONPATH, and return its path.
+
+        Rollout servers need it to find the testbed, because the launcher removes PYTHONPATH.
+        """
         wrapper = directory / "python"
         command = shlex.join(["env", f"PYTHONPATH={self._variables()['PYTHONPATH']}", sys.executable])
         wrapper.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
@@ -97,7 +100,7 @@ class Slime:
 
 
 class SlimeChaos(Chaos):
-    """Runs and judges sessions in slime."""
+    """Runs chaos trials in slime, and checks their results."""
 
     def __init__(self, slime: Slime, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -110,7 +113,7 @@ class SlimeChaos(Chaos):
         return []
 
     def baseline(self) -> Path:
-        """Return the output of a fault-free run on one rank without cells. One that --keep has kept is reused."""
+        """Run slime without faults or cells on one rank, and return the output directory. A baseline in --keep is reused."""
         kept = self.directory / f"baseline-{zlib.crc32(repr((self.slime, self.longest, self.extra)).encode()):08x}"
         if not kept.exists():
             output = self._run(["--num-rollout", str(self.longest + 1)])
@@ -130,11 +133,11 @@ class SlimeChaos(Chaos):
         return read_events(self._run([*options, "--num-rollout", str(rollouts)]) / "events.jsonl")
 
     def _run(self, options: Sequence[str], runner: str = "train_host", *, save_interval: int = 1) -> Path:
-        """Finish a run that saves checkpoints and their weights, and return its output. Raises SessionFailed."""
+        """Run slime to its end, saving checkpoints and weights. Return the output directory. Raises SessionFailed."""
         output = self._next_output()
         saves = ["--save", str(output / "checkpoints"), "--save-hf", str(output / "weights-{rollout_id}")]
-        given = ["--save-interval", str(save_interval), *saves, *options, *self.extra]
-        with self.slime.start(self.directory / "job", output, given, runner) as run:
+        all_options = ["--save-interval", str(save_interval), *saves, *options, *self.extra]
+        with self.slime.start(self.directory / "job", output, all_options, runner) as run:
             run.finish(self.deadline_s)
         return output
 
@@ -146,13 +149,13 @@ class SlimeChaos(Chaos):
         if not saved.exists():
             return replace(verdict, why=f"the weights of rollout {rollout} were not saved")
         try:
-            apart = distance(weights(saved), weights(self._undisturbed / saved.name))
+            gap = distance(weights(saved), weights(self._undisturbed / saved.name))
         except ValueError as error:
             return replace(verdict, why=str(error))
-        return verdict if apart <= DISTANCE else replace(verdict, why=f"a weight is {apart:.1e} off")
+        return verdict if gap <= DISTANCE else replace(verdict, why=f"a weight is {gap:.1e} off")
 
     def soak(self, rollouts: int) -> SoakResult:
-        """Train on real rollouts with a kill in every third. Raises SessionFailed."""
+        """Run a soak test: generate and train, and kill a cell or server in every third rollout. Raises SessionFailed."""
         kills = [f"{_SOAK[n % len(_SOAK)]}@{r}" for n, r in enumerate(range(1, rollouts - 1, _SOAK_EVERY))]
         options = [*Setup(2, "continue", "slime").options, "--rollout-python", sys.executable]
         options += [
@@ -195,16 +198,17 @@ SERVER_TRIALS = [
 
 
 def framework_trials(trials: Iterable[Trial], policy: str | None = None) -> list[Trial]:
-    """Convert the trials that apply to slime, optionally overriding their policy.
+    """Return those of the built-in trainer's trials that apply to slime, converted for it. `policy` overrides theirs.
 
-    A server may be killed or stopped, and a cell that saves only killed. Their errors are raised to slime.
+    Injected exceptions in a server or during a save would be raised to slime. So a server is only killed or stopped,
+    and a cell that is saving is only killed.
     """
     return [
         replace(trial, setup=Setup(trial.setup.cells, policy or trial.setup.policy, "slime"))
         for trial in trials
         if trial.setup.kind == "plain"
-        and all(one.how == "SIGKILL" for one in trial.breaks if one.moment == "checkpoint")
-        and all(one.how != "exception" for one in trial.breaks if one.side == "rollout")
+        and all(fault.how == "SIGKILL" for fault in trial.breaks if fault.moment == "checkpoint")
+        and all(fault.how != "exception" for fault in trial.breaks if fault.side == "rollout")
     ]
 
 

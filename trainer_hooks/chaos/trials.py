@@ -1,4 +1,4 @@
-"""Chaos trials: which faults to inject, how to run them, and how to judge the result.
+"""Chaos trials: which faults to inject, how to run them, and how to check the result.
 
 A trial is one combination of injection point, fault type, cell, cell count and policy. A session is one real
 training run with one trial per rollout. With the policy `wait`, every weight version must equal the fault-free
@@ -71,7 +71,7 @@ class Setup:
 
 @dataclass(frozen=True, order=True)
 class Trial:
-    """The faults of one rollout. The session decides which rollout that is."""
+    """One chaos test case: a setup, and the faults (`breaks`) to inject in one rollout. The session chooses the rollout."""
 
     setup: Setup
     breaks: tuple[Fault, ...]
@@ -87,7 +87,7 @@ class Trial:
 
 
 def quick_trials() -> list[Trial]:
-    """Return eight trials that cover detection, voting, heals, checkpoints and refits on both sides."""
+    """Return eight trials that cover failure detection, voting, heals, checkpoints and both ends of a weight update."""
     return [
         Trial(Setup(2), breaks)
         for breaks in (
@@ -96,7 +96,7 @@ def quick_trials() -> list[Trial]:
             (Fault("generate", "SIGKILL", "rollout", 0),),
             (Fault("in_reduce", "SIGSTOP", "trainer", 1),),
             (Fault("before_reduce", "exception", "trainer", 0),),
-            # Both cells of a refit pair die at once.
+            # The sender and the receiver of a weight update die at once.
             (Fault("refit", "SIGKILL", "trainer", 0), Fault("refit", "SIGKILL", "rollout", 0)),
             (Fault("checkpoint", "SIGKILL", "trainer", 0),),
             (Fault("after_step", "SIGKILL", "trainer", 0), Fault("heal_destination", "SIGKILL", "trainer", 0)),
@@ -129,12 +129,16 @@ def all_trials() -> list[Trial]:
         for how in HOWS:
             # The first live cell writes the checkpoint and refits the only rollout cell.
             trials += [Trial(setup, (Fault(moment, how, "trainer", 0),)) for moment in ("refit", "checkpoint")]
-            for moment, (other, at) in itertools.product(("generate", "refit"), itertools.product(HOWS, (0, last))):
+            for moment, (trainer_how, at) in itertools.product(
+                ("generate", "refit"), itertools.product(HOWS, (0, last))
+            ):
                 rollout = Fault(moment, how, "rollout", 0)
                 trials.append(Trial(setup, (rollout,)))
                 # A trainer cell and a rollout cell fail in the same iteration.
-                late = ("backward", "before_vote", "after_step") if other == "exception" else ("idle", "before_step")
-                trials += [Trial(setup, (rollout, Fault(m, other, "trainer", at))) for m in late]
+                late = (
+                    ("backward", "before_vote", "after_step") if trainer_how == "exception" else ("idle", "before_step")
+                )
+                trials += [Trial(setup, (rollout, Fault(m, trainer_how, "trainer", at))) for m in late]
     for policy, how, cell in itertools.product(_POLICIES, HOWS[:2], (0, 1)):
         pairs = Setup(2, policy, "pairs")
         trials += [Trial(pairs, (Fault(m, how, "rollout", cell),)) for m in ("generate", "refit_colocated")]
@@ -158,9 +162,9 @@ def covering(trials: Sequence[Trial], *, seed: int, most: int = 40) -> list[Tria
 
 
 def pairs_of(trial: Trial) -> set[tuple[Any, Any]]:
-    """Return the pairs of conditions that a trial covers."""
+    """Return the pairs of conditions, such as (injection point, fault type), that a trial covers in pairwise testing."""
     setup = trial.setup
-    found: set[tuple[Any, Any]] = {(("kind", setup.kind), ("policy", setup.policy))}
+    pairs: set[tuple[Any, Any]] = {(("kind", setup.kind), ("policy", setup.policy))}
     for b in trial.breaks:
         facts = {
             "moment": (b.side == "rollout", b.moment),
@@ -169,27 +173,33 @@ def pairs_of(trial: Trial) -> set[tuple[Any, Any]]:
             "cells": setup.cells,
             "policy": setup.policy,
         }
-        found |= set(itertools.combinations(facts.items(), 2))
-        found.add((("kind", setup.kind), ("side", b.side)))
-    return found
+        pairs |= set(itertools.combinations(facts.items(), 2))
+        pairs.add((("kind", setup.kind), ("side", b.side)))
+    return pairs
 
 
 def sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
-    """Group trials by setup into sessions of at most `SESSION` trials, within the default budget of restarts."""
-    found: list[tuple[Setup, Sequence[Trial]]] = []
+    """Group trials with the same setup into sessions (training runs).
+
+    A session has at most `SESSION` trials, and stays within the default restart budget.
+    """
+    groups: list[tuple[Setup, Sequence[Trial]]] = []
     for trial in sorted(trials, key=attrgetter("setup")):
-        if found and found[-1][0] == trial.setup and _fit_one_session(longer := (*found[-1][1], trial)):
-            found[-1] = trial.setup, longer
+        if groups and groups[-1][0] == trial.setup and _fit_one_session(longer := (*groups[-1][1], trial)):
+            groups[-1] = trial.setup, longer
         else:
-            found.append((trial.setup, (trial,)))
-    return found
+            groups.append((trial.setup, (trial,)))
+    return groups
 
 
 def _fit_one_session(trials: Sequence[Trial]) -> bool:
-    """A fault in a heal can cost its destination a restart, and one in its source any other cell of that side too."""
+    """Return whether the trials fit into one run, by their number and by the default restart budget of each cell.
+
+    A fault in a heal can cost the destination cell a restart. A fault in the heal's source can cost any other cell one.
+    """
     faults = [fault for trial in trials for fault in trial.breaks]
-    deaths = Counter((one.side, one.cell) for one in faults if one.kills or one.moment.startswith("heal"))
-    in_sources = sum(one.moment == "heal_source" for one in faults)
+    deaths = Counter((fault.side, fault.cell) for fault in faults if fault.kills or fault.moment.startswith("heal"))
+    in_sources = sum(fault.moment == "heal_source" for fault in faults)
     return len(trials) <= SESSION and max(deaths.values(), default=0) + in_sources <= RestartPolicy().max_restarts
 
 
@@ -208,15 +218,15 @@ class Verdict:
 
 
 def judge(trial: Trial, rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> Verdict:
-    """Judge the trial of one rollout from the session's log and the fault-free baseline's log, `reference`."""
+    """Return the result of the trial in `rollout`, by comparing the session's events with the fault-free `reference`."""
     verdict = survived(trial, rollout, events)
     if not verdict.held:
         return verdict
     if trial.setup.policy == "wait":
         version = rollout + 2  # Version 1 is the refit before rollout 0.
-        found, expected = weights_by_version(events).get(version), weights_by_version(reference).get(version)
-        if found is None or found != expected:
-            return replace(verdict, why=f"weights of version {version} are {found}, without failure {expected}")
+        checksum, expected = weights_by_version(events).get(version), weights_by_version(reference).get(version)
+        if checksum is None or checksum != expected:
+            return replace(verdict, why=f"weights of version {version} are {checksum}, without failure {expected}")
     # Later steps start from different weights, because an all-reduce over fewer cells rounds differently.
     elif rollout == 0:
         distance = relative_distance(_commits(events, 0)[0]["gradient"], _commits(reference, 0)[0]["gradient"])
@@ -267,9 +277,9 @@ BUILT_IN = (sys.executable, "-m", "trainer_hooks.trainer")
 
 
 class TrainerRun:
-    """A training run in a session of its own, with `output` as its output directory. Leaving the context kills it.
+    """A training subprocess in its own Unix session, with `output` as its output directory. Leaving the context kills it.
 
-    `forks` returns the pids of the run's processes in other sessions, such as those of fork servers.
+    `forks` returns the pids of the run's processes in other Unix sessions, such as those of fork servers.
     """
 
     def __init__(
@@ -362,12 +372,12 @@ RUN = """--rollout-backend megatron --rollout-batch-size 8 --n-samples-per-promp
 
 @dataclass
 class Chaos:
-    """Runs and judges sessions of the built-in trainer.
+    """Runs sessions of chaos trials with the built-in trainer, and checks their results.
 
     Attributes:
         directory: Where the runs write their output.
         extra: Additional options for every run.
-        deadline_s: The time limit of one session.
+        deadline_s: The timeout of one session.
         longest: The maximum number of trials in a session.
     """
 
@@ -380,20 +390,20 @@ class Chaos:
     _count: int = 0
 
     def session(self, setup: Setup, trials: Sequence[Trial]) -> list[Verdict]:
-        """Run one trial per rollout, followed by a fault-free rollout, and judge the trials."""
+        """Run one training run with one trial per rollout and a last fault-free rollout, and return each trial's result."""
         faults = [str(fault) for rollout, trial in enumerate(trials) for fault in trial.faults(rollout)]
         reference: list[Event] = []
         try:
             reference = self.reference(replace(setup, policy="wait"))
             events = self.run(setup, len(trials) + 1, faults)
-            found = audit(events).problems
-            problem = f"audit: {found[0]} ({len(found)} in all)" if found else ""
+            audit_problems = audit(events).problems
+            problem = f"audit: {audit_problems[0]} ({len(audit_problems)} in all)" if audit_problems else ""
         except SessionFailed as error:
             events, problem = _events(self._output), f"the run failed: {error}"
-        verdicts = [self.judge(trial, rollout, events, reference) for rollout, trial in enumerate(trials)]
+        results = [self.judge(trial, rollout, events, reference) for rollout, trial in enumerate(trials)]
         if problem:
             print(f"{setup}: {problem}")
-        return [Verdict(v.trial, v.why or ("see above" if problem else ""), v.seconds) for v in verdicts]
+        return [Verdict(v.trial, v.why or ("see above" if problem else ""), v.seconds) for v in results]
 
     def judge(self, trial: Trial, rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> Verdict:
         return judge(trial, rollout, events, reference)

@@ -1,7 +1,7 @@
-"""Where the runs of the chaos tests recover differently from the README's command with the framework's defaults.
+"""The recovery settings in which chaos test runs differ from the README's command with the framework's defaults.
 
-A kinder router, health check or restart budget would hide the faults that users meet. So a test rejects each such option
-in this package that is not listed here, and each function of `timing.py`. The simulation's list is in
+A more lenient router, health check or restart budget would hide the faults that users meet. So a test fails if this
+package uses such an option, or a function of `timing.py`, that is not listed here. The simulation's list is in
 `tests/fast/support/simulation/defaults.py`.
 """
 
@@ -9,13 +9,16 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-#: The variable with the factor by which `timing.py` shortens a run's times, and its value in the trials that hang.
+#: The environment variable with the factor by which `timing.py` divides timeouts, and its value in trials with a hang.
 TIME_VARIABLE = "TESTBED_TIME_FACTOR"
 TIME_FACTOR = 5
 
 
 class Difference(NamedTuple):
-    """`what` is an option or a function of `timing.py`, and `where` has the files of this package that use it."""
+    """One non-default setting of the chaos tests.
+
+    `what` names an option or a function of `timing.py`, and `where` lists the files of this package that use it.
+    """
 
     what: str
     where: tuple[str, ...]

@@ -14,9 +14,15 @@ def replace_by_experts(directory: Path, experts: int) -> None:
     """Write an MoE checkpoint with one tensor per expert, as on the Hub. `save_pretrained` would fuse them."""
     dense = json.loads((directory / "config.json").read_text())
     sizes = ("vocab_size", "hidden_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads", "head_dim")
-    others = ("intermediate_size", "max_position_embeddings", "tie_word_embeddings", "eos_token_id", "pad_token_id")
+    more_fields = (
+        "intermediate_size",
+        "max_position_embeddings",
+        "tie_word_embeddings",
+        "eos_token_id",
+        "pad_token_id",
+    )
     config = transformers.Qwen3MoeConfig(
-        **{name: dense[name] for name in (*sizes, *others)},
+        **{name: dense[name] for name in (*sizes, *more_fields)},
         bos_token_id=None,
         num_experts=experts,
         num_experts_per_tok=2,

@@ -20,7 +20,7 @@ from trainer_hooks.chaos.testbed import forks as fork_client
 
 
 class ForkServers(NamedTuple):
-    """Running fork servers. Each leads a session, which holds all of its forks."""
+    """The running fork servers (see `forks.py`). Each leads a Unix session, which contains all of its forks."""
 
     directory: Path
     pids: Sequence[int]
@@ -40,7 +40,7 @@ class ForkServers(NamedTuple):
 def fork_servers(
     imports: Mapping[str, Sequence[str]], variables: Mapping[str, str], start_s: float = 600.0
 ) -> Iterator[ForkServers]:
-    """Run one server per interpreter in `imports`, with its modules.
+    """Run one fork server for each Python interpreter in `imports`, which maps it to the modules to preload.
 
     Raises:
         RuntimeError: A server has exited, or is not ready after `start_s` seconds.

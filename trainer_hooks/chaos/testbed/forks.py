@@ -33,7 +33,7 @@ _MOST_BYTES = 1 << 17
 
 
 class _Request(TypedDict):
-    """What a proxy knows about itself. `command` lacks the interpreter, and `parent` is the parent's name."""
+    """What a proxy process sends to the fork server. `command` omits the interpreter, and `parent` is its parent's name."""
 
     command: list[str]
     environment: dict[str, str]
@@ -49,7 +49,10 @@ def socket_path(directory: str) -> str:
 
 
 def hand_over() -> None:
-    """Let a fork run this process's program, and exit with it. Return if no server can do that."""
+    """Have the fork server run this process's command in a fork, and exit with that fork's status.
+
+    Returns without doing anything if there is no fork server, or the command is not suitable for one.
+    """
     command = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
     path = socket_path(os.environ[VARIABLE])
     if not (command and os.path.exists(path)) or (command[0].startswith("-") and command[0] not in ("-m", "-c")):
@@ -82,7 +85,7 @@ def hand_over() -> None:
 
 
 def _serve(modules: list[str]) -> _Request:
-    """Fork for every proxy. This returns only in a process that must run the request."""
+    """Run the fork server: import `modules`, and fork for each proxy. Only a fork returns, with its request."""
     for module in modules:
         importlib.import_module(module)
     gc.freeze()
@@ -102,7 +105,11 @@ def _serve(modules: list[str]) -> _Request:
 
 
 def _fork_for(link: socket.socket) -> _Request:
-    """Fork once more. This process stays as the parent, under the name of the proxy's, which cells check."""
+    """Fork the process that runs a proxy's request, and return the request in that child.
+
+    This process remains as the child's parent. It takes the process name of the proxy's parent, because cells check
+    that name.
+    """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     if not _move_to_host_of(link):
         os.setpgid(0, 0)
@@ -122,7 +129,7 @@ def _fork_for(link: socket.socket) -> _Request:
 
 
 def _move_to_host_of(link: socket.socket) -> bool:
-    """If the proxy is on a host of `hosts.py`, go on in a new session there. Return whether it is."""
+    """If the proxy runs on a simulated host of `hosts.py`, continue in a new session on that host, and return True."""
     proxy, _, _ = struct.unpack("3i", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
     if os.path.samefile(f"/proc/{proxy}/ns/pid", "/proc/self/ns/pid"):
         return False

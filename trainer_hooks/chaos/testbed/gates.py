@@ -1,4 +1,4 @@
-"""Hooks through which `scenarios.py` holds a run between rollouts and slows a cell down. They use marker files."""
+"""Framework hooks through which `scenarios.py` pauses a run between rollouts and slows a cell down, using marker files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 
 def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: bool = False) -> Any:
-    """Write the rollout, the process ID and the dataset position to the file `gate`, and generate once it is gone."""
+    """Pause before a rollout until the test deletes the file `gate`, and then generate the rollout.
+
+    The file holds the rollout ID, this process's ID and the dataset position.
+    """
     Path(args.output_dir, "router").write_text(f"http://{args.sglang_router_ip}:{args.sglang_router_port}")
     draft = Path(args.output_dir, "gate.tmp")
     draft.write_text(f"{rollout_id} {os.getpid()} {data_source.sample_index}")
@@ -30,7 +33,9 @@ def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: b
 
 
 def before_step(args: Any, *_: Any) -> None:
-    """Delay cell 1 while the file `slow` exists, and stop it once if `pause` does, or block it if `hang` does.
+    """Inject the faults that marker files request before a training step.
+
+    Cell 1 is delayed while the file `slow` exists. It stops itself once if `pause` exists, and hangs if `hang` does.
 
     If the file `stop-at-RANK` names an injection point, that rank of cell 0 stops there once.
     """

@@ -1,4 +1,4 @@
-"""Hold a process at an injection point, so that a trial can break its host exactly there.
+"""Pause ("hold") a process at an injection point, so that a trial can break its host at exactly that point.
 
 The trial and the hosts of `hosts.py` exchange empty files in the directory that $TESTBED_HOLDS names.
 """
@@ -20,20 +20,20 @@ _POLL_S = 0.05
 
 
 class Holds:
-    """The trial's side. Hosts are given by name."""
+    """The trial's interface for pausing processes at injection points and releasing them. Hosts are identified by name."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
         self._directory = directory
 
     def request(self, point: str, hosts: Iterable[str]) -> None:
-        """Hold the first process of these hosts that reaches `point`."""
+        """Ask that the first process on these hosts that reaches injection point `point` pauses there."""
         draft = self._directory / "draft"
         draft.write_text(" ".join(hosts))
         draft.rename(self._directory / point)
 
     def holder(self) -> str:
-        """Return the host on which a process is held, or ""."""
+        """Return the name of the host on which a process is paused, or "" if there is none."""
         return next((path.stem for path in self._directory.glob("*.held")), "")
 
     def release(self) -> None:
@@ -45,7 +45,10 @@ class Holds:
 
 
 def obey_holds() -> None:
-    """Make this process obey. Call this before the modules with injection points are imported."""
+    """Make this process pause at injection points when a trial asks for it.
+
+    Call this before the modules with injection points are imported.
+    """
 
     @wrapper_of(fault_injection, "fault_point")
     def fault_point(original: Original, point: str) -> None:

@@ -1,4 +1,4 @@
-"""Hosts with their own address, hostname, processes, /tmp and /dev/shm, on a network that can drop packets.
+"""Simulated hosts with their own address, hostname, processes, /tmp and /dev/shm, on a network that can drop packets.
 
 The hosts and their bridge are Linux namespaces without a default route, so no packet can leave. The namespaces have no
 names. Only children of the creating thread hold them, so the kernel removes them even if this process is killed.
@@ -29,11 +29,11 @@ _COMMAND_S = 60.0
 
 
 class NoTestNetwork(RuntimeError):
-    """This machine cannot make the hosts."""
+    """This machine cannot create the simulated hosts, for example without root or nftables."""
 
 
 def check_machine() -> None:
-    """Raise NoTestNetwork, naming all that is missing, unless this process can make hosts."""
+    """Raise NoTestNetwork, listing all that is missing, unless this process can create simulated hosts."""
     packages = sorted({package for program, package in _PACKAGES.items() if shutil.which(program) is None})
     missing = ["root"] * (os.geteuid() != 0) + [f"the package {name} (apt-get install {name})" for name in packages]
     if missing:
@@ -63,7 +63,7 @@ def _end(process: subprocess.Popen[str]) -> None:
 
 
 class _NetworkNamespace:
-    """`enter` is the prefix of a command that runs in it."""
+    """A Linux network namespace. `enter` is the command prefix that runs a program inside it."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
         holder = _hold("unshare --net", ["ip link set lo up"])
@@ -72,14 +72,14 @@ class _NetworkNamespace:
         self.enter = ["nsenter", f"--net=/proc/{holder.pid}/ns/net"]
 
     def run(self, command: str, *lines: str) -> None:
-        given = [*self.enter, *command.split()]
-        done = subprocess.run(given, input="\n".join([*lines, ""]), text=True, capture_output=True, timeout=_COMMAND_S)
+        argv = [*self.enter, *command.split()]
+        done = subprocess.run(argv, input="\n".join([*lines, ""]), text=True, capture_output=True, timeout=_COMMAND_S)
         if done.returncode:
             raise NoTestNetwork(f"`{command}` has failed in a test host: {done.stderr.strip()}")
 
 
 class Host:
-    """A machine that resolves no name but its own. Its /tmp is in `disk`, and survives a reboot."""
+    """A simulated machine that resolves no hostname but its own. Its /tmp is stored in `disk`, and survives a reboot."""
 
     def __init__(self, number: int, network: _NetworkNamespace, disk: Path, shared: Iterable[Path]) -> None:
         self.name = f"host{number}"
@@ -113,7 +113,7 @@ class Host:
         self._first_pid = int(proc_file(self._init.pid, f"task/{self._init.pid}/children"))
 
     def power_off(self) -> None:
-        """Kill every process of the host. Its peers get resets, unless it is cut off."""
+        """Kill every process of the host. Its peers get connection resets, unless its packets are being dropped."""
         if self._init is None:
             return
         _end(self._init)
@@ -129,11 +129,13 @@ class Host:
             raise NoTestNetwork(f"{self.name} is off; boot it first")
         enter = ["nsenter", f"--target={self._first_pid}", "--mount", "--uts", "--ipc", "--pid", "--net"]
         # Without these, each library would look for its address through a route to a public one.
-        own = dict.fromkeys((ADDRESS_VARIABLE, "SLIME_HOST_IP", "MILES_HOST_IP", "SGLANG_HOST_IP"), self.address)
+        address_variables = dict.fromkeys(
+            (ADDRESS_VARIABLE, "SLIME_HOST_IP", "MILES_HOST_IP", "SGLANG_HOST_IP"), self.address
+        )
         with log.open("ab") as output:
             process = subprocess.Popen(
                 [*enter, "sh", "-c", 'cd /tmp; "$@"; exit $?', "sh", *command],  # Its parent must be on the host too.
-                env={"PATH": os.environ["PATH"], "HOME": "/tmp", **variables, **own},
+                env={"PATH": os.environ["PATH"], "HOME": "/tmp", **variables, **address_variables},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -145,33 +147,36 @@ class Host:
     def commands(self) -> list[str]:
         """Return the command line of each process on the host."""
         table = Path(f"/proc/{self._first_pid}/root/proc")
-        found = []
+        command_lines = []
         for path in table.glob("[0-9]*/cmdline") if self.is_on else ():
             with contextlib.suppress(OSError):  # The process has just ended.
-                found.append(path.read_text(errors="replace").replace("\0", " ").strip())
-        return found
+                command_lines.append(path.read_text(errors="replace").replace("\0", " ").strip())
+        return command_lines
 
 
 class Network:
-    """Hosts on one bridge."""
+    """Simulated hosts on one Linux bridge, with firewall rules that can partition them."""
 
     def __init__(self, hosts: Sequence[Host]) -> None:
         self.hosts = hosts
         self._cuts: set[frozenset[Host]] = set()
 
     def cut(self, host: Host, others: Iterable[Host] | None = None) -> None:
-        """Drop the packets between `host` and `others`, by default all. ARP still works, so nobody gets an error."""
+        """Partition the network: drop all packets between `host` and `others`, by default all other hosts.
+
+        ARP still works, so no sender gets an error.
+        """
         peers = self.hosts if others is None else others
-        self._apply(self._cuts | {frozenset((host, other)) for other in peers if other is not host})
+        self._apply(self._cuts | {frozenset((host, peer)) for peer in peers if peer is not host})
 
     def mend(self, host: Host) -> None:
-        """End all cuts of `host`."""
+        """Remove every network partition that involves `host`."""
         self._apply({pair for pair in self._cuts if host not in pair})
 
     def _apply(self, cuts: set[frozenset[Host]]) -> None:
         self._cuts = cuts
         for host in self.hosts:
-            drops = [f"ip saddr {other.address} drop" for other in self.hosts if frozenset((host, other)) in cuts]
+            drops = [f"ip saddr {peer.address} drop" for peer in self.hosts if frozenset((host, peer)) in cuts]
             chain = ["chain input {", "type filter hook input priority 0", *drops, "}"]
             host.network.run("nft -f -", "table ip cuts", "delete table ip cuts", "table ip cuts {", *chain, "}")
 

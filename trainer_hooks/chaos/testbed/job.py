@@ -63,7 +63,7 @@ def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False)
             --moe-ffn-hidden-size {config["moe_intermediate_size"]} --moe-router-dtype fp32
             --moe-router-load-balancing-type none --moe-token-dispatcher-type alltoall"""
     rollouts = "" if generates else f"--load-debug-rollout-data {directory}/{{rollout_id}}.pt --debug-train-only"
-    given = f"""
+    command_line = f"""
         {rollouts}
         --hf-checkpoint {directory}/hf {load}
         --num-rollout {ROLLOUTS} --rollout-batch-size {PROMPTS} --n-samples-per-prompt {ANSWERS}
@@ -82,4 +82,4 @@ def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False)
         --no-rope-fusion --no-masked-softmax-fusion --no-bias-swiglu-fusion --no-gradient-accumulation-fusion
         --no-persist-layer-norm --distributed-backend gloo
     """
-    return [*given.split(), *more]
+    return [*command_line.split(), *more]

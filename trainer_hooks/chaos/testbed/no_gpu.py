@@ -1,4 +1,4 @@
-"""Stand-ins that let the unmodified trainers of slime and Miles run on one machine without GPUs, in float32.
+"""Patches that let the unmodified trainers of slime and Miles run on one machine without GPUs, in float32.
 
 Each hook runs when its target module is imported. `site/sitecustomize.py` installs them in Ray's workers. A process
 that sees a GPU uses it as usual, in the framework's own precision.
@@ -66,7 +66,10 @@ def stay_on_this_machine(misc: Any) -> None:
 
 @wrapt.when_imported("trainer_hooks.frameworks.launcher.launch")
 def _connect_from_this_host(_: Any) -> None:
-    """Connect the launcher to Ray, also after a restart. Ray would look for its address through a public one."""
+    """Connect the launcher to Ray from a simulated host's address, also after a restart.
+
+    Ray would otherwise determine this node's address from the route to a public address.
+    """
     if ADDRESS_VARIABLE in os.environ and sys.orig_argv[1:3] == ["-m", f"trainer_hooks.{FRAMEWORK}"]:
         start_ray(address=os.environ["RAY_ADDRESS"], _node_ip_address=os.environ[ADDRESS_VARIABLE])
 
@@ -96,7 +99,7 @@ def train_in_float32(arguments: Any) -> None:
 
 @wrapt.when_imported("megatron.training.arguments")
 def _allow_tensor_parallelism(arguments: Any) -> None:
-    """Megatron asks for the GPU's generation if TP > 1. From Blackwell on, it requires no CUDA settings."""
+    """Report a Blackwell GPU to Megatron, which checks the GPU's generation if TP > 1 and then requires no CUDA settings."""
     if not on_gpu() and hasattr(arguments, "get_device_arch_version"):
         _stand_in(arguments, "get_device_arch_version", lambda: 10)
 
@@ -160,8 +163,8 @@ def _sort_gpus_by_node(module: Any) -> None:
         group, bundles, gpus = create(count)
         nodes = ray.util.placement_group_table(group)["bundles_to_node_id"]
         order = {node["NodeID"]: int(node["Labels"].get("testbed-order", 0)) for node in ray.nodes()}
-        places = sorted(zip(bundles, gpus, strict=True), key=lambda one: (order[nodes[one[0]]], int(one[1])))
-        return group, [bundle for bundle, _ in places], [gpu for _, gpu in places]
+        ordered = sorted(zip(bundles, gpus, strict=True), key=lambda one: (order[nodes[one[0]]], int(one[1])))
+        return group, [bundle for bundle, _ in ordered], [gpu for _, gpu in ordered]
 
     _stand_in(module, "_create_placement_group", create_sorted)
 
@@ -207,7 +210,10 @@ def load_checkpoints_into_torch_adam(module: Any) -> None:
 
 @wrapt.when_imported("megatron.core.optimizer.distrib_optimizer")
 def _load_float32_weights(module: Any) -> None:
-    """slime's Megatron loads the master weights with autograd on. In float32 they are views of the parameters."""
+    """Load the optimizer state without autograd.
+
+    slime's Megatron loads the master weights with autograd on, but in float32 they are views of the parameters.
+    """
     import torch
 
     optimizer = module.DistributedOptimizer

@@ -44,30 +44,32 @@ class Nodes:
 
     def job_processes(self) -> list[psutil.Process]:
         """Return the processes of all actors, with their descendants."""
-        found = []
+        processes = []
         for process, words in session_commands().items():
             with contextlib.suppress(psutil.NoSuchProcess):
                 title = " ".join(words)
                 if title.startswith("ray::") and "IDLE" not in title and "Agent" not in title:
-                    found += [process, *process.children(recursive=True)]
-        return found
+                    processes += [process, *process.children(recursive=True)]
+        return processes
 
 
 def session_commands() -> dict[psutil.Process, list[str]]:
     """Return the command line of each process in this Unix session. Forked Ray workers are not children of a raylet."""
-    found = {}
+    commands = {}
     for pid in psutil.pids():
         with contextlib.suppress(psutil.NoSuchProcess):
             if (stat := process_stat(pid)) and stat[2] == os.getsid(0):
-                found[psutil.Process(pid)] = psutil.Process(pid).cmdline()
-    return found
+                commands[psutil.Process(pid)] = psutil.Process(pid).cmdline()
+    return commands
 
 
 def listener(port: int | None) -> psutil.Process:
     """Return the process of this session that listens on `port`. Raises LookupError if there is none."""
     for process in session_commands():
         with contextlib.suppress(psutil.NoSuchProcess):
-            if any(one.laddr.port == port and not one.raddr for one in process.net_connections("tcp")):
+            if any(
+                connection.laddr.port == port and not connection.raddr for connection in process.net_connections("tcp")
+            ):
                 return process
     raise LookupError(f"no process of this run listens on port {port}")
 

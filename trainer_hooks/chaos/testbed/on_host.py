@@ -20,10 +20,10 @@ from trainer_hooks.chaos.testbed.hosts import ADDRESS_VARIABLE
 
 
 def _use_own_address() -> str:
-    own = os.environ[ADDRESS_VARIABLE]
+    address = os.environ[ADDRESS_VARIABLE]
     reason = "Ray would look for the address of a test host through a public one."
-    patch("ray._private.services", "get_node_ip_address", lambda *_: own, reason=reason)
-    return own
+    patch("ray._private.services", "get_node_ip_address", lambda *_: address, reason=reason)
+    return address
 
 
 def node(cpus: str, gpus: str, ready: str) -> None:
@@ -32,19 +32,19 @@ def node(cpus: str, gpus: str, ready: str) -> None:
 
     from trainer_hooks.chaos.testbed.ray_node import add_node
 
-    own, head = _use_own_address(), os.environ["RAY_ADDRESS"]
+    address, head = _use_own_address(), os.environ["RAY_ADDRESS"]
     head_address, _, port = head.partition(":")
     cluster = Cluster()
-    if own != head_address:
+    if address != head_address:
         cluster.head_node = SimpleNamespace(gcs_address=head)
-    as_head = {"gcs_server_port": int(port)} if own == head_address else {}
-    add_node(cluster, own, wait=False, temp_dir="/tmp/ray", num_cpus=int(cpus), num_gpus=int(gpus), **as_head)
+    as_head = {"gcs_server_port": int(port)} if address == head_address else {}
+    add_node(cluster, address, wait=False, temp_dir="/tmp/ray", num_cpus=int(cpus), num_gpus=int(gpus), **as_head)
     Path(ready).touch()
     threading.Event().wait()
 
 
 def framework(job: str, script: str, servers: str, *more: str) -> None:
-    """Become the launcher of a run that `gates.py` holds before each rollout."""
+    """Replace this process with the slime or Miles launcher, for a run that `gates.py` pauses before each rollout."""
     from trainer_hooks.chaos.testbed.job import make_job, options
     from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
     from trainer_hooks.chaos.testbed.scenarios import GATED
@@ -52,16 +52,16 @@ def framework(job: str, script: str, servers: str, *more: str) -> None:
 
     if not Path(job).exists():
         make_job(Path(job))
-    given = [*live_options(Path(job)), *GATED]
+    run_options = [*live_options(Path(job)), *GATED]
     if servers == "sglang":
-        for ours in ("--rollout-backend", "--rollout-kv-cache-gb", "--rollout-max-requests"):
-            del given[given.index(ours) : given.index(ours) + 2]
+        for flag in ("--rollout-backend", "--rollout-kv-cache-gb", "--rollout-max-requests"):
+            del run_options[run_options.index(flag) : run_options.index(flag) + 2]
     command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", script]
-    os.execv(command[0], [*command, *options(Path(job), *given, *more, generates=True)])
+    os.execv(command[0], [*command, *options(Path(job), *run_options, *more, generates=True)])
 
 
 def built_in(*options: str) -> None:
-    """Run the built-in trainer, and hold it before each rollout as `gates.py` does."""
+    """Run the built-in trainer, and pause it before each rollout as `gates.py` does."""
     from trainer_hooks.trainer import loop
     from trainer_hooks.trainer.__main__ import main
 

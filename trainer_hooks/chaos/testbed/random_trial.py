@@ -1,6 +1,6 @@
 """Run slime's `train.py` on several Ray nodes, and inflict the two faults of a seed on it from outside.
 
-`chaos/random_trials.py` starts this program and judges the run's output. The run has the default timeouts, which are
+`chaos/random_trials.py` starts this program and checks the run's output. The run has the default timeouts, which are
 shortened by one factor if a server breaks without dying.
 """
 
@@ -32,7 +32,7 @@ from trainer_hooks.chaos.testbed.train_host import live_options
 
 #: Seconds for which the run may stay before or in one rollout.
 _WAIT_S = 300.0
-#: Seconds for which a process is paused, which is longer than a request to the router may take, or a node is away.
+#: How long a process is paused or a node is away, in seconds. It exceeds the timeout of a request to the router.
 _AWAY_S = 8.0
 #: Seconds into a rollout at which its requests are in flight.
 _GENERATING_S = 0.2
@@ -42,7 +42,10 @@ _MAIN = threading.main_thread()
 
 
 class Trial(GatedRun):
-    """Lets the run pass its gates, while another thread inflicts the faults. There is one method per kind of fault."""
+    """One random trial: the main thread steps the run through its rollouts while another thread injects the faults.
+
+    There is one method for each kind of fault.
+    """
 
     def __init__(self, schedule: Schedule, nodes: Nodes, command: list[str], output: Path) -> None:
         self._schedule = schedule
@@ -60,7 +63,7 @@ class Trial(GatedRun):
         super().__init__(nodes, command, output)
 
     def run(self) -> None:
-        """Raise ScenarioFailed unless the run ends well and leaves no process behind."""
+        """Run the trial. Raise ScenarioFailed unless the training run exits with status 0 and leaves no process behind."""
         try:
             while (rollout := self._arrive()) is not None:
                 if rollout == FAULTY_ROLLOUT and not self._tasks:
@@ -76,7 +79,7 @@ class Trial(GatedRun):
             self._threads.shutdown()
 
     def _arrive(self) -> int | None:
-        """Wait for the next gate and return its rollout, or None at the end of the run."""
+        """Wait until the run pauses before its next rollout, and return that rollout's ID, or None if the run has ended."""
 
         def has_arrived() -> bool:
             for task in self._tasks:
@@ -107,7 +110,7 @@ class Trial(GatedRun):
         self._tasks.append(self._threads.submit(self._inflict))
 
     def _inflict(self) -> None:
-        """A rank of cell 0 stops itself at the schedule's point, so that the faults land exactly there."""
+        """Inject the two faults. A rank of cell 0 stops itself at the schedule's point, so they land exactly there."""
         schedule = self._schedule
         held = self._ranks[schedule.held_rank]
         if schedule.point == "generate":
@@ -141,7 +144,7 @@ class Trial(GatedRun):
         self._later(lambda: send_signal(self._ranks[rank], signal.SIGCONT), _AWAY_S / factor)
 
     def _replacement_killed(self, _: int) -> None:
-        """Kill the next incarnation as soon as it has processes, which is while it starts or heals."""
+        """Kill the dying cell's replacement as soon as it has processes, which is while it starts or heals."""
         (cell,) = self._schedule.dying_cells
 
         def kill() -> None:
@@ -176,7 +179,7 @@ class Trial(GatedRun):
             server_faults.inflict(server, fault)
 
     def _await_broken_servers(self) -> None:
-        """Give each a request, since the router may have sent it none, and wait until it has ended."""
+        """Wait until each broken server has exited. Send it a request first, since the router may not have sent it any."""
         for server, port in self._broken.items():
             if process_stat(server.pid):
                 with contextlib.suppress(httpx.HTTPError):
@@ -203,11 +206,11 @@ class Trial(GatedRun):
         self.driver.kill()
 
     def _later(self, undo: Callable[[], object], delay_s: float = _AWAY_S) -> None:
-        """Leave this to the main thread, because a Ray node ends with the thread that has started it."""
+        """Have the main thread run `undo` after `delay_s`, because a Ray node exits with the thread that started it."""
         self._due.append((time.monotonic() + delay_s, undo))
 
     def _settle(self) -> None:
-        """Wait until the faults are over, and the replacements that can start between two rollouts have."""
+        """Wait until the faults are over, and until every replacement that can start between two rollouts has started."""
         # A colocated cell starts during the next training phase.
         started = {"ready", "empty", "starting"} if self._schedule.colocated else {"ready", "empty"}
         self._until(lambda: all(task.done() for task in self._tasks) and not self._due, "the end of the faults")
@@ -238,7 +241,11 @@ def _servers() -> dict[psutil.Process, list[str]]:
 def _job_processes() -> list[str]:
     titles = [" ".join(words) for words in session_commands().values()]
     marks = ("ray::", "sglang::", "megatron_rollout.serve")
-    return [one for one in titles if any(mark in one for mark in marks) and "IDLE" not in one and "Agent" not in one]
+    return [
+        title
+        for title in titles
+        if any(mark in title for mark in marks) and "IDLE" not in title and "Agent" not in title
+    ]
 
 
 def main() -> int:
@@ -250,12 +257,18 @@ def main() -> int:
     args, more = parser.parse_known_args()
     schedule = draw(args.schedule)
     # The nodes share one address, so the framework must allocate ports as if they were one node.
-    ours = [*GATED, "--num-gpus-per-node", str(schedule.nodes * CELL_SIZE), "--output-dir", str(args.output_dir)]
+    trial_options = [
+        *GATED,
+        "--num-gpus-per-node",
+        str(schedule.nodes * CELL_SIZE),
+        "--output-dir",
+        str(args.output_dir),
+    ]
     if schedule.point == "checkpoint":
-        ours += ["--cell-save-timeout", "150"]
-    given = [*live_options(args.job), *schedule.options, *ours, *more]
+        trial_options += ["--cell-save-timeout", "150"]
+    run_options = [*live_options(args.job), *schedule.options, *trial_options, *more]
     command = [sys.executable, "-m", "trainer_hooks.slime", str(args.checkout / "train.py")]
-    command += options(args.job, *given, gpus=CELLS * CELL_SIZE, generates=True)
+    command += options(args.job, *run_options, gpus=CELLS * CELL_SIZE, generates=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if schedule.breaks_a_server:
         os.environ[TIME_VARIABLE] = str(TIME_FACTOR)

@@ -40,7 +40,7 @@ _GONE_S = 240.0
 _POLL_S = 5.0
 #: Longer than a request to the router may take.
 _ROUTER_PAUSE_S = 8.0
-#: The scenarios in which the run waits for one of its limits, or its clients use up attempts.
+#: The scenarios in which the run waits for a timeout, or its clients use up their retries.
 _HANGS = {"server-hangs", "server-rank-hangs", "server-stopped", "server-nan", "trainer-hangs", "manager-stopped"}
 #: The options that let a `GatedRun` hold and inspect the run.
 GATED = f"""--rollout-backend megatron --control-port 0
@@ -70,7 +70,7 @@ def is_healthy_server(process: psutil.Process) -> bool:
 
 
 class GatedRun:
-    """A run that `gates.py` holds before each rollout. `rollout` is the last one at which it has arrived."""
+    """A training run that `gates.py` pauses before each rollout. `rollout` is the ID at which it last paused."""
 
     def __init__(self, nodes: Nodes, command: list[str], output: Path) -> None:
         self._nodes, self._command, self._output = nodes, command, output
@@ -97,7 +97,7 @@ class GatedRun:
 
 
 class Scenarios(GatedRun):
-    """One method per scenario. Each starts and ends with the run held before the generation of `rollout`."""
+    """The cluster failure scenarios, one method each. Each starts and ends with the run paused before a rollout."""
 
     def __init__(self, nodes: Nodes, command: list[str], output: Path, *, one_node: bool = False) -> None:
         self._worker = None if one_node else nodes.add()
@@ -123,8 +123,8 @@ class Scenarios(GatedRun):
         self._advance(3)
         (self._output / "slow").unlink()
         expect("stragglers", [event["cell"] for event in self._events("straggler")], [1])
-        shares = {event["cell"]: len(event["samples"]) for event in self._events("trained")}
-        expect(f"the smaller of the shares {shares}", min(shares, key=shares.__getitem__), 1)
+        shard_sizes = {event["cell"]: len(event["samples"]) for event in self._events("trained")}
+        expect(f"the smaller of the shares {shard_sizes}", min(shard_sizes, key=shard_sizes.__getitem__), 1)
         expect("deaths", self._deaths(), [])
 
     def pause(self) -> None:
@@ -171,11 +171,13 @@ class Scenarios(GatedRun):
         self._expect_no_harm()
 
     def trainer_hangs(self) -> None:
-        """The limit on a micro-batch is short only after a rollout."""
+        """Hang a trainer cell, and expect a replacement. One rollout runs first, to shorten the adaptive timeout."""
         self._advance()
         (self._output / "hang").touch()
         self._advance()
-        expect("deaths", [(one["side"], one["cause"]) for one in self._events("cell_dead")], [("trainer", "hang")])
+        expect(
+            "deaths", [(death["side"], death["cause"]) for death in self._events("cell_dead")], [("trainer", "hang")]
+        )
         self._until(lambda: {cell["state"] for cell in self._cells()} <= {"ready", "empty"})
         self._advance(2)
         expect("cells and engines", self._in_service(), (2, 2))
@@ -202,10 +204,14 @@ class Scenarios(GatedRun):
 
     def _servers(self) -> list[psutil.Process]:
         processes = self._nodes.job_processes()
-        return [one for one in processes if "megatron_rollout.serve" in proc_file(one.pid, "cmdline").split("\0")]
+        return [
+            process
+            for process in processes
+            if "megatron_rollout.serve" in proc_file(process.pid, "cmdline").split("\0")
+        ]
 
     def _expect_engine_back(self) -> None:
-        """Wait for an engine that starts in the background, and expect it to receive the next weights."""
+        """Wait for a replacement server that starts in the background, and expect it to receive the next weights."""
         self._until(lambda: sum(map(is_healthy_server, self._servers())) == 2)
         time.sleep(_POLL_S)
         self._advance()
@@ -215,7 +221,7 @@ class Scenarios(GatedRun):
         self._lose_everything(self._rank_pids)
 
     def all_servers_lost(self) -> None:
-        """The servers die while the router is frozen, so that it misses their removal. No checkpoint is needed."""
+        """Kill all servers while the router is paused, so that it misses their removal. Expect no restore."""
         router = self._router()
         router.suspend()
         for process in self._servers():
@@ -264,7 +270,10 @@ class Scenarios(GatedRun):
         expect("rolled back", [event["lost_rollouts"] for event in self._events("restored")], [[]])
 
     def _lose_manager(self, how: signal.Signals) -> None:
-        """Kill or stop the manager after a rollout without a checkpoint. The cells save it before the restart."""
+        """Kill or stop the rollout manager after a rollout that has no checkpoint.
+
+        The cells must save their state before the restart, so that no rollout is lost.
+        """
         if FRAMEWORK == "miles" and not has_rollout_manager():  # This version returns to its last checkpoint.
             self._lose_everything(lambda: [self._manager], how)
             return
@@ -294,8 +303,8 @@ class Scenarios(GatedRun):
         expect("rolled back", [event["lost_rollouts"][0] for event in self._events("restored")], [lost])
 
     def _expect_gone(self, processes: list[Any]) -> None:
-        wait_until(lambda: not any(process_stat(one.pid) for one in processes), _GONE_S, 0.5)
-        expect("leftover processes", [one for one in processes if process_stat(one.pid)], [])
+        wait_until(lambda: not any(process_stat(process.pid) for process in processes), _GONE_S, 0.5)
+        expect("leftover processes", [process for process in processes if process_stat(process.pid)], [])
 
     def _advance(self, rollouts: int = 1) -> None:
         for _ in range(rollouts):
@@ -312,7 +321,9 @@ class Scenarios(GatedRun):
         expect("the driver's exit status", self.driver.poll(), None)
 
     def _events(self, kind: str) -> list[Event]:
-        return [one for one in read_events(self._output / "events.jsonl")[self._first_event :] if one.kind == kind]
+        return [
+            event for event in read_events(self._output / "events.jsonl")[self._first_event :] if event.kind == kind
+        ]
 
     def _deaths(self) -> list[str]:
         return [event["side"] for event in self._events("cell_dead")]
@@ -320,7 +331,9 @@ class Scenarios(GatedRun):
     def _in_service(self) -> tuple[int, int]:
         """Return how many cells took the last step, and how many engines received the last weights."""
         refits = self._events("refit")
-        engines = {one["rollout_cell"] for one in refits if one["ok"] and one["version"] == refits[-1]["version"]}
+        engines = {
+            refit["rollout_cell"] for refit in refits if refit["ok"] and refit["version"] == refits[-1]["version"]
+        }
         return len(self._events("attempt")[-1]["cells"]), len(engines)
 
 

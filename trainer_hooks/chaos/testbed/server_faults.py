@@ -19,7 +19,10 @@ SIGNALS = {fault: signal.SIGRTMIN + 1 + i for i, fault in enumerate(("hangs", "r
 
 
 def inflict(server: Any, fault: str) -> None:
-    """Break a server, given the `psutil.Process` of its parent. Except for "stopped", that shows in its next step."""
+    """Inject `fault` into a server, given the `psutil.Process` of its ranks' parent.
+
+    "stopped" takes effect at once, and the other faults in the engine's next step.
+    """
     ranks = sorted(server.children(), key=lambda rank: (rank.create_time(), rank.pid))
     for rank in ranks[-1:] if fault == "rank-hangs" else ranks:
         rank.send_signal(SIGNALS[fault])
@@ -28,7 +31,7 @@ def inflict(server: Any, fault: str) -> None:
 
 
 def obey_signals() -> None:
-    """Let `inflict` break this process."""
+    """Install the signal handlers through which `inflict` injects faults into this process."""
     signal.signal(SIGNALS["hangs"], lambda *_: _before_steps(lambda engine: threading.Event().wait()))
     signal.signal(SIGNALS["rank-hangs"], lambda *_: _before_steps(_keep_the_gil))
     signal.signal(SIGNALS["nan"], lambda *_: _before_steps(_spoil_a_weight))

@@ -1,4 +1,4 @@
-"""Stand-ins that fit the frameworks' times to a tiny model on a busy machine. `differences.py` gives their reasons.
+"""Patches that adapt the frameworks' timeouts to a tiny model on a busy machine. `differences.py` gives the reasons.
 
 Each hook runs when its target module is imported.
 """
@@ -47,7 +47,7 @@ def wait_for_the_router(module: ModuleType) -> None:
 
 @wrapt.when_imported("miles.ray.rollout")
 def wait_for_miles_router(module: ModuleType) -> None:
-    """Give the router of miles-rl as long as later versions do."""
+    """Give the router of miles-rl as much time to start as later versions of Miles do."""
     if not hasattr(module, "wait_for_server_ready"):
         return
 
@@ -60,7 +60,7 @@ def wait_for_miles_router(module: ModuleType) -> None:
 @wrapt.when_imported("miles.utils.arguments")
 @wrapt.when_imported("slime.utils.arguments")
 def shorten_times(arguments: ModuleType) -> None:
-    """Divide the values of `TIMES` by the common factor. `shorten_limits` has those that are unset."""
+    """Divide the timeout options in `TIMES` by the testbed's time factor. `shorten_limits` covers those that are unset."""
 
     @wrapper_of(arguments, "parse_args")
     def parse_args(original: Original, *given: object, **named: object) -> Any:
@@ -75,7 +75,7 @@ def shorten_times(arguments: ModuleType) -> None:
 
 @wrapt.when_imported("trainer_hooks.frameworks.timeouts")
 def shorten_limits(timeouts: Any) -> None:
-    """Divide the margin of the learned limits by the common factor, and give the manager twice that margin."""
+    """Divide the adaptive timeouts' margin by the testbed's time factor, and give the rollout manager twice that margin."""
     if _factor() != 1:
         timeouts.MARGIN_S /= _factor()
         timeouts.MANAGER_S = 2 * timeouts.MARGIN_S
@@ -84,7 +84,7 @@ def shorten_limits(timeouts: Any) -> None:
 @wrapt.when_imported("miles.utils.http_utils")
 @wrapt.when_imported("slime.utils.http_utils")
 def shorten_retries(http_utils: ModuleType) -> None:
-    """Divide the attempts of a request by the common factor."""
+    """Divide the maximum number of attempts of each HTTP request by the testbed's time factor."""
 
     @wrapper_of(http_utils, "_post")
     async def post(
@@ -96,7 +96,7 @@ def shorten_retries(http_utils: ModuleType) -> None:
 
 @wrapt.when_imported("trainer_hooks.frameworks.driver.run")
 def outlast_restarts(module: ModuleType) -> None:
-    """With --inject-fault, begin a rollout once the replacements are back. No step or weight update waits for them."""
+    """With --inject-fault, delay each rollout until replacements have started. No step or weight update waits for them."""
 
     @wrapper_of(module.Run, "begin")
     def begin(original: Original, run: Any, rollout_id: int) -> None:
@@ -104,7 +104,7 @@ def outlast_restarts(module: ModuleType) -> None:
         if run.faults.faults:
             for role, group in run.groups.items():
                 group.gather(wait=run.may_start[role].is_set(), soon=True)
-        hits_a_server = any((one.side, one.rollout) == ("rollout", rollout_id) for one in run.faults.faults)
+        hits_a_server = any((fault.side, fault.rollout) == ("rollout", rollout_id) for fault in run.faults.faults)
         if hits_a_server and run.faults.rollout != rollout_id and run.pool is not None:
             wait_until(lambda: _servers_are_back(run), _SERVER_S, 0.25)
         original(run, rollout_id)

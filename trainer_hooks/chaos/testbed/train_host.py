@@ -59,9 +59,9 @@ def main() -> None:
         generate, total = (gpus, gpus) if "--colocate" in more else (ROLLOUT_CELLS, gpus + ROLLOUT_CELLS)
         total = args.node_gpus or total
         live = [*live_options(job, generate), "--num-gpus-per-node", str(total)]
-        given = options(job, *live, *more, gpus=gpus, generates=True)
+        run_options = options(job, *live, *more, gpus=gpus, generates=True)
         program = [script] if args.no_launcher else [f"trainer_hooks.{FRAMEWORK}", script]
-        on_ray.main(str(total), *program, *given)
+        on_ray.main(str(total), *program, *run_options)
 
 
 def live_options(job: Path, gpus: int = ROLLOUT_CELLS) -> list[str]:

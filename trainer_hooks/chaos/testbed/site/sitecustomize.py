@@ -1,4 +1,4 @@
-"""Installs the CPU stand-ins in every Python process that has this directory on its PYTHONPATH, such as Ray's workers."""
+"""Installs the testbed's CPU patches in every Python process with this directory on PYTHONPATH, such as Ray's workers."""
 
 import gc
 import importlib.util
