@@ -32,7 +32,7 @@ def check_server(facts: Facts) -> Iterator[Finding]:
     if "error" in facts:
         yield Finding(ERROR, "servers", facts["error"], _INSTALL)
         return
-    unmet = "; ".join(f"needs {pin} (found: {found})" for pin, found in facts["unmet_pins"].items())
+    unmet = "; ".join(f"needs {pin} (found: {installed})" for pin, installed in facts["unmet_pins"].items())
     yield _outcome("servers", unmet, f"megatron-rollout {facts['plugin']}, torch {facts['torch']}", _INSTALL)
     if not unmet:
         yield _outcome("engine", facts["engine"], "the engine and the HTTP server can be imported", _INSTALL)
@@ -73,7 +73,7 @@ def _check_driver(subject: str, facts: Facts) -> Finding:
 
 
 def check_pair(trainer: Facts, server: Facts, python: str) -> Iterator[Finding]:
-    """Check what must be equal in both environments. `python` is the servers' interpreter."""
+    """Check that the trainer's and the servers' environments agree on the plugin and NCCL. `python` is the servers' one."""
     if "error" in trainer or "error" in server:
         return
     if trainer["plugin"] != server["plugin"]:
@@ -85,10 +85,12 @@ def check_pair(trainer: Facts, server: Facts, python: str) -> Iterator[Finding]:
     if not (trainer["nccl"] and server["nccl"]):
         yield Finding(WARNING, "NCCL", "its version could not be read", "Compare the output of NCCL_DEBUG=VERSION.")
         return
-    wanted, found = dotted(trainer["nccl"]), dotted(server["nccl"])
+    trainer_nccl, server_nccl = dotted(trainer["nccl"]), dotted(server["nccl"])
     mismatch = (
-        "" if wanted == found else f"the trainer has {wanted} and the servers have {found}; broadcasts need the same"
+        ""
+        if trainer_nccl == server_nccl
+        else f"the trainer has {trainer_nccl} and the servers have {server_nccl}; broadcasts need the same"
     )
-    package = f"nvidia-nccl-cu{str(server['cuda']).partition('.')[0]}=={wanted}"
+    package = f"nvidia-nccl-cu{str(server['cuda']).partition('.')[0]}=={trainer_nccl}"
     remedy = f"Run: uv pip install --no-config --python {python} {package}"
-    yield _outcome("NCCL", mismatch, f"{wanted} in both environments", remedy)
+    yield _outcome("NCCL", mismatch, f"{trainer_nccl} in both environments", remedy)

@@ -27,7 +27,10 @@ _TIMEOUT_S = 600.0
 
 
 def _command(python: str | None, module: str, *arguments: str) -> tuple[list[str], dict[str, str]]:
-    """Return the command and the variables that run a module here or, as the launcher starts a server, in `python`."""
+    """Return the command line and environment that run a doctor module with this interpreter, or with `python` if given.
+
+    `python` gets no PYTHONPATH or PYTHONHOME, as when the launcher starts a server.
+    """
     environment = {k: v for k, v in os.environ.items() if not (python and k in ("PYTHONPATH", "PYTHONHOME"))}
     # -P keeps a checkout in the working directory from hiding what the other environment has installed.
     interpreter = [python, "-P"] if python else [sys.executable]
@@ -35,7 +38,7 @@ def _command(python: str | None, module: str, *arguments: str) -> tuple[list[str
 
 
 def run_probe(python: str | None, *arguments: str) -> checks.Facts:
-    """Run a probe in this environment or in that of `python`."""
+    """Run a probe of `probe.py` in a subprocess of this interpreter or of `python`, and return the facts that it found."""
     if problems := interpreter_problems(python):
         return {"error": problems[0]}
     command, environment = _command(python, "probe", *arguments)
@@ -64,7 +67,7 @@ def examine(args: argparse.Namespace) -> Iterator[checks.Finding]:
 
 
 def server_flags(args: argparse.Namespace, given: Sequence[str]) -> list[str]:
-    """Return the run's server flags for a private server that loads its own weights."""
+    """Convert the user's server flags (`given`) into those of a private test server that loads its own weights."""
     unwanted = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     for flag in ("host", "port", "api-key", "admin-api-key", "load-format", "gated-launch-port", "rollout-backend"):
         unwanted.add_argument(f"--{flag}")

@@ -28,19 +28,20 @@ from megatron_rollout.types import RolloutSpec
 from trainer_hooks.doctor import draws, outputs
 from trainer_hooks.doctor.server import NotChecked, Response, Server
 
-#: The engine may differ from the reference by so many times the effect of rounding, both on average and at most.
+#: The engine may differ from the reference by this multiple of the rounding error, both on average and at most.
 _FACTOR = 3
-#: So many of the largest differences are left out, because a single flip of an expert can be far larger than all others.
+#: This many of the largest differences are ignored, because one changed expert choice can dwarf all other errors.
 _OUTLIERS = 3
-#: With this many accepted drafts, errors after them outnumber the largest differences, which `judge` drops.
+#: With this many accepted draft tokens, errors after them outnumber the outliers that `judge` ignores.
 _ENOUGH_DRAFTS = 8 * _OUTLIERS
-#: Rounding is measured up to so many times before a check fails. If flips are rare, one measurement may have none.
+#: The rounding error is measured up to this many times before a check fails, because one measurement may contain none
+#: of the rare changes of an expert choice.
 _ROUNDINGS = 8
 #: Above this mean tolerance, wrong tokens could pass.
 _MOST_TOLERANCE = 1.0
 #: The most responses of one check that are scored.
 _SCORED = 24
-#: An engine that has found drafts too slow tries them again within so many steps.
+#: An engine that has turned speculative decoding off as too slow tries it again within this many steps.
 _DRAFTING_STEPS = 5000
 
 #: Whether a check has passed, and its figures.
@@ -48,7 +49,11 @@ Outcome = tuple[bool, str]
 
 
 def judge(engine: Sequence[float], reference: Sequence[float], round_again: Callable[[], Sequence[float]]) -> Outcome:
-    """Judge the `engine`'s logprobs. `round_again` returns those of the `reference` with new rounding errors."""
+    """Check whether the `engine`'s logprobs match the `reference` within a tolerance that is measured from rounding noise.
+
+    Each call of `round_again` returns the reference logprobs with fresh rounding errors. Returns whether the check
+    passed, and a text with the figures. Raises NotChecked if the noise is too large for a meaningful check.
+    """
     differences = np.sort(np.abs(np.subtract(engine, reference)))[:-_OUTLIERS]
     rounded = []
     for _ in range(_ROUNDINGS if differences.mean() < _MOST_TOLERANCE else 1):
@@ -66,10 +71,10 @@ def judge(engine: Sequence[float], reference: Sequence[float], round_again: Call
 
 
 class Comparison:
-    """The checks of one running server. With `lora`, they include an adapter.
+    """The correctness checks of `doctor --gpu` for one running server. With `lora`, one check loads a LoRA adapter.
 
     Attributes:
-        checks: By name, in the order in which they must run.
+        checks: The check functions by name, in the order in which they must run.
         precision: The coarsest type that the engine rounds to.
         tokens_per_s: The speed of each batch size that has run.
     """
@@ -114,7 +119,10 @@ class Comparison:
         }
 
     def _prompts(self, count: int, longest: int = 0) -> list[list[int]]:
-        """Return random prompts. Every second one ends as it begins, so that a trained model reads its first tokens."""
+        """Return `count` random prompts.
+
+        Every second one ends with its first tokens, so that a trained model attends to them.
+        """
         longest = longest or 7 * self._tokens
         vocab = self._architecture.vocab_size
         prompts = []
@@ -126,9 +134,9 @@ class Comparison:
         return prompts
 
     def _moved(self, norms: Mapping[str, torch.Tensor], share: float) -> dict[str, torch.Tensor]:
-        """Return the norms' weights, with each gain changed at random by up to this share."""
+        """Return the norm weights `norms`, with each gain perturbed at random by up to the fraction `share`."""
         offset = self._architecture.delta is not None  # Those models store the gain minus one.
-        noise = (torch.empty(one.shape).uniform_(-share, share, generator=self._generator) for one in norms.values())
+        noise = (torch.empty(norm.shape).uniform_(-share, share, generator=self._generator) for norm in norms.values())
         return {name: (w + (w.float() + offset) * next(noise)).bfloat16() for name, w in norms.items()}
 
     def _compare(
@@ -137,11 +145,15 @@ class Comparison:
         norms: Mapping[str, torch.Tensor] | None = None,
         adapt: Callable[[], None] = lambda: None,
     ) -> Outcome:
-        """Judge responses that were generated with these `norms` and after `adapt`. Leave the server with neither."""
+        """Check the logprobs of `responses` against the reference forward pass, and then restore the server's weights.
+
+        `norms` are the norm weights with which the responses were generated, by default the checkpoint's. `adapt` loads
+        the LoRA adapter that they used, if any.
+        """
         scored = []
-        for one in self._random.sample(responses[:-1], min(_SCORED, len(responses)) - 1) + responses[-1:]:
-            end = [*one.ids, self._image_token].index(self._image_token)  # In a prompt, it would need an image.
-            scored += [one._replace(ids=one.ids[:end], logprobs=one.logprobs[:end])] * bool(end)
+        for response in self._random.sample(responses[:-1], min(_SCORED, len(responses)) - 1) + responses[-1:]:
+            end = [*response.ids, self._image_token].index(self._image_token)  # In a prompt, it would need an image.
+            scored += [response._replace(ids=response.ids[:end], logprobs=response.logprobs[:end])] * bool(end)
         used = norms or self._norms
 
         def score(share: float = torch.finfo(self.precision).eps / 2) -> list[float]:
@@ -150,7 +162,7 @@ class Comparison:
             return self._server.score(scored)
 
         try:
-            return judge([logprob for one in scored for logprob in one.logprobs], score(0.0), score)
+            return judge([logprob for response in scored for logprob in response.logprobs], score(0.0), score)
         finally:
             self._server.update(self._norms)
 
@@ -164,11 +176,14 @@ class Comparison:
         return self._compare(responses)
 
     def _drafts(self) -> Outcome:
-        """Repeat the same samples, which n-grams then predict, until enough drafts have been accepted."""
+        """Check speculative decoding.
+
+        The same samples are repeated, so that n-grams predict them, until enough draft tokens have been accepted.
+        """
         prompts, drafted = self._prompts(4), list[Response]()
         for _ in range(_DRAFTING_STEPS // self._tokens):
-            drafted += [one for one in self._server.generate(prompts, self._tokens) if one.accepted]
-            if (accepted := sum(one.accepted for one in drafted)) >= _ENOUGH_DRAFTS:
+            drafted += [response for response in self._server.generate(prompts, self._tokens) if response.accepted]
+            if (accepted := sum(response.accepted for response in drafted)) >= _ENOUGH_DRAFTS:
                 break
         if accepted <= _OUTLIERS:
             raise NotChecked("too few drafts were accepted")
@@ -178,8 +193,10 @@ class Comparison:
         settings, gumbel = 2 * draws.SETTINGS, self._spec.engine.sampling_noise == "gumbel"
         prompts = self._prompts(len(settings), self._tokens)
         responses = self._server.generate(prompts, self._tokens, settings=settings, top_logprobs_num=draws.REPORTED)
-        right = [draws.redraw(one, settings[seed], seed, gumbel=gumbel) for seed, one in enumerate(responses)]
-        wrong = np.not_equal(right, [one.ids for one in responses])
+        expected_ids = [
+            draws.redraw(response, settings[seed], seed, gumbel=gumbel) for seed, response in enumerate(responses)
+        ]
+        wrong = np.not_equal(expected_ids, [response.ids for response in responses])
         text = f"{wrong.sum()} of {wrong.size} tokens differ from the draws of their seeds"
         return bool(wrong.mean() <= draws.TOLERANCE), text
 
@@ -190,21 +207,26 @@ class Comparison:
             prompts, 0, logprob_start_len=0, top_logprobs_num=2, token_ids_logprob_positions=own_tokens
         )
         scored = []
-        for one in responses:
-            if not outputs.prompt_tables_agree(one.meta):
+        for response in responses:
+            if not outputs.prompt_tables_agree(response.meta):
                 return False, "the top logprobs or the chosen logprobs of a prompt contradict those of its tokens"
-            logprobs = [entry[0] for entry in one.meta["input_token_logprobs"][1:]]
-            scored.append(one._replace(prompt=one.prompt[:1], ids=one.prompt[1:], logprobs=logprobs))
+            logprobs = [entry[0] for entry in response.meta["input_token_logprobs"][1:]]
+            scored.append(response._replace(prompt=response.prompt[:1], ids=response.prompt[1:], logprobs=logprobs))
         return self._compare(scored)
 
     def _top_logprobs(self) -> Outcome:
-        """With top-k, each token is among the likeliest, so that the reference can judge its entry there."""
+        """Check the reported top logprobs.
+
+        With top-k, each sampled token is among them, so the reference can check its entry.
+        """
         prompts, settings = self._prompts(4, self._tokens), [dict(top_k=4)]
         responses = self._server.generate(prompts, self._tokens, settings=settings, top_logprobs_num=draws.REPORTED)
-        listed = [outputs.logprobs_among_tops(one) for one in responses]
+        listed = [outputs.logprobs_among_tops(response) for response in responses]
         if any(len(logprobs) < self._tokens for logprobs in listed):
             return False, "top logprobs are out of order, or lack a token that top-k has kept"
-        return self._compare([one._replace(logprobs=own) for one, own in zip(responses, listed, strict=True)])
+        return self._compare(
+            [response._replace(logprobs=top_values) for response, top_values in zip(responses, listed, strict=True)]
+        )
 
     def _nuclei(self) -> Outcome:
         responses = self._server.generate(
@@ -220,27 +242,27 @@ class Comparison:
         return bool(wrong.mean() <= draws.TOLERANCE), text
 
     def _routed_experts(self) -> Outcome:
-        """Record the experts of responses while they are decoded, and again in a prefill of the same tokens."""
+        """Check that the routed experts recorded during decoding agree with those from a prefill of the same tokens."""
         settings = [{} if self._image_token is None else dict(logit_bias={self._image_token: -100})]
         prompts = self._prompts(4, self._tokens)
         decoded = self._server.generate(prompts, self._tokens, settings=settings, return_routed_experts=True)
-        texts = [one.prompt + one.ids for one in decoded]
+        texts = [response.prompt + response.ids for response in decoded]
         prefilled = self._server.generate(texts, 0, logprob_start_len=0, return_routed_experts=True)  # No prefix hit.
         return outputs.judge_experts(decoded, prefilled, self._architecture)
 
     def _grammar(self) -> Outcome:
-        """The allowed tokens change with every token, so a mask that is one step late breaks the pattern."""
+        """Check constrained decoding, with a regex whose allowed tokens alternate, so that a mask one step late fails."""
         pairs = max(1, self._tokens // 2)
         pattern = f"([a-f][0-9]){{{pairs}}}"
         settings = [dict(regex=pattern, ignore_eos=False)]
         responses = self._server.generate(self._prompts(4, self._tokens), 2 * pairs + 1, settings=settings)
-        for one in responses:
-            if not re.fullmatch(pattern, one.text):
-                return False, f"the response {one.text!r} does not match {pattern}"
+        for response in responses:
+            if not re.fullmatch(pattern, response.text):
+                return False, f"the response {response.text!r} does not match {pattern}"
         return self._compare(responses)
 
     def _long_context(self, batch: int) -> Outcome:
-        """Attention splits a long request among its workers, in one way if it is alone and in another beside others."""
+        """Check a long request both alone and in a batch, because attention splits its context differently in each case."""
         long = self._prompts(1, self._longest - self._tokens)
         batches = long, long + self._prompts(batch - 1, 4)  # Short ones leave more workers to the long one.
         return self._compare([self._server.generate(prompts, self._tokens)[0] for prompts in batches])
@@ -256,12 +278,12 @@ class Comparison:
         (first,) = self._server.generate(self._prompts(1), self._tokens)
         prompts = [first.prompt + rest for rest in self._prompts(8, self._tokens)]
         responses = self._server.generate(prompts, self._tokens)
-        if not any(one.cached for one in responses):
+        if not any(response.cached for response in responses):
             raise NotChecked("no request hit the prefix cache")
         return self._compare(responses)
 
     def _weight_update(self) -> Outcome:
-        """Nothing that was computed with the old weights may outlive an update."""
+        """Check that nothing computed with the old weights, such as a cached prefix, is used after a weight update."""
         prompts = self._prompts(8)
         self._server.generate(prompts, 1)
         changed = self._moved(self._norms, 0.25)
@@ -269,7 +291,7 @@ class Comparison:
         return self._compare(self._server.generate(prompts, self._tokens), changed)
 
     def _adapter(self) -> Outcome:
-        """Load an adapter that changes each projection outside the experts by about a quarter."""
+        """Check a random LoRA adapter that changes each projection outside the experts by about a quarter."""
         matrices = {}
         for name, shape in hf_shapes(self._architecture).items():
             if name.endswith("_proj.weight") and "experts" not in name:
@@ -282,14 +304,17 @@ class Comparison:
         return self._compare(self._server.generate(self._prompts(8), self._tokens, lora_path="doctor"), adapt=load)
 
     def _gpus(self) -> Outcome:
-        """A context on another GPU takes memory from whatever runs there, and shows that some work went astray."""
+        """Check that each rank has a CUDA context only on its own GPU.
+
+        A context on another GPU takes memory there, and shows that some work ran on the wrong device.
+        """
         ranks = self._server.call("/gpu_contexts", {})["ranks"]
-        passed = all(used == [own] for own, used in ranks) and len({own for own, _ in ranks}) == len(ranks)
-        places = (f"rank {rank} is on GPU {own} and has used {used}" for rank, (own, used) in enumerate(ranks))
-        return passed, "; ".join(places)
+        passed = all(used == [gpu] for gpu, used in ranks) and len({gpu for gpu, _ in ranks}) == len(ranks)
+        descriptions = (f"rank {rank} is on GPU {gpu} and has used {used}" for rank, (gpu, used) in enumerate(ranks))
+        return passed, "; ".join(descriptions)
 
     def _interrupted(self, mode: str, action: Callable[[], None]) -> Outcome:
-        """Pause running requests in this mode, for the time of `action`."""
+        """Pause running requests with the pause mode `mode`, call `action`, resume them, and check their logprobs."""
         unfinished = []
 
         def interrupt() -> None:

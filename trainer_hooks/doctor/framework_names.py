@@ -1,4 +1,4 @@
-"""Compare a framework's source with the record of the names that we use in that version. Nothing of it is imported.
+"""Check that a framework's source still defines the names that we use in that version, without importing it.
 
 Most patches are applied only inside the framework's actors, so trying the launcher's patches would not find their targets.
 `records/` has one file per version. tests/hosts/support/names.py derives their names from our patches and imports.
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 RECORDS = Path(__file__).with_name("records")
-#: Stands for a file in a record, and lists the names that the framework may define in any file.
+#: The key that a record uses instead of a file, for names that the framework may define in any file.
 ANYWHERE = "*"
 
 #: For each file, its names with their parameters, such as {"Class.method": "(first, second)", "--flag": ""}.
@@ -21,7 +21,7 @@ type Names = dict[str, dict[str, str]]
 
 
 def version_of(package: Path) -> str:
-    """Return the name of the record for a framework's package, by the layouts that the launcher tells apart."""
+    """Detect the version of an installed framework from its file layout, and return the name of its file in `records/`."""
     if package.name == "slime":
         return "slime-0.4" if (package / "ray/serving.py").exists() else "slime"
     if (package / "ray/rollout.py").exists():
@@ -37,7 +37,7 @@ def read_record(version: str) -> dict[str, Any]:
 
 
 def recorded_names(version: str) -> Names:
-    """Return the names that we use in a version. A record without a list of them gives its differences from another."""
+    """Return the framework's names that we use in `version`. A record lists them, or its differences from another record."""
     record = read_record(version)
     if "names" in record:
         return dict(record["names"])
@@ -53,7 +53,7 @@ def recorded_names(version: str) -> Names:
 
 
 def defined_names(package: Path) -> Names:
-    """Return everything that the files of a package define, by their paths from the package's parent."""
+    """Return the names and flags that each file of a package defines, keyed by its path from the package's parent."""
     names = {str(path.relative_to(package.parent)): dict(_definitions(path)) for path in sorted(package.rglob("*.py"))}
     names[ANYWHERE] = {name.rpartition(".")[2]: "" for entries in names.values() for name in entries}
     return names
@@ -95,6 +95,10 @@ def _bound_names(scope: ast.AST, prefix: str) -> Iterator[tuple[str, str]]:
 
 
 def _parameters(given: ast.arguments) -> str:
-    named = [one.arg for one in (*given.posonlyargs, *given.args, *given.kwonlyargs) if one.arg not in ("self", "cls")]
-    starred = [f"*{one.arg}" for one in (given.vararg, given.kwarg) if one]
+    named = [
+        parameter.arg
+        for parameter in (*given.posonlyargs, *given.args, *given.kwonlyargs)
+        if parameter.arg not in ("self", "cls")
+    ]
+    starred = [f"*{parameter.arg}" for parameter in (given.vararg, given.kwarg) if parameter]
     return f"({', '.join(named + starred)})"

@@ -34,7 +34,10 @@ def _settings(flags: Sequence[str]) -> tuple[RolloutSpec, Architecture]:
 def examine(
     flags: Sequence[str], spec: RolloutSpec, architecture: Architecture, log: Path, speeds: dict[int, float]
 ) -> Iterator[Finding]:
-    """Start a server and yield the result of each check, until one raises an error. Fill in the tokens per second."""
+    """Start a server, and yield the result of each check until the server fails.
+
+    `speeds` receives the measured tokens per second by batch size.
+    """
     name = "start"
     print(f"Starting a server with {shlex.join(flags)}; its log is {log}", file=sys.stderr)
     try:
@@ -62,7 +65,7 @@ def examine(
 def _alternatives(
     flags: Sequence[str], spec: RolloutSpec, fp8: bool, failed: set[str]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield changes that turn off a part of this server, the cheapest first, each as advice and as a command line."""
+    """Yield (advice, server flags) for each way to turn off a feature that may have failed the checks, cheapest first."""
     engine = spec.engine
     with_prefixes = engine.prefix_caching and failed <= {"prefix hit", "weight update", "preemption"}
     with_flash = engine.attention_backend != "triton" and installed_version("flash-attn-4")
@@ -84,7 +87,7 @@ def _alternatives(
 
 
 def _remedy(flags: Sequence[str], spec: RolloutSpec, fp8: bool, failed: set[str], logs: Path) -> str:
-    """Start the server again with one part after the other turned off, until all checks pass."""
+    """Rerun the checks with one feature at a time turned off, and return a sentence on which change avoids the failure."""
     tried: list[str] = []
     for advice, changed in _alternatives(flags, spec, fp8, failed):
         try:
@@ -92,7 +95,7 @@ def _remedy(flags: Sequence[str], spec: RolloutSpec, fp8: bool, failed: set[str]
         except ValueError:  # For example, dequantized weights may not fit.
             continue
         tried.append(advice)
-        if all(one.level != ERROR for one in examine(changed, *settings, logs / f"retry-{len(tried)}.log", {})):
+        if all(finding.level != ERROR for finding in examine(changed, *settings, logs / f"retry-{len(tried)}.log", {})):
             return f"No check fails {advice}."
     return f"It also fails {', or '.join(tried)}." if tried else "No flag avoids that."
 
@@ -108,15 +111,15 @@ def main(flags: Sequence[str]) -> int:
     logs = Path(tempfile.mkdtemp(prefix="megatron-rollout-doctor-"))
     speeds: dict[int, float] = {}
     findings = list(examine(flags, spec, architecture, logs / "server.log", speeds))
-    failed, unchecked = ([one.subject for one in findings if one.level == level] for level in (ERROR, WARNING))
+    failed, unchecked = ([result.subject for result in findings if result.level == level] for level in (ERROR, WARNING))
     if failed:
-        verdict = f"FAILED: {', '.join(failed)}. {_remedy(flags, spec, architecture.fp8, set(failed), logs)}"
+        summary = f"FAILED: {', '.join(failed)}. {_remedy(flags, spec, architecture.fp8, set(failed), logs)}"
     elif unchecked:
-        verdict = f"INCOMPLETE: nothing failed, but {', '.join(unchecked)} could not be checked."
+        summary = f"INCOMPLETE: nothing failed, but {', '.join(unchecked)} could not be checked."
     else:
-        verdict = "PASSED."
+        summary = "PASSED."
     if speeds:
-        verdict += f" Tokens per second by batch size: {', '.join(f'{n}: {speed:.0f}' for n, speed in speeds.items())}."
+        summary += f" Tokens per second by batch size: {', '.join(f'{n}: {speed:.0f}' for n, speed in speeds.items())}."
     versions = [f"{package} {version}" for package in _PACKAGES if (version := installed_version(package))]
     print(f"Report to paste into an issue:\n```text\nmegatron-rollout {__version__}, {', '.join(versions)}")
     gpus = f"{spec.tp * spec.pp} x {torch.cuda.get_device_name()}"
@@ -124,7 +127,7 @@ def main(flags: Sequence[str]) -> int:
     print(shlex.join(flags))
     for finding in findings:
         print(f"{finding.level:8}{finding.subject:17}{finding.text}\n{finding.remedy}".rstrip())
-    print(f"{verdict}\n```")
+    print(f"{summary}\n```")
     return int(bool(failed))
 
 

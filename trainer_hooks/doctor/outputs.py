@@ -1,4 +1,4 @@
-"""Judges the outputs beside a response's own logprobs: the tables of a prompt, top logprobs, nuclei and routed experts."""
+"""Check a server's other outputs: prompt logprobs, top logprobs, top-k and top-p masks (nuclei), and routed experts."""
 
 from __future__ import annotations
 
@@ -20,28 +20,34 @@ _LEAST_COMMON_EXPERTS = 0.7
 
 
 def prompt_tables_agree(meta: Mapping[str, Any]) -> bool:
-    """Return whether the two top logprobs of a prompt, and its own tokens as chosen ones, fit its logprobs."""
+    """Return whether a reply's three lists of prompt logprobs are consistent.
+
+    They are the logprobs of the prompt's tokens, those of the same tokens requested by id, and the top two logprobs.
+    """
     names = "input_token_logprobs", "input_token_ids_logprobs", "input_top_logprobs"
-    for own, chosen, (first, second) in zip(*(meta[name][1:] for name in names), strict=True):
-        if chosen != [own] or first[0] < second[0]:
+    for entry, chosen, (first, second) in zip(*(meta[name][1:] for name in names), strict=True):
+        if chosen != [entry] or first[0] < second[0]:
             return False
-        if own[0] > second[0] and own != first:  # Only one token is likelier than the second.
+        if entry[0] > second[0] and entry != first:  # Only one token is likelier than the second.
             return False
     return True
 
 
 def logprobs_among_tops(response: Response) -> list[float]:
-    """Return what the top logprobs say of each token. Tables that lack their token or are unsorted give nothing."""
-    found = []
+    """Return each sampled token's logprob as listed in its top logprobs.
+
+    A position is left out if its list is unsorted or lacks the token.
+    """
+    listed = []
     for token, top in zip(response.ids, response.tops, strict=True):
         logprobs = [entry[0] for entry in top]
         if logprobs == sorted(logprobs, reverse=True):
-            found += [entry[0] for entry in top if entry[1] == token][:1]
-    return found
+            listed += [entry[0] for entry in top if entry[1] == token][:1]
+    return listed
 
 
 def wrong_nuclei(response: Response, settings: Mapping[str, float]) -> list[bool]:
-    """Return for each token whether its nucleus, or a logprob in it, contradicts its top logprobs."""
+    """Return for each token whether the reported sampling mask, or its logprobs, contradict the top logprobs."""
     ids, allowed = draws.nuclei(response, settings)
     reported = response.meta["output_token_sampling_mask"], response.meta["output_token_sampling_logprobs"]
     wrong = []
@@ -58,13 +64,20 @@ def wrong_nuclei(response: Response, settings: Mapping[str, float]) -> list[bool
 def judge_experts(
     decoded: Sequence[Response], prefilled: Sequence[Response], architecture: Architecture
 ) -> tuple[bool, str]:
-    """Return whether two records of the same tokens' experts are well formed and agree, and the figures."""
+    """Check that the routed experts from decoding and from a prefill of the same tokens are well formed and mostly equal.
+
+    Returns whether the check passed, and a text with the figures or the problem.
+    """
     experts = architecture.experts
     assert experts is not None
     records = []
     for responses in decoded, prefilled:
-        data = b"".join(base64.b64decode(one.meta.get("routed_experts", "")) for one in responses)
-        shape = sum(len(one.prompt) + len(one.ids) - 1 for one in responses), architecture.num_layers, experts.top_k
+        data = b"".join(base64.b64decode(response.meta.get("routed_experts", "")) for response in responses)
+        shape = (
+            sum(len(response.prompt) + len(response.ids) - 1 for response in responses),
+            architecture.num_layers,
+            experts.top_k,
+        )
         if len(data) != 4 * math.prod(shape):
             return False, f"the routed experts have {len(data)} bytes, but should be int32 of the shape {shape}"
         record = np.sort(np.frombuffer(data, np.int32).reshape(shape)[:, sorted(experts.layers)])

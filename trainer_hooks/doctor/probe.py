@@ -48,7 +48,10 @@ def _environment() -> dict[str, Any]:
 
 
 def _backend() -> dict[str, str]:
-    """Call this after all imports. SGLang's may choose the backend, which torch fixes on the first question."""
+    """Return the NCCL backend that torch uses.
+
+    Call this after all imports, because SGLang's may choose the backend, and torch fixes it at the first query.
+    """
     from megatron_rollout.device import nccl_backend
 
     return {"nccl_backend": nccl_backend()}
@@ -65,20 +68,20 @@ def server(model: str = "", gpus: str = "1") -> dict[str, Any]:
 
 
 def _unmet(requirements: Iterable[str]) -> dict[str, str]:
-    """Return the installed version for each bounded requirement that it does not meet. Extras are left out."""
+    """Return each unmet version requirement, mapped to the installed version. Extras are left out."""
     from packaging.requirements import Requirement
 
     unmet = {}
     for requirement in map(Requirement, requirements):
         if requirement.specifier and requirement.marker is None:
-            found = installed_version(requirement.name)
-            if not found or not requirement.specifier.contains(found, prereleases=True):
-                unmet[str(requirement)] = found or "not installed"
+            installed = installed_version(requirement.name)
+            if not installed or not requirement.specifier.contains(installed, prereleases=True):
+                unmet[str(requirement)] = installed or "not installed"
     return unmet
 
 
 def installed_version(package: str) -> str:
-    return next((found.version for found in metadata.distributions(name=package)), "")
+    return next((distribution.version for distribution in metadata.distributions(name=package)), "")
 
 
 def _import_engine() -> None:

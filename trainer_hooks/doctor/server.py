@@ -22,7 +22,7 @@ from torch import Tensor
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.serve.rank_process import START_S
 
-#: This is longer than the server's own limit for a command, whose error says more.
+#: The HTTP timeout. It exceeds the server's own timeout for a command, whose error is more informative.
 _CALL_S = 660.0
 
 
@@ -35,10 +35,10 @@ class NotChecked(Exception):
 
 
 class Response(NamedTuple):
-    """A generated response, with the number of its prompt's tokens from the prefix cache, and of its accepted drafts.
+    """One generated response.
 
-    `tops` has the likeliest tokens of each position as (logprob, id, text), if they were asked for. `meta` is the
-    reply's `meta_info`.
+    `cached` counts its prompt tokens from the prefix cache, and `accepted` its accepted draft tokens. `tops` has each
+    position's top logprobs as (logprob, id, text), if they were requested. `meta` is the reply's `meta_info`.
     """
 
     prompt: list[int]
@@ -75,7 +75,7 @@ def start(flags: Sequence[str], log: Path) -> Iterator[Server]:
 
 
 class Server:
-    """Calls to a server. They raise ServerFailed, NotChecked or httpx's errors."""
+    """An HTTP client for the server under test. Its methods raise ServerFailed, NotChecked or httpx's errors."""
 
     def __init__(self, client: httpx.Client) -> None:
         self._client = client
@@ -95,10 +95,11 @@ class Server:
         settings: Sequence[Mapping[str, object]] = ({"top_p": 1}, {"top_p": 0.95}),
         **fields: object,
     ) -> list[Response]:
-        """Sample `tokens` for each prompt, in one batch. `halfway` is called once a response has a quarter of them.
+        """Generate `tokens` tokens for each prompt, in one batch.
 
-        A prompt's seed is its number, and the prompts take the sampling `settings` in turn. `fields` join the request.
-        With `ignore_eos=False` among the settings, a response may be shorter.
+        `halfway` is called once, when the first response has a quarter of its tokens. A prompt's seed is its index, and
+        the prompts cycle through the sampling `settings`. `fields` are added to the request. With `ignore_eos=False`
+        among the settings, a response may be shorter.
         """
         shared = dict(max_new_tokens=tokens, ignore_eos=True, stream_interval=max(1, tokens // 4))
         # Otherwise logprobs may be those of the nucleus.
@@ -132,8 +133,8 @@ class Server:
         return [event for _, event in sorted(latest.items())]
 
     def score(self, responses: Sequence[Response]) -> list[float]:
-        """Return the logprobs of all their tokens from the model's plain forward pass, which uses no cache or graph."""
-        bodies = (dict(input_ids=one.prompt + one.ids, start=len(one.prompt)) for one in responses)
+        """Return the logprobs of all tokens of `responses` from the plain forward pass, without KV cache or CUDA graphs."""
+        bodies = (dict(input_ids=response.prompt + response.ids, start=len(response.prompt)) for response in responses)
         return [logprob for body in bodies for logprob in self.call("/reference_logprobs", body)["logprobs"]]
 
     def update(self, tensors: Mapping[str, Tensor], route: str = "/update_weights_from_tensor", **more: object) -> None:
