@@ -4,7 +4,7 @@
 log. It streams the log and checks four groups of rules:
 
 1. Samples and steps. Every accepted sample was generated, is accepted once and is committed once per role. Commits that
-a restore has voided must be repeated. Each step has one commit, which all members voted for, and their shards partition
+a restore has rolled back must be repeated. Each step has one commit, which all members voted for, and their shards partition
 its samples.
 2. Membership. A cell leaves a quorum only when it is dead or suspended, and joins only after a heal. Quorum ids
 increase.

@@ -1,4 +1,4 @@
-"""Audit rules that a run of slime or Miles continues only from its own checkpoints, or from the one that it began with."""
+"""Audit rules that a run of slime or Miles resumes only from its own checkpoints, or from the one that it started from."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ from trainer_hooks.log import Event
 
 
 class CheckpointRules(Rules):
-    """The identities of the checkpoints that were saved and loaded. None stands for one that could not be read."""
+    """Checks that every loaded checkpoint belongs to this run, and that no other run has overwritten a saved one.
+
+    A checkpoint's identity names the driver that wrote it. None stands for an identity that could not be read.
+    """
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
-        #: The identity of the present driver. Those of releases up to 24cfd57 have "".
+        #: The identity of the current driver. It is "" for releases up to 24cfd57.
         self._driver = ""
-        #: The driver that has trained each rollout that no restore has voided.
+        #: The identity of the driver that trained each rollout, without the rollouts that a restore has rolled back.
         self._trained_by: dict[int, str] = {}
         #: The rollout and the identity of the checkpoint that each role began with.
         self._origins: dict[str, tuple[int | None, str | None]] = {}

@@ -9,7 +9,7 @@ from trainer_hooks.log import Event
 
 
 class FaultRules(Rules):
-    """Injected faults and cell deaths. These events are rare, so they are kept and matched at the end."""
+    """Checks that injected faults and cell deaths match. These events are rare, so they are kept and matched at the end."""
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
@@ -46,9 +46,11 @@ class FaultRules(Rules):
                 unexplained.remove(death)
                 explained.append(death)
         for death in unexplained:
-            other = next((d for d in explained if d["cell"] == death["cell"] and d["side"] != death["side"]), None)
-            if self.run.get("colocated") and other is not None:  # Both cells share their processes.
-                explained.remove(other)
+            colocated_death = next(
+                (d for d in explained if d["cell"] == death["cell"] and d["side"] != death["side"]), None
+            )
+            if self.run.get("colocated") and colocated_death is not None:  # Both cells share their processes.
+                explained.remove(colocated_death)
                 continue
             who = f"{death['side']} cell {death['cell']}"
             yield f"event {death.seq}: {who} died ({death['cause']}) without an injected fault"

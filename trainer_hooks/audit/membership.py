@@ -10,7 +10,7 @@ from trainer_hooks.log import Event
 
 
 class MembershipRules(Rules):
-    """The quorums of each role. A member is identified by its cell and incarnation."""
+    """Checks that cells leave and join each role's quorum only when allowed. A member is a cell and its incarnation."""
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
@@ -21,7 +21,7 @@ class MembershipRules(Rules):
         self._healed: set[tuple[CellKey, int]] = set()
 
     def on_run_started(self, event: Event) -> None:
-        """A new driver starts new processes, so incarnations may repeat. Quorum ids keep increasing."""
+        """Forget the earlier driver's processes, because incarnation numbers may repeat. Quorum ids must keep increasing."""
         for processes in (self._dead, self._gone, self._healed):
             processes.clear()
         self._quorums = {role: (quorum_id, set()) for role, (quorum_id, _) in self._quorums.items()}

@@ -13,7 +13,7 @@ CellKey = tuple[str, int]
 
 
 def cell_of(event: Event) -> CellKey:
-    """Return the cell that an event is about."""
+    """Return (role, index) of the cell that an event is about. The role of a server is "rollout"."""
     return "rollout" if event.get("side") == "rollout" else event.get("role", "actor"), event["cell"]
 
 
@@ -37,7 +37,7 @@ class Rules:
 
 
 class RunRules(Rules):
-    """A log begins with `run_started` and ends with `run_finished`. Every later start is a resume."""
+    """Checks that a log begins with `run_started` and ends with `run_finished`, and that every later start is a resume."""
 
     _last: Event | None = None
 

@@ -17,7 +17,10 @@ _CHUNK = 4096
 
 
 def slot_of(sample: SampleId) -> Slot:
-    """Locate a sample. Consecutive integers share a chunk, and so do consecutive ids of the form "ROLLOUT.ROW"."""
+    """Return a sample's (chunk, offset) in a `SampleTable`.
+
+    Consecutive integer ids share a chunk, and so do consecutive ids of the form "ROLLOUT.ROW".
+    """
     if isinstance(sample, int):
         return divmod(sample, _CHUNK)
     prefix, dot, row = sample.rpartition(".")

@@ -19,7 +19,7 @@ _START: Position = (-sys.maxsize, 0)
 
 @dataclass
 class _Tried:
-    """One attempt: its cells, their shards, and what was decided."""
+    """The audit's record of one attempt at a step: its cells, the samples of their shards, and the decision."""
 
     cells: tuple[int, ...]
     shards: dict[int, list[Any]] = field(default_factory=dict)
@@ -28,7 +28,7 @@ class _Tried:
 
 @dataclass
 class _Batch:
-    """The samples of one `accepted` event. `uncommitted` counts, per role, those that it still has to train."""
+    """The samples of one `accepted` event. `uncommitted` has the number of them that each role still has to train."""
 
     rollout_id: int
     samples: range
@@ -36,7 +36,7 @@ class _Batch:
 
 
 class StepRules(Rules):
-    """Samples and optimizer steps."""
+    """Checks that each role commits every accepted sample once, and that each optimizer step is voted and committed once."""
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
@@ -177,7 +177,7 @@ class StepRules(Rules):
                 del self._batches[key]
 
     def _go_back(self, role: str, at: Sequence[int] | None) -> None:
-        """Void the steps of `role` after `at`, including decisions that no cell survived to apply."""
+        """Roll back the steps of `role` after position `at`, including commit decisions that no cell survived to apply."""
         last = _START if at is None else (at[0], at[1])
         for position in [p for p in self._steps[role] if p > last]:
             self.counts["voided commits"] += 1

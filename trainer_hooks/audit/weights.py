@@ -10,7 +10,7 @@ from trainer_hooks.log import Event
 
 
 class WeightRules(Rules):
-    """Weight checksums and versions of trainer cells and rollout cells."""
+    """Checks that cells and servers report equal checksums per weight version, and that versions never decrease."""
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
@@ -40,7 +40,7 @@ class WeightRules(Rules):
                     self._unproven[cell] = f"{cell[0]} cell {cell[1]} did not report its weights of version {version}"
 
     def on_cell_dead(self, event: Event) -> None:
-        """A dead cell no longer has to report its checksum."""
+        """Stop expecting a checksum from a cell that has died or was suspended."""
         self._reported[cell_of(event)] = None
         self._unproven.pop(cell_of(event), None)
 
