@@ -41,18 +41,18 @@ _TOP_P = Number(float, "in (0, 1]", lambda x: 0 < x <= 1)
 
 
 def parser() -> argparse.ArgumentParser:
-    made = argparse.ArgumentParser(
+    command = argparse.ArgumentParser(
         prog="megatron-rollout compare",
         usage="%(prog)s DIRECTORY|DUMP... [options]",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    made.error = functools.partial(reject_usage, made)  # type: ignore[method-assign,assignment]
-    made.set_defaults(recorded_options={})
+    command.error = functools.partial(reject_usage, command)  # type: ignore[method-assign,assignment]
+    command.set_defaults(recorded_options={})
     dumps = "Files of --save-debug-rollout-data or of the built-in trainer's spill/ or samples/, or their directory."
-    made.add_argument("dumps", nargs="+", type=Path, metavar="DUMP", help=dumps)
-    add = option_group(made, "The comparison")
+    command.add_argument("dumps", nargs="+", type=Path, metavar="DUMP", help=dumps)
+    add = option_group(command, "The comparison")
     add("--hf-checkpoint", str, "The model that made the first dump.")
     add("--rollout-python", str, "The Python of the Megatron servers (default: this one).")
     add("--sglang-python", str, "The Python, or its command, that has SGLang and its router (default: this one).")
@@ -72,7 +72,7 @@ def parser() -> argparse.ArgumentParser:
     add("--trust-dump", None, "Load the dumps with torch.load, which runs code from them.")
     add("--no-recorded-settings", None, "Ignore the settings that the launcher has saved in the dumps.")
     add("--verbose", None, "Show the output of the servers.")
-    add = option_group(made, "The run, as in your script")
+    add = option_group(command, "The run, as in your script")
     gpus = "GPUs of all servers (default: this node's). If the node has fewer, it gets its share of the groups."
     add("--rollout-num-gpus", count, gpus)
     add("--colocate", None, "The servers have the GPUs of the actor's nodes.")
@@ -88,12 +88,12 @@ def parser() -> argparse.ArgumentParser:
     add("--rollout-stop", str, "Strings that end an answer.", nargs="+")
     add("--rollout-stop-token-ids", int, "Tokens that end an answer.", nargs="+")
     add("--use-rollout-routing-replay", None, "Ask for the routed experts.")
-    add_server_options(made)
-    return made
+    add_server_options(command)
+    return command
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Return 0 after any verdict, 1 if a server has failed, 2 for bad input, and 128 plus its number after a signal.
+    """Run `compare`. Return 0 whoever wins, 1 if a server failed, 2 for bad input, or 128 plus a signal's number.
 
     However the comparison ends, its finished rounds are reported.
     """
@@ -119,7 +119,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 async def _until_signal(comparison: Comparison) -> int:
-    """Run the comparison until a scheduler or a closed terminal ends it. Return the exit status."""
+    """Run the comparison, and cancel it on SIGTERM or SIGHUP. Return 0, or 128 plus the signal's number."""
     task = asyncio.current_task()
     assert task is not None
     received: list[int] = []
@@ -140,7 +140,10 @@ async def _until_signal(comparison: Comparison) -> int:
 
 
 def _report(report: dict[str, Any], path: Path) -> int:
-    """Write the report before the table is printed, because the terminal may be gone. Return 0 if that has worked."""
+    """Write the JSON report, print the summary, and return the exit status.
+
+    The file is written first, because the terminal may be gone.
+    """
     try:
         with needed_directory("--report", path.parent):
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -154,15 +157,18 @@ def _report(report: dict[str, Any], path: Path) -> int:
 
 
 def _parse(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Options, list[RunSettings | None]]:
-    """Return the options, those that the parser does not know, and the settings of each dump. Given options win."""
-    made = parser()
-    args, rest = made.parse_known_args(argv)
-    raise_if(out_of_range(made, args))
+    """Return the parsed options, the options that the parser does not know, and the recorded settings of each dump.
+
+    Options on the command line override the recorded ones.
+    """
+    compare_parser = parser()
+    args, rest = compare_parser.parse_known_args(argv)
+    raise_if(out_of_range(compare_parser, args))
     others = by_name(rest)
     if "" in others:
         raise ValueError(f"{others[''][0]}: the dumps must stand together, before the options")
     for name in others:
-        similar = difflib.get_close_matches(name.replace("_", "-"), made._option_string_actions, 1, 0.9)
+        similar = difflib.get_close_matches(name.replace("_", "-"), compare_parser._option_string_actions, 1, 0.9)
         if similar and not is_passed_on(name):
             raise ValueError(f"unknown option {name}; did you mean {similar[0]}?")
     dumps = find_dumps(args.dumps)
@@ -174,9 +180,9 @@ def _parse(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Options, lis
     if saved[0]:
         options = saved[0].options
         print(f"The recorded run had: {shlex.join(_as_words(options))}", file=sys.stderr)
-        known = {name: values for name, values in options.items() if name in made._option_string_actions}
-        args, _ = made.parse_known_args(argv, made.parse_args(["DUMP", *_as_words(known)]))
-        raise_if(out_of_range(made, args))
+        known = {name: values for name, values in options.items() if name in compare_parser._option_string_actions}
+        args, _ = compare_parser.parse_known_args(argv, compare_parser.parse_args(["DUMP", *_as_words(known)]))
+        raise_if(out_of_range(compare_parser, args))
         args.recorded_options = {name: values for name, values in options.items() if name not in known}
         others = args.recorded_options | others
     args.dumps = dumps
@@ -187,7 +193,10 @@ def _parse(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Options, lis
 
 
 def _useful_dumps(args: argparse.Namespace) -> int:
-    """Return how many dumps to read. A started server remembers no prompt of an earlier round, but a running one does."""
+    """Return how many dumps are needed so that no server sees the same prompts twice.
+
+    A server that we start forgets earlier rounds. One given by --url remembers them, and so needs more dumps.
+    """
     if not args.url:
         return int(max(args.repeats, args.rollouts_per_start or ROLLOUTS_PER_START))
     rollouts = args.rollouts_per_start or (ROLLOUTS_PER_START if args.variant else 1)

@@ -1,4 +1,4 @@
-"""Send episodes to a server or router with SGLang's /generate, as slime does: one request per turn, with logprobs.
+"""Replay episodes on a server or router with SGLang's /generate, as slime does: one request per turn, with logprobs.
 
 Every server generates exactly the recorded number of tokens in each turn. Unless the sampling has `ignore_eos`, an answer
 may end after k tokens. The server then continues the first k tokens of the recorded one, which is known to go on. That
@@ -46,15 +46,15 @@ class _BadRequest(ServerError):
 
 @dataclass
 class Replay:
-    """The figures of one rollout, which grow while it runs.
+    """The measurements of one replayed rollout. They are updated while it runs.
 
     Attributes:
-        prompt_tokens, cached_tokens: By the number of the turn, for its first request.
+        prompt_tokens, cached_tokens: Token counts by turn number. Only each turn's first request counts.
         continuations: The further requests for answers that ended before the recorded length.
         continuation_tokens: The tokens that those prefilled.
         answered: The first episodes, with the server's own answers and logprobs.
         has_drafts: Whether a reply has reported speculative decoding.
-        is_over: Whether episodes send no further request.
+        is_over: If set, the episodes send no further requests.
     """
 
     seconds: float = 0.0
@@ -73,7 +73,7 @@ class Client:
     """The connections to one server or router. Create it in an event loop, and use it with `async with`.
 
     Args:
-        routed_experts: Whether to ask for them, as routing replay does.
+        routed_experts: Whether to request each token's routed experts, as routing replay does.
         seeded: Whether each sample has a seed, as with deterministic inference.
     """
 
@@ -87,7 +87,7 @@ class Client:
         self._http = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_KEEPALIVE_S),
             headers={"Authorization": f"Bearer {api_key}"} if api_key else {},
-            timeout=aiohttp.ClientTimeout(),  # The callers limit the time of all that they do.
+            timeout=aiohttp.ClientTimeout(),  # The callers set their own timeouts.
             read_bufsize=_READ_BUFFER,
         )
 
@@ -156,7 +156,7 @@ class Client:
         into: Replay | None = None,
         surplus: Sequence[Episode] = (),
     ) -> Replay:
-        """Play all episodes, at most `concurrency` at once.
+        """Send the requests of all episodes, at most `concurrency` episodes at once, and return the measurements.
 
         Args:
             keep: How many episodes to return with the server's answers.
@@ -168,9 +168,9 @@ class Client:
         running = asyncio.Semaphore(concurrency or len(episodes) + len(surplus))
 
         async def play(number: int, episode: Episode, figures: Replay) -> None:
-            own = {**sampling, "sampling_seed": number} if self._seeded else sampling
+            params = {**sampling, "sampling_seed": number} if self._seeded else sampling
             async with running:
-                answered = await self._play(episode, own, figures, with_logprobs=number < keep)
+                answered = await self._play(episode, params, figures, with_logprobs=number < keep)
             figures.finished += 1
             if number < keep:
                 figures.answered[number] = answered
@@ -190,19 +190,22 @@ class Client:
     async def _play(
         self, episode: Episode, sampling: Mapping[str, Any], replay: Replay, with_logprobs: bool
     ) -> Episode:
-        """Overwrite one recorded answer after the other, so that each turn continues the server's own."""
+        """Generate an episode's turns in order, and return a copy of the episode with the server's answers.
+
+        Each recorded answer is overwritten, so that the next turn continues from the server's own tokens.
+        """
         logprobs = np.full(len(episode.tokens), np.nan, np.float32) if with_logprobs else None
-        own = replace(episode, tokens=episode.tokens.copy(), logprobs=logprobs)
+        replayed = replace(episode, tokens=episode.tokens.copy(), logprobs=logprobs)
         key = uuid.uuid4().hex
         for number, (first, end) in enumerate(episode.turns):
             start = first
             while start < end and not replay.is_over:
                 try:
-                    meta = await self._answer(own, Turn(start, end), sampling, key)
+                    meta = await self._answer(replayed, Turn(start, end), sampling, key)
                 except _BadRequest:
-                    if len(own.tokens) - start >= CONTEXT_MARGIN:
+                    if len(replayed.tokens) - start >= CONTEXT_MARGIN:
                         raise
-                    return own  # The context has no room for a further request, which would add only a few tokens.
+                    return replayed  # The context has no room for a further request, which would add only a few tokens.
                 generated, cached = len(meta["output_token_logprobs"]), meta.get("cached_tokens") or 0
                 replay.tokens += generated
                 replay.has_drafts |= bool(meta.get("spec_verify_ct"))
@@ -213,10 +216,13 @@ class Client:
                     replay.continuations += 1
                     replay.continuation_tokens += start - cached
                 start += generated
-        return own
+        return replayed
 
     async def _answer(self, episode: Episode, turn: Turn, sampling: Mapping[str, Any], key: str) -> dict[str, Any]:
-        """Write the answer into `episode` if it fills the turn. Return its `meta_info`."""
+        """Request the tokens of one turn, and return the reply's `meta_info`.
+
+        The answer is written into `episode` only if it has the turn's full length.
+        """
         start, end = turn
         fields = {"return_routed_experts": True} if self._routed_experts else {}
         meta = await self.generate(episode.tokens[:start], {**sampling, "max_new_tokens": end - start}, key, **fields)
@@ -234,7 +240,7 @@ class Client:
 
 
 def _allow_many_connections() -> None:
-    """Lift the limit on open files, which is often 1,024. The servers that this process starts inherit that."""
+    """Raise the limit on open files, which is often 1,024, to its maximum. The servers that we start inherit it."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

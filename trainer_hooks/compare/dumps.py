@@ -12,20 +12,20 @@ from pathlib import Path
 from trainer_hooks.formats import RUN_SETTINGS_FORMAT, check_format
 from trainer_hooks.frameworks.rollouts.run_settings import COMMENT_KEY, Options, is_setting
 
-#: Where a directory may have dumps: those of slime and Miles, and the built-in trainer's. The first match counts.
+#: The patterns for dumps in a directory, of slime, Miles or the built-in trainer. The first one with a match is used.
 _PLACES = ("*[0-9].pt", "rollout_data/*[0-9].pt", "*[0-9].jsonl", "*/*[0-9].pt")
 _NUMBER = re.compile(r"(\d+)")
 
 
 @dataclass(frozen=True)
 class RunSettings:
-    """What the launcher knew about one rollout.
+    """The run's options and the measurements of one rollout, which the launcher has saved in that rollout's dump.
 
     Attributes:
         backend: The kind of engine that generated it.
         seconds: Its time, with tools and rewards.
         dropped_groups: How many finished groups a dynamic filter has dropped.
-        may_wait: Whether the run had functions of its own or remote rewards, which may take any part of `seconds`.
+        may_wait: Whether the run had custom functions or remote rewards, which may take any part of `seconds`.
     """
 
     options: Options
@@ -36,20 +36,23 @@ class RunSettings:
 
 
 def find_dumps(paths: Sequence[Path]) -> list[Path]:
-    """Replace each directory with the dumps in or below it. Raises ValueError unless it has exactly one recording."""
+    """Return `paths`, with each directory replaced by the rollout dumps in or below it.
+
+    Raises ValueError if a directory has no dumps, or dumps of several recordings.
+    """
     return [dump for path in paths for dump in (_dumps_in(path) if path.is_dir() else [path])]
 
 
 def _dumps_in(directory: Path) -> list[Path]:
     for pattern in _PLACES:
-        found = _in_order(path for path in directory.glob(pattern) if not re.search(r"eval_\d+", path.name))
+        dumps = _in_order(path for path in directory.glob(pattern) if not re.search(r"eval_\d+", path.name))
         # The paths of one recording differ only in the rollout's number.
-        first_of_each = {_NUMBER.sub("", str(path)): path for path in reversed(found)}
+        first_of_each = {_NUMBER.sub("", str(path)): path for path in reversed(dumps)}
         if len(first_of_each) > 1:
             examples = " and ".join(sorted(map(str, first_of_each.values()))[:3])
             raise ValueError(f"{directory}: it has several recordings, such as {examples}; give the dumps of one")
-        if found:
-            return found
+        if dumps:
+            return dumps
     raise ValueError(f"{directory}: it has no dumps; record some rollouts with --save-debug-rollout-data")
 
 
@@ -58,11 +61,11 @@ def _in_order(paths: Iterable[Path]) -> list[Path]:
 
 
 def read_settings(dump: Path) -> RunSettings | None:
-    """Return None if `dump` has no settings. Raises ValueError if they cannot be used."""
+    """Read the settings that the launcher saved in a dump, or None if it has none. Raises ValueError for unusable ones."""
     try:
         with zipfile.ZipFile(dump) as archive:
             comment = archive.comment
-    except (OSError, zipfile.BadZipFile):  # Reading its samples explains that.
+    except (OSError, zipfile.BadZipFile):  # Reading the dump's samples will report this error.
         return None
     if COMMENT_KEY.encode() not in comment:
         return None

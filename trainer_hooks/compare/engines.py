@@ -32,14 +32,14 @@ _SEVERAL_KINDS_OF_SERVERS = ("--sglang-config", "--prefill-num-servers")
 
 @dataclass(frozen=True)
 class Engine:
-    """One row of the comparison: servers that are started for each of its turns, or else a `url`.
+    """One configuration to compare: servers that we start anew in each round, or running ones at `url`.
 
     Attributes:
         kind: `SGLANG`, `MEGATRON`, or the name of an engine with a URL.
-        flags: Those of each server, except its place.
+        flags: Each server's command-line flags, except its ports, GPUs and seed.
         concurrency: How many episodes run at once, or None for all.
         script_options: What a launch script needs in order to get this engine.
-        ngram_drafts: Whether it is ours and drafts without an option of SGLang, as it does for most models by default.
+        ngram_drafts: Whether it is our engine with n-gram speculative decoding, the default for most models.
     """
 
     name: str
@@ -66,26 +66,33 @@ class Engine:
 
     @property
     def has_router(self) -> bool:
-        """A single server needs one only if the router chooses among its attention DP ranks."""
+        """Whether the servers need a router. One server does only if the router chooses among its attention DP ranks."""
         return self.servers > 1 or "--dp-aware" in self.router_flags
 
     def server_command(self, number: int, port: int, nccl_port: int, seed: int) -> list[str]:
         """Return the command line of the server `number`. SGLang also takes the ports that follow `nccl_port`."""
-        place = ["--port", str(port), "--base-gpu-id", str(number * self.gpus_per_server)]
-        place += ["--random-seed", str(seed + number)]
+        instance_flags = ["--port", str(port), "--base-gpu-id", str(number * self.gpus_per_server)]
+        instance_flags += ["--random-seed", str(seed + number)]
         if self.kind == SGLANG:
-            place += ["--nccl-port", str(nccl_port), "--dist-init-addr", f"127.0.0.1:{nccl_port + 1}"]
-            return [*self.python, "-m", "sglang.launch_server", *self.flags, *place]
-        return [*self.python, "-m", "megatron_rollout.serve", *self.flags, *place]
+            instance_flags += ["--nccl-port", str(nccl_port), "--dist-init-addr", f"127.0.0.1:{nccl_port + 1}"]
+            return [*self.python, "-m", "sglang.launch_server", *self.flags, *instance_flags]
+        return [*self.python, "-m", "megatron_rollout.serve", *self.flags, *instance_flags]
 
     def router_command(self, urls: Sequence[str], port: int, metrics_port: int) -> list[str]:
         """Return the command line of the router in front of the servers at `urls`."""
-        place = ["--port", str(port), "--prometheus-port", str(metrics_port), "--worker-urls", *urls]
-        return [*self.router_python, "-m", "sglang_router.launch_router", *_ROUTER_FLAGS, *self.router_flags, *place]
+        addresses = ["--port", str(port), "--prometheus-port", str(metrics_port), "--worker-urls", *urls]
+        return [
+            *self.router_python,
+            "-m",
+            "sglang_router.launch_router",
+            *_ROUTER_FLAGS,
+            *self.router_flags,
+            *addresses,
+        ]
 
 
 def add_server_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options that a variant may change, except those that are passed on by their prefix."""
+    """Add the server options that a --variant may change, except the --sglang-* and --router-* ones that pass through."""
     title = "Servers, as in your script (also any --sglang-... and --router-... option)"
     add = option_group(parser, title)
     add("--rollout-num-gpus-per-engine", count, "GPUs of each server.", 1)
@@ -107,12 +114,12 @@ def out_of_range(parser: argparse.ArgumentParser, args: argparse.Namespace) -> I
 def engines_of(
     args: argparse.Namespace, others: Options, gpus: int | None, return_nuclei: bool = False
 ) -> list[Engine]:
-    """Return the engines, with the baseline first. Raises ValueError for options that describe none.
+    """Return the engines to compare, with the baseline first. Raises ValueError for invalid options.
 
     Args:
         others: The options that the parser does not know.
         gpus: How many GPUs the started servers share, or None for one server on the CPU.
-        return_nuclei: Whether the requests ask for each token's nucleus.
+        return_nuclei: Whether the requests ask for each token's nucleus (its top-p token ids).
     """
     engines = [_running(text, args) for text in args.url]
     wanted = list(args.variant)
@@ -192,7 +199,7 @@ def _started(text: str, script: argparse.Namespace, others: Options, gpus: int |
 
 
 def _routing(args: argparse.Namespace, passed: Options) -> Options:
-    """Return the options with those that Miles derives for its router."""
+    """Return the script's `passed` options, plus the router options that Miles would derive from `args`."""
     options = dict(passed)
     if args.framework == "miles" or args.use_session_server:
         options = _MILES_BALANCE | options
@@ -208,7 +215,7 @@ def _routing(args: argparse.Namespace, passed: Options) -> Options:
 
 
 def _variant(text: str, script: argparse.Namespace) -> tuple[str, argparse.Namespace, Options]:
-    """Return a variant's kind, the script's options with its changes, and its options that are passed on."""
+    """Parse a --variant. Return its engine kind, the script's options with its changes, and its pass-through options."""
 
     def reject(problem: str) -> NoReturn:
         raise ValueError(f"--variant {text!r}: {problem}")

@@ -31,7 +31,7 @@ _FIXED_SIZE = {
 
 
 class Unread:
-    """Stands for an object whose creation would run code. `origin` is the function or class that the file names."""
+    """A placeholder for an object whose unpickling would run code. `origin` is the function or class that the file names."""
 
     origin = ""
 
@@ -46,7 +46,7 @@ class Unread:
 
 
 def load(path: Path) -> Any:
-    """Return the file's object. Anything but containers, strings and numbers is an `Unread`.
+    """Unpickle a `torch.save` file without running its code. All but containers, strings and numbers become `Unread`.
 
     In a long list of numbers, each run is one NumPy array, so use `np.hstack` on it.
 
@@ -73,7 +73,7 @@ def _with_following_numbers(load_one: Callable[[Any], None]) -> Callable[[_Unpic
 
 
 class _Unpickler(pickle._Unpickler):
-    """The unpickler that is written in Python, because only its opcodes can be replaced."""
+    """A restricted unpickler. It extends the pure Python one, because only that one's opcodes can be replaced."""
 
     dispatch: ClassVar[dict[int, Callable[[Any], None]]] = dict(pickle._Unpickler.dispatch)
     stack: list[Any]
@@ -97,7 +97,7 @@ class _Unpickler(pickle._Unpickler):
         self._file.read(8)
 
     def load_mark(self) -> None:
-        """Read a whole batch of a list at once if its numbers have one size, as those of masks and logprobs do."""
+        """Handle the MARK opcode. A batch of list items of one size, such as a mask or logprobs, is read as one array."""
         ahead = self._file.peek()
         layout = _FIXED_SIZE.get(ahead[:1])
         if layout is not None:

@@ -20,11 +20,11 @@ _WARM_UP_PROMPT = 256
 
 @dataclass(frozen=True)
 class OverSampling:
-    """The groups that a run generates for each one that it keeps. A dump has only the kept ones.
+    """How many prompt groups the recorded run generated for each group that it kept. A dump has only the kept ones.
 
     Attributes:
-        at_once: Those that it draws at once.
-        dropped: Those that finish and fail its filter.
+        at_once: The groups that it draws at once, per kept group.
+        dropped: The groups that finish but fail its dynamic sampling filter, per kept group.
     """
 
     at_once: float = 1.0
@@ -32,7 +32,7 @@ class OverSampling:
 
     @property
     def drawn(self) -> float:
-        """The frameworks draw again whenever too few groups are left to fill the batch."""
+        """The groups drawn in all, per kept group. The frameworks draw again whenever too few are left for the batch."""
         return self.at_once * math.ceil((1 + self.dropped) / self.at_once - 1e-9)
 
 
@@ -42,8 +42,8 @@ class Rollout:
 
     Attributes:
         episodes: The rollout ends when these have finished.
-        surplus: These only compete with them, like the groups that a run aborts when its batch is full.
-        at_once: How many of both the run would have drawn at once.
+        surplus: Episodes that only add load, like the groups that a run aborts when its batch is full.
+        at_once: How many episodes of both kinds the run would have drawn at once.
     """
 
     episodes: Sequence[Episode]
@@ -52,7 +52,10 @@ class Rollout:
 
 
 class Load:
-    """All recorded groups, as a ring. Each rollout goes on in it, because drafts remember earlier answers."""
+    """Builds the rollouts to replay from the recorded prompt groups, which it treats as a ring.
+
+    Each rollout takes the next groups of the ring, because speculative decoding would remember earlier answers.
+    """
 
     def __init__(self, groups: Sequence[Group], over_sampling: OverSampling) -> None:
         self.groups = groups
@@ -62,19 +65,26 @@ class Load:
         self._marks = itertools.count(random.randrange(2**40))
 
     def rollout(self, first: int, size: int, *, marked: bool) -> Rollout:
-        """Return `size` groups from number `first` on. With `marked`, no server has cached any of their prefixes."""
+        """Return a rollout of `size` groups, from group `first` on, with copies for the load of over-sampling.
+
+        With `marked`, two tokens of each prompt are changed, so that no server has its prefix in the cache.
+        """
         kept = [self.groups[(first + i) % len(self.groups)] for i in range(size)]
         episodes = self._marked(kept) if marked else [episode for group in kept for episode in group]
         at_once = math.ceil(len(episodes) * self._over_sampling.at_once)
         dropped = round(size * self._over_sampling.dropped)
         aborted = round(size * self._over_sampling.drawn) - size - dropped
-        # The aborted groups were slower than all the kept ones, so the longer half stands for them.
+        # The aborted groups were slower than all kept ones, so copies of the longer half of the kept ones represent
+        # them.
         by_length = sorted(kept, key=lambda group: -max(episode.generated for episode in group))
         surplus = self._copies(by_length[: math.ceil(size / 2)], aborted)
         return Rollout(episodes + self._copies(kept, dropped), surplus, at_once)
 
     def warm_up(self, first: int, size: int) -> list[Episode]:
-        """Return as many episodes as that rollout has at once, with short answers. Only the first has its whole prompt."""
+        """Return short episodes that warm a server up for `rollout(first, size)`, as many as that rollout runs at once.
+
+        Only the first episode keeps its whole prompt.
+        """
         rollout = self.rollout(first, size, marked=False)
         whole = [*rollout.episodes, *rollout.surplus][: rollout.at_once]
         lengths = itertools.cycle(_WARM_UP_TOKENS)
@@ -82,12 +92,12 @@ class Load:
         return self._marked([[whole[0].shortened(_WARM_UP_TURNS, max(_WARM_UP_TOKENS)), *short]])
 
     def _copies(self, groups: Sequence[Group], count: int) -> list[Episode]:
-        """Return `count` groups like these, none of which has the prompt of another."""
+        """Return the episodes of `count` groups copied from `groups`, with a distinct prompt for each copy."""
         laps = (groups[: count - done] for done in range(0, count, len(groups)))
         return [episode for lap in laps for episode in self._marked(lap)]
 
     def _marked(self, groups: Sequence[Group]) -> list[Episode]:
-        """Change two tokens of all prompts alike, so that they share their prefixes only with each other."""
+        """Return the groups' episodes with two prompt tokens changed alike, so they share prefixes only with each other."""
         # Special tokens, which may stand for images, are at the start or the end of a vocabulary.
         tokens = range(self.largest_token // 4, self.largest_token // 2 + 1)
         # Marks are counted and not drawn, so that none comes twice before all have been used.

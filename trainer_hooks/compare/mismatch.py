@@ -1,4 +1,4 @@
-"""Check replays against the dumps that they came from. This needs no knowledge of what may have caused a difference."""
+"""Check that a replay's time and prefix cache hits resemble the recorded run's, whatever may cause a difference."""
 
 from __future__ import annotations
 
@@ -11,21 +11,22 @@ from trainer_hooks.compare.recorded_time import RecordedTime
 from trainer_hooks.compare.recording import Recording
 from trainer_hooks.compare.rounds import Round
 
-#: Times are far apart beyond both this factor and these seconds, which the framework itself may take.
+#: Two times disagree if they differ by both this factor and these seconds, which the framework itself may take.
 _TIME_FACTOR = 1.5
 _LEAST_S = 1.0
-#: Cached shares are far apart beyond this difference, unless its prefills are few beside the generated tokens.
+#: Two cache hit rates disagree if they differ by more than `_SHARE`, unless the prefill tokens that this adds are few
+#: compared with the generated tokens.
 _SHARE = 0.1
 _FEW_PREFILLS = 0.1
 
 
 @dataclass(frozen=True)
 class _Pair:
-    """A replay, and what the dumps of its groups say about it.
+    """One replayed rollout, paired with the dumps that its groups came from.
 
     Attributes:
-        time: None if a dump has none.
-        has_longest: Whether it has a dump's longest sample. A part of a rollout without that may rightly end sooner.
+        time: The recorded time of those dumps, or None if one of them has no time.
+        has_longest: Whether the replay has a dump's longest sample. Without that, it may rightly end sooner.
         is_cold: Whether the dump is the first of several, whose time may include the warm-up of the run's servers.
     """
 
@@ -37,19 +38,19 @@ class _Pair:
 
 
 class RecordedRun:
-    """The rollouts of the engine `name`, which stands for the recorded one, each beside its own dump."""
+    """Compares the recorded run with its replays on the engine `name`, which is of the same kind as the recorded one."""
 
     def __init__(self, name: str, rounds: Sequence[Round], recordings: Sequence[Recording]) -> None:
         self._name = name
         self._pairs = list(_pairs(name, rounds, recordings))
         warm = [pair for pair in self._pairs if not pair.is_cold] or self._pairs
         self._timed = [(pair, pair.time) for pair in warm if pair.time]
-        #: Those that stand for a whole rollout of warm servers, so that they can also be too fast.
+        #: The replays that represent a whole rollout on warm servers. Only these can be judged too fast.
         self._whole = [(pair, time) for pair, time in self._timed if pair.has_longest and not pair.is_cold]
 
     @property
     def rollout_s(self) -> float | None:
-        """The most that the generation of a recorded rollout has taken, on average."""
+        """The mean upper bound on the generation time of a recorded rollout, or None if no time was recorded."""
         return fmean(time.most_s for _, time in self._timed) if self._timed else None
 
     @property
@@ -65,14 +66,17 @@ class RecordedRun:
 
     @property
     def generation_share(self) -> float | None:
-        """The part of a recorded rollout's time that its generation needs: the replay's time, within the dump's bounds."""
+        """The fraction of a recorded rollout's time that went to generation, or None if that is unknown.
+
+        Generation is estimated as the replay's time, clamped to the bounds that the dump gives.
+        """
         if not self._whole:
             return None
         generation_s = sum(min(max(pair.replay.seconds, time.least_s), time.most_s) for pair, time in self._whole)
         return min(1.0, generation_s / sum(time.whole_s for _, time in self._whole))
 
     def mismatches(self) -> Iterator[str]:
-        """Yield each way in which most replays differ from their dumps."""
+        """Yield a message for each way in which most replays differ from their dumps: slower, faster, or in cache hits."""
         slow = [(pair.replay.seconds, time.most_s) for pair, time in self._whole or self._timed]
         if far := _far_above(slow):
             yield (
@@ -87,22 +91,24 @@ class RecordedRun:
             )
         if (recorded := self.cached_share) is not None:
             replays = [pair.replay for pair in self._pairs]
-            share = cached_share(replays)
-            difference = abs(share - recorded)
-            prefills = difference * sum(one.prompt_tokens.total() for one in replays)
-            if difference > _SHARE and prefills > _FEW_PREFILLS * sum(one.tokens for one in replays):
+            hit_rate = cached_share(replays)
+            difference = abs(hit_rate - recorded)
+            prefills = difference * sum(replay.prompt_tokens.total() for replay in replays)
+            if difference > _SHARE and prefills > _FEW_PREFILLS * sum(replay.tokens for replay in replays):
                 yield (
-                    f"{self._name} found {share:.0%} of the prompt tokens in its cache, and the recorded run "
+                    f"{self._name} found {hit_rate:.0%} of the prompt tokens in its cache, and the recorded run "
                     f"{recorded:.0%}, perhaps because the router or the size of the cache differs"
                 )
 
 
 def cached_share(replays: Sequence[Replay]) -> float:
-    return sum(one.cached_tokens.total() for one in replays) / sum(one.prompt_tokens.total() for one in replays)
+    return sum(replay.cached_tokens.total() for replay in replays) / sum(
+        replay.prompt_tokens.total() for replay in replays
+    )
 
 
 def _far_above(times: Sequence[tuple[float, float]]) -> tuple[float, float] | None:
-    """Return the means of the pairs whose first time is far above their second, or None unless most are."""
+    """If in most pairs the first time is far above the second, return the two means of those pairs, else None."""
     far = [(high, low) for high, low in times if high > max(_TIME_FACTOR * low, low + _LEAST_S)]
     if 2 * len(far) <= len(times):
         return None
@@ -116,10 +122,10 @@ def _pairs(name: str, rounds: Sequence[Round], recordings: Sequence[Recording]) 
         lengths = [max(episode.generated for episode in group) for group in recording.groups]
         longest = max(lengths)
         ring += [(number, length == longest) for length in lengths]
-    for turns in rounds:
-        for rollout, replay in enumerate(turns.replays[name]):
-            first = turns.first_group + rollout * turns.groups
-            groups = [ring[index % len(ring)] for index in range(first, first + turns.groups)]
+    for finished_round in rounds:
+        for rollout, replay in enumerate(finished_round.replays[name]):
+            first = finished_round.first_group + rollout * finished_round.groups
+            groups = [ring[index % len(ring)] for index in range(first, first + finished_round.groups)]
             numbers = {number for number, _ in groups}
             with_longest = {number for number, is_longest in groups if is_longest}
             times = {number: time for number in numbers if (time := recordings[number].time)}

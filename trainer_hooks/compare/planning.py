@@ -23,7 +23,11 @@ _PREFILL_GRAPHS = ("--sglang-cuda-graph-backend-prefill", "--sglang-disable-piec
 def comparison_of(
     args: argparse.Namespace, others: Options, saved: Sequence[RunSettings | None], gpus: int
 ) -> Comparison:
-    """Read the dumps. `saved` has the settings of each, and `gpus` counts this node's. Raises ValueError."""
+    """Read the dumps, and build the `Comparison`. Raises ValueError for unusable dumps or options.
+
+    `others` has the options that the parser does not know, `saved` each dump's recorded settings, and `gpus` the number
+    of this node's GPUs.
+    """
     recordings = [_read(path, args, settings) for path, settings in zip(args.dumps, saved, strict=True)]
     args.framework = args.framework or ("miles" if recordings[0].is_from_miles else "slime")
     if args.colocate and not saved[0]:
@@ -46,19 +50,19 @@ def comparison_of(
         rollouts=args.rollouts_per_start or (1 if all(engine.url for engine in engines) else ROLLOUTS_PER_START),
         over_sampling=OverSampling(
             at_once=max(1.0, (args.over_sampling_batch_size or batch) / batch),
-            dropped=fmean([one.dropped_groups for one in saved if one] or [0]) / batch,
+            dropped=fmean([dump_settings.dropped_groups for dump_settings in saved if dump_settings] or [0]) / batch,
         ),
         recorded_kind=saved[0].backend if saved[0] else SGLANG,
         not_followed=_not_followed(args, others, has_settings=saved[0] is not None),
         log_stem=args.report.with_suffix(""),
     )
-    times = [one.time.most_s for one in recordings if one.time]
+    times = [recording.time.most_s for recording in recordings if recording.time]
     _tell_duration(settings, len(engines), median_low(times) if times else None)  # The first may include a warm-up.
     return Comparison(engines, recordings, settings)
 
 
 def _colocated_gpus(args: argparse.Namespace, gpus: int) -> int | None:
-    """slime lets a colocated run give its servers another number of GPUs than the actor, and Miles does not."""
+    """Return the number of server GPUs in a colocated run. In slime it may differ from the actor's, and in Miles not."""
     actor_gpus = (args.actor_num_nodes or 1) * (args.actor_num_gpus_per_node or gpus)
     if args.framework == "miles" and args.actor_num_nodes and actor_gpus:
         return int(actor_gpus)
@@ -74,7 +78,10 @@ def _read(path: Path, args: argparse.Namespace, settings: RunSettings | None) ->
 
 
 def _not_followed(args: argparse.Namespace, others: Options, has_settings: bool) -> list[str]:
-    """Return the options that are known to change the load. A recording's settings cover two more of them."""
+    """Return the run's options that are known to change the load, but that the replay does not reproduce.
+
+    The dynamic sampling filter and --colocate are listed only if the dumps have no recorded settings.
+    """
     names = [name for name in NOT_FOLLOWED if others.get(name, ["0"]) != ["0"]]
     if not has_settings and "--dynamic-sampling-filter-path" in others:
         names.append("--dynamic-sampling-filter-path")

@@ -15,7 +15,7 @@ _GROUP, _REQUEST = "generate_and_rm_group", "sglang_generate"
 
 @dataclass(frozen=True)
 class RecordedTime:
-    """The seconds of one recorded rollout.
+    """The duration of one recorded rollout, in seconds.
 
     Attributes:
         whole_s: With its tools and rewards.
@@ -28,7 +28,7 @@ class RecordedTime:
 
 
 class Traces:
-    """Collects the times of a rollout's requests. Only slime's samples have them."""
+    """Collects the request times in the traces of a rollout's samples. Only slime's samples have traces."""
 
     def __init__(self) -> None:
         self._began = math.inf
@@ -39,20 +39,24 @@ class Traces:
         self._has_conversations = False
 
     def add(self, sample: Mapping[str, Any], turns: int) -> None:
-        """Take the trace of a sample, which has needed at least `turns` requests."""
+        """Record the request times in a sample's trace. The trace is complete if it has at least `turns` requests."""
         trace = sample.get("trace")
         traced = trace.get("events") if isinstance(trace, dict) else None
-        events = [one for one in traced or () if isinstance(one, dict) and isinstance(one.get("ts"), int | float)]
+        events = [
+            event for event in traced or () if isinstance(event, dict) and isinstance(event.get("ts"), int | float)
+        ]
 
         def times(name: str, kind: str) -> list[float]:
-            return [one["ts"] for one in events if str(one.get("name")).startswith(name) and one.get("type") == kind]
+            return [
+                event["ts"] for event in events if str(event.get("name")).startswith(name) and event.get("type") == kind
+            ]
 
         if events:
             # A sample of a partial rollout also has the events of earlier rollouts.
             began = max(times(_GROUP, "span_start"), default=events[0]["ts"])
-            events = [one for one in events if one["ts"] >= began]
+            events = [event for event in events if event["ts"] >= began]
             self._began = min(self._began, began)
-            self._ended = max(self._ended, *(one["ts"] for one in events))
+            self._ended = max(self._ended, *(event["ts"] for event in events))
         starts, ends = times(_REQUEST, "span_start"), times(_REQUEST, "span_end")
         if len(starts) != len(ends) or len(starts) < turns:
             self._has_all_requests = False

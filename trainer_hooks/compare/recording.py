@@ -25,7 +25,7 @@ type Sample = dict[str, Any]
 
 @dataclass
 class Recording:
-    """One rollout.
+    """The samples of one rollout dump, with what the dump says about the run.
 
     Attributes:
         excerpt: The first tokens of a response, and the start of its text.
@@ -112,7 +112,7 @@ def _tokenized(samples: list[Sample], checkpoint: str) -> Iterator[Sample]:
 
 
 def _recording(samples: list[Sample], settings: RunSettings | None) -> Recording:
-    """Convert `samples`, and empty that list on the way, so that the two forms do not both fill the memory."""
+    """Convert a dump's `samples` to a `Recording`. The list is emptied on the way, so that memory never holds both."""
     recording, traces = Recording(), Traces()
     groups: dict[Hashable, list[Episode]] = defaultdict(list)
     count = len(samples)
@@ -133,15 +133,15 @@ def _recording(samples: list[Sample], settings: RunSettings | None) -> Recording
             group = episode.tokens[: episode.turns[0].start].tobytes()
         groups[group].append(episode)
     if not groups:
-        found = f"none of its {count} samples has generated tokens" if count else "it has no samples"
-        raise ValueError(f"{found}; record a rollout with --save-debug-rollout-data")
+        problem = f"none of its {count} samples has generated tokens" if count else "it has no samples"
+        raise ValueError(f"{problem}; record a rollout with --save-debug-rollout-data")
     recording.groups = list(groups.values())
     recording.time = traces.time(settings)
     return recording
 
 
 def _episode(sample: Sample, with_logprobs: bool) -> Episode | None:
-    """Return None for a sample that gave the server no work. Each run of ones in the loss mask is one turn."""
+    """Convert a sample to an episode, or return None if it has no response. Each run of ones in the loss mask is a turn."""
     for name in ("multimodal_inputs", "multimodal_train_inputs"):
         media = sample.get(name)
         if any(map(_is_filled, media.values() if isinstance(media, dict) else [media])):

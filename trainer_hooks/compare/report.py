@@ -30,7 +30,7 @@ _ABSOLUTE_PATH = re.compile(r"""(?<=[\s"'=])/[^\s"'\\]+""")
 
 
 def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
-    """Describe the finished rounds. Nothing here has a token, a text or an address of the user."""
+    """Return the JSON report on the finished rounds. It holds none of the user's tokens, texts or addresses."""
     engines, recording, settings = comparison.engines, comparison.recording, comparison.settings
     times = times_of(comparison.rounds)
     verdict = judge(engines, times)
@@ -44,13 +44,13 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
     if verdict.winner and verdict.winner.name in doubted and len(doubted) < len(engines):
         sentence += ", but its logprobs are not the recorded ones"
     episodes = recording.episodes
-    share = gain = None
+    generation_fraction = gain = None
     has_whole_rollouts = all(turns.groups == comparison.whole for turns in comparison.rounds)
     if like_recorded and has_whole_rollouts and not (differences or settings.not_followed):
-        share = recorded.generation_share
-        if share is not None and verdict.winner and verdict.winner is not like_recorded:
+        generation_fraction = recorded.generation_share
+        if generation_fraction is not None and verdict.winner and verdict.winner is not like_recorded:
             ratio = speed_ratio(times[verdict.winner.name], times[like_recorded.name]).value
-            gain = 1 / (1 - share + share / ratio)
+            gain = 1 / (1 - generation_fraction + generation_fraction / ratio)
     return {
         "verdict": f"{sentence}.",
         "winner": verdict.winner and verdict.winner.name,
@@ -59,7 +59,7 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
         "warnings": [*_warnings(comparison, doubted), *differences],
         "mismatches": differences,
         "baseline": engines[0].name,
-        "engines": {one.name: _engine_entry(comparison, one, times) for one in engines},
+        "engines": {engine.name: _engine_entry(comparison, engine, times) for engine in engines},
         "groups_by_round": [turns.groups for turns in comparison.rounds],
         "rollouts_per_round": len(comparison.rounds[0].replays[engines[0].name]),
         "forced_lengths": comparison.forces_lengths,
@@ -73,7 +73,7 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
             "cached_share": recorded.cached_share,
             "rollout_s": recorded.rollout_s,
             "whole_rollout_s": recorded.whole_rollout_s,
-            "generation_share": share,
+            "generation_share": generation_fraction,
         },
         "model": settings.checkpoint and Path(settings.checkpoint).name,
         "sampling": {name: settings.sampling[name] for name in ("temperature", "top_p", "top_k")},
@@ -94,7 +94,7 @@ def _replays(comparison: Comparison, engine: Engine) -> list[Replay]:
 
 
 def _like_recorded(comparison: Comparison) -> Engine | None:
-    """Return the first engine that may be the recorded one. Another kind may rightly differ from the recording."""
+    """Return the first engine that may be of the kind that made the recording, or None. Only that one must resemble it."""
     kind = comparison.settings.recorded_kind
     return next((engine for engine in comparison.engines if engine.url or engine.kind == kind), None)
 
@@ -105,7 +105,7 @@ def _engine_entry(comparison: Comparison, engine: Engine, times: Times) -> dict[
     ratio = speed_ratio(times[engine.name], times[comparison.engines[0].name])
     return {
         "rollout_s": fmean(times[engine.name]),
-        "tokens_per_s": sum(one.tokens for one in replays) / sum(one.seconds for one in replays),
+        "tokens_per_s": sum(replay.tokens for replay in replays) / sum(replay.seconds for replay in replays),
         "ratio": ratio.value,
         "ratio_interval": [ratio.low, ratio.high] if math.isfinite(ratio.high) else None,
         "cached_share": cached_share(replays),
@@ -121,16 +121,16 @@ def _engine_entry(comparison: Comparison, engine: Engine, times: Times) -> dict[
 
 
 def _round_entry(replays: Sequence[Replay]) -> dict[str, Any]:
-    """Describe a round's mean rollout."""
-    turns = range(max(len(one.prompt_tokens) for one in replays))
+    """Return the report's entry for one engine in one round, with the means over that round's rollouts."""
+    turns = range(max(len(replay.prompt_tokens) for replay in replays))
     return {
-        "seconds": fmean(one.seconds for one in replays),
-        "seconds_by_rollout": [one.seconds for one in replays],
-        "tokens": round(fmean(one.tokens for one in replays)),
-        "prompt_tokens_by_turn": [round(fmean(one.prompt_tokens[turn] for one in replays)) for turn in turns],
-        "cached_tokens_by_turn": [round(fmean(one.cached_tokens[turn] for one in replays)) for turn in turns],
-        "continuations": math.ceil(fmean(one.continuations for one in replays)),
-        "continuation_prefill_tokens": round(fmean(one.continuation_tokens for one in replays)),
+        "seconds": fmean(replay.seconds for replay in replays),
+        "seconds_by_rollout": [replay.seconds for replay in replays],
+        "tokens": round(fmean(replay.tokens for replay in replays)),
+        "prompt_tokens_by_turn": [round(fmean(replay.prompt_tokens[turn] for replay in replays)) for turn in turns],
+        "cached_tokens_by_turn": [round(fmean(replay.cached_tokens[turn] for replay in replays)) for turn in turns],
+        "continuations": math.ceil(fmean(replay.continuations for replay in replays)),
+        "continuation_prefill_tokens": round(fmean(replay.continuation_tokens for replay in replays)),
     }
 
 
@@ -182,7 +182,7 @@ def _advice(verdict: Verdict, baseline: Engine) -> str:
 
 
 def summary(report: Mapping[str, Any]) -> str:
-    """Return the table, the method, the warnings, the verdict and the advice."""
+    """Return the text for the terminal: the table of engines, a note on the method, warnings, the result and advice."""
     rows = [("engine", "rollout", "tokens/s", "speed ratio (95 % interval)", "cached", "logprob diff")]
     for name, entry in report["engines"].items():
         ratio = f"{entry['ratio']:.2f}"
@@ -203,7 +203,7 @@ def summary(report: Mapping[str, Any]) -> str:
 
 
 def _continued_answers(report: Mapping[str, Any]) -> Iterator[str]:
-    """Yield how the replay has reached the recorded lengths, if that took prefills which a run does not have."""
+    """Yield a note on the extra prefills, if the replay had to continue answers that ended before their recorded length."""
     rounds = [entry for engine in report["engines"].values() for entry in engine["rounds"]]
     if prefilled := sum(entry["continuation_prefill_tokens"] for entry in rounds):
         yield (
@@ -213,7 +213,7 @@ def _continued_answers(report: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _whole_rollouts(report: Mapping[str, Any]) -> Iterator[str]:
-    """Yield what the verdict means for rollouts with their tools and rewards, if that is known."""
+    """Yield a sentence on generation's part of a whole rollout with its tools and rewards, and on the expected speedup."""
     share, gain = report["recording"]["generation_share"], report["whole_rollout_ratio"]
     if share is None:
         return

@@ -33,13 +33,13 @@ _WRONG_WEIGHTS = 1.0
 
 @dataclass(frozen=True)
 class Settings:
-    """What is the same for all engines.
+    """The settings of a comparison that are the same for all engines.
 
     Attributes:
-        share: The part of a recording's groups that falls to the GPUs here.
-        rollouts: How many each engine generates in a round.
+        share: The fraction of a recording's groups to replay, which is below 1 if this node has fewer GPUs than the run.
+        rollouts: How many rollouts each engine generates in a round.
         recorded_kind: The kind of engine that made the recording.
-        not_followed: What the run has that changes its load, but that the replay lacks.
+        not_followed: The run's options that change its load, but that the replay does not reproduce.
         log_stem: The start of the paths for the output of failed servers.
     """
 
@@ -64,8 +64,8 @@ class Findings:
     """What is known about one engine besides its times.
 
     Attributes:
-        difference: Of its logprobs from the recorded ones.
-        own_difference: Of its logprobs from those that it gave while it generated, which is the effect of rounding.
+        difference: The mean absolute difference between its logprobs and the recorded ones.
+        own_difference: The same between its prefill and its decode logprobs, which measures the effect of rounding.
     """
 
     server_info: Mapping[str, Any] = field(default_factory=dict)
@@ -77,7 +77,11 @@ class Findings:
 
 @dataclass(frozen=True)
 class Round:
-    """The same rollouts of `groups` groups on each engine, by its name. They go on from `first_group`."""
+    """One finished round, in which every engine has replayed the same rollouts.
+
+    `replays` has them by engine name. Each rollout has `groups` prompt groups, and the first one starts at
+    `first_group`.
+    """
 
     groups: int
     replays: Mapping[str, Sequence[Replay]]
@@ -85,14 +89,18 @@ class Round:
 
 
 def times_of(rounds: Sequence[Round]) -> Times:
-    return {name: [fmean(one.seconds for one in turns.replays[name]) for turns in rounds] for name in rounds[0].replays}
+    return {
+        name: [fmean(replay.seconds for replay in finished.replays[name]) for finished in rounds]
+        for name in rounds[0].replays
+    }
 
 
 class Comparison:
-    """Runs the rounds. `rounds` and `findings` keep what has finished if `run` is interrupted.
+    """Runs the rounds of a comparison. `rounds` and `findings` keep what has finished if `run` is interrupted.
 
     Attributes:
-        forces_lengths: Whether answers go on past their end. Such text repeats itself, which would flatter drafts.
+        forces_lengths: Whether EOS is ignored to reach the recorded lengths. Such text repeats itself, which would
+            favor speculative decoding.
     """
 
     def __init__(self, engines: Sequence[Engine], recordings: Sequence[Recording], settings: Settings) -> None:
@@ -123,7 +131,10 @@ class Comparison:
         return math.ceil(self._first_group / len(self.recording.groups))
 
     async def run(self) -> None:
-        """Raises ValueError if the recording or the budget does not fit the engines, and ServerError if one fails."""
+        """Run rounds until all have finished or the time budget is used up.
+
+        Raises ValueError if the recording or the budget does not fit the engines, and ServerError if a server fails.
+        """
         try:
             async with asyncio.timeout(self._budget.left_s):
                 self._check_vocabulary("--hf-checkpoint", _vocabulary_size(self.settings.checkpoint))
@@ -142,12 +153,18 @@ class Comparison:
             _say(problem)
 
     def _allow_for_drafts(self) -> None:
-        """Let answers end, and give a started server no prompt twice, because drafts remember earlier answers."""
+        """Make the replay fair for speculative decoding, which would profit from repeated text.
+
+        Answers may now end at EOS, and a server that we start gets no prompt twice.
+        """
         self.forces_lengths = False
         self._budget.rollouts = max(1, min(self._budget.rollouts, len(self._load.groups) // self.whole))
 
     async def _greet(self, engine: Engine) -> None:
-        """Check all running servers before any gets a token. One outside its vocabulary can crash SGLang."""
+        """Check that a running server answers, and that its vocabulary covers the recording.
+
+        This happens before any server gets a token, because one outside the vocabulary can crash SGLang.
+        """
         try:
             async with Client(engine.url, api_key=self.settings.api_key) as client:
                 info = self.findings[engine.name].server_info = await describe_server(client)
@@ -172,7 +189,7 @@ class Comparison:
             if not replays[engine.name]:
                 return
         groups, rollouts = self._budget.groups, self._budget.rollouts
-        kept = {name: own[:rollouts] for name, own in replays.items()}
+        kept = {name: engine_replays[:rollouts] for name, engine_replays in replays.items()}
         self.rounds.append(Round(groups, kept, self._first_group))
         self._first_group += groups * rollouts
         self._tell_standing(time.monotonic() - began)
@@ -197,7 +214,7 @@ class Comparison:
             _say(f"The servers' output cannot be saved ({error}); --verbose shows it.")
 
     async def _turn(self, engine: Engine, servers: Servers, turn: int) -> list[Replay]:
-        """Return the engine's rollouts, or none if the round must begin again."""
+        """Start and warm up an engine, and return its timed rollouts, or [] if the round must begin again."""
         began = time.monotonic()
         findings, budget = self.findings[engine.name], self._budget
         if not engine.url:
@@ -227,12 +244,12 @@ class Comparison:
                 if is_first:
                     budget.after_first_rollout(turn, start_s, time.monotonic() - began)
             if findings.difference is not None and findings.own_difference is None:
-                own = list(replays[0].answered.values())
-                findings.own_difference = await logprob_difference(client, own, self.settings.sampling)
+                answered = list(replays[0].answered.values())
+                findings.own_difference = await logprob_difference(client, answered, self.settings.sampling)
             return replays
 
     async def _check(self, engine: Engine, client: Client) -> float:
-        """Compare an engine with the recording, once. Return the seconds that this took."""
+        """Check, once per engine, that its tokenizer and weights match the recording. Return the seconds that this took."""
         findings = self.findings[engine.name]
         if findings.is_scored:
             return 0.0
@@ -264,7 +281,10 @@ class Comparison:
         return {**sampling, "ignore_eos": True, "stop": stops or None, "stop_token_ids": None}
 
     async def _uncached(self, servers: Servers, api_key: str, first: int) -> Rollout:
-        """Return the rollout from the group `first` on, of which no server has a prefix, as after a weight update."""
+        """Return the rollout that starts at group `first`, and ensure that it misses the prefix caches, as after an update.
+
+        The caches are flushed if that is allowed. Otherwise the prompts are changed slightly.
+        """
         may_flush = self.settings.flush_running or not any(engine.url for engine in self.engines)
         for url in servers.urls if may_flush else ():
             async with Client(url, api_key=api_key) as client:
@@ -272,7 +292,10 @@ class Comparison:
         return self._load.rollout(first, self._budget.groups, marked=not may_flush)
 
     async def _timed(self, engine: Engine, client: Client, rollout: Rollout, limit_s: float | None) -> Replay | None:
-        """Return None if the rollout does not count, so that the round must begin again."""
+        """Replay and time one rollout. Return None if the round must begin again.
+
+        That happens if the rollout exceeds `limit_s`, or reveals that a running server uses speculative decoding.
+        """
         replay, episodes = Replay(), rollout.episodes
         self._tell(engine, f"generates {self._budget.groups} of {self.whole} groups")
 

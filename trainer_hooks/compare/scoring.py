@@ -17,7 +17,7 @@ _WINDOW = 1024
 #: Prompt logprobs have no temperature, so it is applied here, from this many likeliest tokens at fewer positions.
 _LIKELIEST = 64
 _WINDOW_WITH_LIKELIEST = 256
-#: Texts that are less alike than this come from different tokenizers. Shorter ones are not judged.
+#: Texts that are less alike than this come from different tokenizers. Shorter ones are not compared.
 _LEAST_SIMILARITY = 0.5
 _SHORTEST_TEXT = 16
 
@@ -25,8 +25,8 @@ _SHORTEST_TEXT = 16
 async def logprob_difference(client: Client, episodes: Sequence[Episode], sampling: Mapping[str, Any]) -> float | None:
     """Return the mean absolute difference between the episodes' logprobs and the server's, or None if they have none.
 
-    The windows move from the start of the first episode to the end of the last, so that long contexts count too.
-    The longest episode may fill the context, so its last tokens are left out.
+    One window of each episode is scored. The windows move from the start of the first episode to the end of the last, so
+    that long contexts count too. The longest episode may fill the context, so its last tokens are left out.
     """
     known = [(episode.tokens, episode.logprobs) for episode in episodes if episode.logprobs is not None]
     temperature = sampling["temperature"] or 1.0  # Greedy requests report the plain distribution.
@@ -36,19 +36,19 @@ async def logprob_difference(client: Client, episodes: Sequence[Episode], sampli
     longest_prompt = max((len(episode.tokens) for episode in episodes), default=0) - CONTEXT_MARGIN
     differences: list[float] = []
     for number, (tokens, logprobs) in enumerate(known):
-        places = np.flatnonzero(np.isfinite(logprobs[: max(0, longest_prompt)]))
-        if len(places) == 0:
+        positions = np.flatnonzero(np.isfinite(logprobs[: max(0, longest_prompt)]))
+        if len(positions) == 0:
             continue
-        start = int(places[max(0, len(places) - window) * number // max(1, len(known) - 1)])
-        end = min(start + window, int(places[-1]) + 1)
+        start = int(positions[max(0, len(positions) - window) * number // max(1, len(known) - 1)])
+        end = min(start + window, int(positions[-1]) + 1)
         fields = {} if is_plain else {"top_logprobs_num": min(_LIKELIEST, int(tokens.max()) + 1)}
         meta = await _score(client, tokens[:end], start, **fields)
-        for place in places[(start <= places) & (places < end)]:
-            logprob = meta["input_token_logprobs"][place - end][0]
+        for position in positions[(start <= positions) & (positions < end)]:
+            logprob = meta["input_token_logprobs"][position - end][0]
             if not is_plain:
-                likeliest = np.array([entry[0] for entry in meta["input_top_logprobs"][place - end]], np.float64)
+                likeliest = np.array([entry[0] for entry in meta["input_top_logprobs"][position - end]], np.float64)
                 logprob = as_sampled(logprob, likeliest, temperature, top_p)
-            differences.append(abs(logprob - float(logprobs[place])))
+            differences.append(abs(logprob - float(logprobs[position])))
     return float(np.mean(differences)) if differences else None
 
 
@@ -76,7 +76,7 @@ async def has_another_tokenizer(client: Client, tokens: Sequence[int], text: str
     meta = await _score(client, np.array(tokens, np.int32), 1, return_text_in_logprobs=True)
     read = "".join(entry[2] or "" for entry in meta["input_token_logprobs"] if len(entry) > 2)
     # A token that is decoded alone may lose its space, or be a part of a character.
-    ours, theirs = (re.sub(r"[\s\ufffd]", "", one) for one in (read, text))
+    ours, theirs = (re.sub(r"[\s\ufffd]", "", decoded) for decoded in (read, text))
     length = min(len(ours), len(theirs))
     if length < _SHORTEST_TEXT:
         return False

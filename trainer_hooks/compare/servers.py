@@ -99,10 +99,12 @@ class Process:
 
 
 class Servers(contextlib.ExitStack):
-    """The processes of one turn of an engine, which end with the `with` block. An engine with a URL has none.
+    """The server and router processes of one engine in one round. They end with the `with` block.
+
+    An engine that was given by URL has none.
 
     Attributes:
-        urls: Those of the servers themselves, or the given one.
+        urls: The URLs of the servers behind the router, or the URL that the user gave.
     """
 
     def __init__(self, engine: Engine, verbose: bool) -> None:
@@ -113,7 +115,10 @@ class Servers(contextlib.ExitStack):
         self._processes: list[Process] = []
 
     async def start(self, seed: int) -> str:
-        """Return the URL for requests once it serves them. Like slime, this puts several servers behind a router."""
+        """Start the servers, wait until they are healthy, and return the URL for requests.
+
+        As in slime, several servers are put behind a router.
+        """
         engine = self._engine
         if engine.url:
             return engine.url
@@ -136,7 +141,10 @@ class Servers(contextlib.ExitStack):
         return url
 
     async def watch[Result](self, work: Awaitable[Result]) -> Result:
-        """Await `work`, but raise ServerError once a process ends. A router would hide that, and spoil the times."""
+        """Await `work`, but raise ServerError as soon as a server or the router exits.
+
+        The router would hide a server's exit, and the measured times would be wrong.
+        """
         task = asyncio.ensure_future(work)
         try:
             while not task.done():
@@ -153,7 +161,10 @@ class Servers(contextlib.ExitStack):
     def save_logs(self, stem: Path) -> list[Path]:
         """Save the output of the processes that have ended, or else of all, in files whose paths begin with `stem`."""
         ended = [process for process in self._processes if process.has_ended]
-        paths = {one: Path(f"{stem}-{one.name.removeprefix('the ').replace(' ', '-')}.log") for one in self._processes}
+        paths = {
+            process: Path(f"{stem}-{process.name.removeprefix('the ').replace(' ', '-')}.log")
+            for process in self._processes
+        }
         return [paths[process] for process in ended or self._processes if process.save_output(paths[process])]
 
     def _spawn(self, name: str, command: Sequence[str]) -> None:
@@ -167,7 +178,7 @@ class Servers(contextlib.ExitStack):
 
 
 async def describe_server(client: Client) -> dict[str, object]:
-    """Return what a server says about itself. Some routers say nothing. Raises ServerError if nothing listens."""
+    """Return a server's /server_info, or {} if it has none, as with some routers. Raises ServerError if it is unhealthy."""
     await client.call("/health")
     for route in ("/server_info", "/get_server_info"):
         with contextlib.suppress(ServerError, ValueError, TypeError):
@@ -185,7 +196,7 @@ async def _healthy_workers(router: Client) -> int:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return the first ports of `count` free blocks, which this process claims. Raises ServerError if there are fewer."""
+    """Claim `count` free blocks of ports, and return the first port of each. Raises ServerError if too few are free."""
     ports: list[int] = []
     for _ in range(count):
         ports.append(claim_free_port(_first_free_block, ports[-1] + 1 if ports else 0))

@@ -1,6 +1,6 @@
-"""Judge the times of paired rounds.
+"""Decide which engine is faster from the times of paired rounds, with a 95 % confidence interval.
 
-A round counts once, however many rollouts it has. Those of one start share its luck, so they are not independent.
+A round counts once, however many rollouts it has. Rollouts after the same server start are not independent.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from trainer_hooks.compare.engines import Engine
 
 #: The 97.5 % quantiles of Student's t with 1 to 10 degrees of freedom.
 _T = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228)
-#: A winner must be faster by this factor for certain. Engines that are certainly within `_EQUAL` are equally fast.
+#: A winner's whole confidence interval must lie above `_MARGIN`. An interval within `_EQUAL` means equal speed.
 _MARGIN = 1.02
 _EQUAL = 1.05
 
@@ -41,7 +41,11 @@ class Ratio:
 
 @dataclass(frozen=True)
 class Verdict:
-    """`winner` is None if the times show none. `advised` is the engine whose options to use, which may be the baseline."""
+    """The result of a comparison, as a `sentence` for the user.
+
+    `winner` is None if no engine is significantly faster. `advised` is the engine whose options the user should take,
+    which may be the baseline.
+    """
 
     sentence: str
     winner: Engine | None
@@ -49,8 +53,11 @@ class Verdict:
 
 
 def speed_ratio(seconds: Sequence[float], others: Sequence[float]) -> Ratio:
-    """Return the geometric mean of the rounds' ratios, with the interval of Student's t."""
-    logs = [math.log(other / own) for own, other in zip(seconds, others, strict=True)]
+    """Return how many times as fast the engine with the round times `seconds` is as the one with the times `others`.
+
+    The value is the geometric mean of the rounds' ratios, and the interval comes from Student's t.
+    """
+    logs = [math.log(other_s / own_s) for own_s, other_s in zip(seconds, others, strict=True)]
     mean = fmean(logs)
     if len(logs) == 1:
         return Ratio(math.exp(mean), 0.0, math.inf)
@@ -61,7 +68,10 @@ def speed_ratio(seconds: Sequence[float], others: Sequence[float]) -> Ratio:
 
 
 def judge(engines: Sequence[Engine], times: Times) -> Verdict:
-    """Compare the fastest engine with the fastest of another kind, so that each kind counts with its best variant."""
+    """Decide the winner, by comparing the fastest engine with the fastest one of another kind.
+
+    Each kind of engine thus competes with its best variant.
+    """
 
     def ratio(engine: Engine, other: Engine) -> Ratio:
         return speed_ratio(times[engine.name], times[other.name])
@@ -73,17 +83,17 @@ def judge(engines: Sequence[Engine], times: Times) -> Verdict:
         plain = next(engine for engine in engines if engine.kind == leader.kind)
         if ratio(plain, rival).wins and not ratio(leader, plain).wins:  # The variant has shown no gain.
             leader = plain
-        found = ratio(leader, rival)
-        sentence = f"{_named(leader)} is {found.value:.2f} times as fast as {_named(rival)} ({found.spread})"
+        lead = ratio(leader, rival)
+        sentence = f"{_named(leader)} is {lead.value:.2f} times as fast as {_named(rival)} ({lead.spread})"
         return Verdict(sentence, leader, leader)
-    found = ratio(leader, rival)
+    lead = ratio(leader, rival)
     pair = f"{_named(leader)} and {_named(rival)}"
-    if found.low >= 1 / _EQUAL and found.high <= _EQUAL:
-        sentence = f"There is no winner, because {pair} are equally fast (ratio {found.value:.2f}, {found.spread})"
+    if lead.low >= 1 / _EQUAL and lead.high <= _EQUAL:
+        sentence = f"There is no winner, because {pair} are equally fast (ratio {lead.value:.2f}, {lead.spread})"
     else:
         sentence = (
             f"There is no winner, because the noise is too large to tell {pair} apart "
-            f"(ratio {found.value:.2f}, {found.spread}); more --repeats would narrow it"
+            f"(ratio {lead.value:.2f}, {lead.spread}); more --repeats would narrow it"
         )
     # Both may still beat the baseline. Then the one that needs no other engine is the smaller change.
     better = [engine for engine in (leader, rival) if ratio(engine, baseline).wins]
