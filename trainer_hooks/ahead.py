@@ -1,4 +1,4 @@
-"""The rule of `--max-rollouts-ahead K`, which all trainers share. It depends on token counts, and never on time.
+"""The scheduling rule of `--max-rollouts-ahead K`, which all trainers share. It uses token counts, and never time.
 
 Policy p is the weights after p trained rollouts. Under it, rollouts p to p + K are open. Rollout p runs to its end and is
 trained, and each sample of a later rollout gets a quota of tokens. With a filter, all open groups are candidates for rollout
@@ -22,14 +22,15 @@ from trainer_hooks.sample_digest import changed_options, sample_digest
 
 logger = logging.getLogger(__name__)
 
-#: The quota and the draws follow so many trained rollouts.
+#: The token quota and the number of groups to draw are estimated from this many recently trained rollouts.
 _RECENT = 4
-#: A filter keeps this share of K further batches open. With more, groups that have passed would get too old.
+#: With a dynamic sampling filter, this fraction of K further batches is kept open. With more, the groups that have
+#: passed the filter would get too stale.
 _OPEN_SHARE = 0.75
 
 
 class Response(Protocol):
-    """The part of a sample that the rule reads."""
+    """The fields of a sample that `OpenRollouts` reads."""
 
     index: int
     tokens: list[int]
@@ -38,10 +39,13 @@ class Response(Protocol):
 
 @old_members("open_rollouts:OpenRollouts", "lengths")
 class OpenRollouts[S: Response]:
-    """The rollouts that have been drawn and not trained. Its `vars` are all the state that a checkpoint needs."""
+    """The open rollouts: those whose prompts have been drawn from the dataset, but which have not been trained yet.
+
+    The rollout that is trained next is called due. `vars()` of this object is all the state that a checkpoint needs.
+    """
 
     def __init__(self, args: Namespace, groups_per_draw: int, *, prompts: Iterable[Any] | None = None) -> None:
-        """`prompts` are the records of the dataset, for the digest."""
+        """`prompts` are the dataset's records. They are hashed, so that a resume can detect changed data."""
         self.digest = sample_digest(args, prompts)
         self.ahead: int = args.max_rollouts_ahead
         self.limit: int = args.rollout_max_response_len
@@ -50,18 +54,22 @@ class OpenRollouts[S: Response]:
         self.groups: list[list[list[S]]] = []
         #: The response length of each open sample after each step since it opened, by its index as a string.
         self.history: dict[str, list[int]] = {}
-        #: The longest response in each recent step, and in each recently closed group. That of a dropped group is None.
+        #: The longest response of each recent step (`longest`) and of each recently closed group (`closed`). A group
+        #: that the filter has dropped has None.
         self.longest: list[int] = []
         self.closed: list[int | None] = []
         self._open_before = 0
 
     def changes(self, saved: Mapping[str, Any]) -> list[str]:
-        """Return the flags that keep this run from continuing the samples of a run with the `vars` in `saved`."""
+        """Return the changed flags that prevent this run from continuing the open samples of a saved run.
+
+        `saved` is `vars()` of that run's `OpenRollouts`.
+        """
         fits = 0 < saved["ahead"] <= self.ahead or saved["ahead"] == self.ahead
         return changed_options(saved["digest"], self.digest) + ([] if fits else ["--max-rollouts-ahead"])
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Continue from saved `vars`. If they are empty or were made with other options, leave no rollout open."""
+        """Restore the state from saved `vars()`. If that is empty or was made with other options, no rollout is open."""
         saved = migrate_open_rollouts(saved)
         if saved and (flags := self.changes(saved)):
             logger.warning("The open samples are drawn again, because of changes to %s.", ", ".join(flags))
@@ -71,17 +79,21 @@ class OpenRollouts[S: Response]:
             setattr(self, name, saved.get(name, []))
 
     def begin(self, policy: int, num_rollout: int, draw: Callable[[int], list[list[S]]]) -> None:
-        """Open the rollouts that may start under `policy`. `draw(rollout_id)` returns the groups of one."""
+        """Open the rollouts up to `policy` + K that are not open. `draw(rollout_id)` returns a rollout's prompt groups."""
         self._open_before = len(self.groups)
         for rollout_id in range(policy + len(self.groups), min(policy + self.ahead + 1, num_rollout)):
             self.groups.append(draw(rollout_id))
 
     def age(self, group: list[S]) -> int:
-        """Return the number of weight updates since a group opened."""
+        """Return the number of weight updates since a prompt group was drawn."""
         return len(self.history.get(str(group[0].index), ()))
 
     def groups_to_draw(self, passed: int, unfinished: int) -> int:
-        """Return how many groups a filter lacks for a batch and most of K more, at the recent rate of passing."""
+        """Return how many more prompt groups to draw when a dynamic sampling filter drops some of them.
+
+        The goal is enough groups for one batch and most of K further batches, at the filter's recent pass rate.
+        `passed` groups have already passed the filter, and `unfinished` ones are still generating.
+        """
         _, size, per_draw = self.sizes
         passing_rate = (len(self.closed) - self.closed.count(None) + 1) / (len(self.closed) + per_draw / size)
         missing = math.ceil((size * (1 + self.ahead * _OPEN_SHARE) - passed) / passing_rate) - unfinished
@@ -92,15 +104,16 @@ class OpenRollouts[S: Response]:
         return math.ceil(max(self.longest, default=self.limit) / (self.ahead + 1))
 
     def length_after_turn(self, sample: S) -> int:
-        """Return the length up to which a sample of a later rollout may grow in this step."""
+        """Return the response length that a sample of a later rollout may reach in this step: its length plus the quota."""
         return min(self.limit, sample.response_length + self.quota)
 
     def end(
         self, policy: int, abandoned: Collection[int] = (), *, carried: list[list[S]] | None = None
     ) -> tuple[dict[str, Any], dict[str, float]]:
-        """Close the due rollout, and return its record for the log and its metrics.
+        """Close the rollout that is about to be trained, and return its event log record and its staleness metrics.
 
-        A filter has dropped the samples `abandoned`, and leaves the groups `carried` to the next rollout.
+        With a dynamic sampling filter, `abandoned` has the indices of the dropped samples, and `carried` has the unused
+        groups that move to the next rollout.
         """
         opened = [[rollout_id, _indices(groups)] for rollout_id, groups in enumerate(self.groups, policy)]
         record = dict(limit=self.ahead, opened=opened[self._open_before :], abandoned=sorted(abandoned))
@@ -113,7 +126,9 @@ class OpenRollouts[S: Response]:
             record |= {"carried": _indices(carried), "group_size": self.sizes[0]}
             staying = set(_indices(carried))
             due = [group for group in due if group[0].index not in staying]
-        closed = [None if group[0].index in abandoned else max(one.response_length for one in group) for group in due]
+        closed = [
+            None if group[0].index in abandoned else max(member.response_length for member in group) for group in due
+        ]
         self.closed = [*self.closed, *closed][-2 * _RECENT * self.sizes[1] :]
         trained = []
         tokens_by_age: Counter[int] = Counter()
@@ -121,22 +136,28 @@ class OpenRollouts[S: Response]:
             steps = self.history.pop(str(sample.index))
             if sample.index not in abandoned:
                 grown = enumerate(pairwise([0, *steps]), policy + 1 - len(steps))
-                made = {at: new - old for at, (old, new) in grown if new > old}
-                trained.append([sample.index, min(made, default=policy), max(made, default=policy)])
-                tokens_by_age.update({policy - at: count for at, count in made.items()})
+                new_tokens = {at: new - old for at, (old, new) in grown if new > old}
+                trained.append([sample.index, min(new_tokens, default=policy), max(new_tokens, default=policy)])
+                tokens_by_age.update({policy - at: count for at, count in new_tokens.items()})
         mean_age = sum(age * count for age, count in tokens_by_age.items()) / max(1, tokens_by_age.total())
         metrics = {"rollout/staleness_mean": mean_age, "rollout/staleness_max": max(tokens_by_age, default=0)}
         return record | {"trained": trained}, metrics
 
     def warn_if_cache_is_full(self, policy: int, cache_tokens: int) -> None:
-        """Warn in every tenth step if the due rollout alone exceeds the servers' KV caches. 0 means an unknown size."""
+        """Warn if the next rollout to train exceeds the servers' KV caches by itself, so running ahead may gain nothing.
+
+        It is checked in every tenth step. `cache_tokens` is the caches' total capacity, or 0 if that is unknown.
+        """
         tokens = sum(len(sample.tokens) for sample in chain(*self.groups[0]))
         if 0 < cache_tokens < tokens and policy % 10 == 0:
             remedy = "--max-rollouts-ahead may gain nothing; compare with 0, or give the servers more memory"
             logger.warning("A rollout has %d tokens, but the KV caches hold %d, so %s.", tokens, cache_tokens, remedy)
 
     def warn_if_dropping_is_faster(self, policy: int) -> None:
-        """Warn in every tenth step if the framework's draws would have filled their batches within one quota."""
+        """Warn if plain over-sampling, which drops the slowest groups, would need fewer decode steps than running ahead.
+
+        It is checked in every tenth step, by comparing the recent groups' lengths with the token quota of one step.
+        """
         if policy % 10 != 5:
             return
         _, size, per_draw = self.sizes

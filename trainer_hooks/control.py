@@ -131,7 +131,7 @@ class ControlServer:
 
     def _do(self, what: str, side: str, cell: int, change: Callable[[], None]) -> Response:
         """Apply `change`. Respond with 404 for an unknown cell, and with 409 if its state does not allow the change."""
-        known = {one["cell"] for one in self.status()[side]} if side in SIDES else set()
+        known = {entry["cell"] for entry in self.status()[side]} if side in SIDES else set()
         if cell not in known:
             cells = ", ".join(map(str, sorted(known)))
             raise HTTPException(404, f"there is no {side} cell {cell}; {side} cells are {cells}")
@@ -161,10 +161,10 @@ def prometheus(status: Mapping[str, Any]) -> bytes:
     state = gauge("cell_state", "1 for the cell's current state", "side", "cell", "state")
     incarnation = gauge("cell_incarnation", "Increases each time the cell restarts", "side", "cell")
     for side in SIDES:
-        for one in status[side]:
-            name = "critic" if one.get("role") == "critic" else side
-            state.labels(name, one["cell"], one["state"]).set(1)
-            incarnation.labels(name, one["cell"]).set(one["incarnation"])
+        for entry in status[side]:
+            name = "critic" if entry.get("role") == "critic" else side
+            state.labels(name, entry["cell"], entry["state"]).set(1)
+            incarnation.labels(name, entry["cell"]).set(entry["incarnation"])
     return generate_latest(registry)
 
 

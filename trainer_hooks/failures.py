@@ -1,4 +1,4 @@
-"""How the built-in trainer and the launchers report a failure, and which failed writes they outlast."""
+"""Error reporting for the built-in trainer and the launchers, and guards for required and optional file writes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def reject_usage(parser: argparse.ArgumentParser, message: str) -> NoReturn:
 
 
 def suggestion(words: Iterable[str], known: Iterable[str]) -> str:
-    """Return the end of a message about unknown options, which names the `known` ones that resemble them."""
+    """Return the suffix of an "unrecognized arguments" error: the most similar `known` options, or a pointer to --help."""
     options = (word.partition("=")[0].replace("_", "-") for word in words if word.startswith("--"))
     similar = [name for option in options for name in difflib.get_close_matches(option, known, 1, 0.8)]
     return f"; did you mean {', '.join(similar)}?" if similar else "; --help lists the options"
@@ -47,13 +47,17 @@ def suggestion(words: Iterable[str], known: Iterable[str]) -> str:
 
 @contextmanager
 def needed_directory(option: str, directory: str | Path) -> Iterator[None]:
-    """Check that `directory` is writable, without creating it. Give that failure, or one in the block, a remedy."""
+    """Check that `directory` is writable, without creating it, and then run the block.
+
+    An I/O error in the check or in the block is raised again with the option's name and a remedy.
+    """
     try:
         path = Path(directory).absolute()
-        tempfile.TemporaryFile(dir=next(own for own in (path, *path.parents) if own.exists())).close()
+        tempfile.TemporaryFile(dir=next(ancestor for ancestor in (path, *path.parents) if ancestor.exists())).close()
         yield
     except Exception as error:
-        if not isinstance(error, OSError) and "(os error" not in str(error):  # As safetensors and tokenizers say it.
+        # safetensors and tokenizers report I/O errors this way.
+        if not isinstance(error, OSError) and "(os error" not in str(error):
             raise
         kind, cause = (type(error), error.strerror) if isinstance(error, OSError) else (OSError, str(error))
         raise kind(
@@ -63,7 +67,7 @@ def needed_directory(option: str, directory: str | Path) -> Iterator[None]:
 
 @contextmanager
 def optional_file(path: Path) -> Iterator[None]:
-    """Guard the writing of something that the run can do without. Only its first failure is reported."""
+    """Suppress errors in a block that writes a file which the run does not need. Warn once for each `path`."""
     try:
         yield
     except Exception as error:
@@ -73,7 +77,7 @@ def optional_file(path: Path) -> Iterator[None]:
 
 
 def save_traceback(error: BaseException, output_dir: str) -> str:
-    """Append a traceback to the run's error.log, and return the words that refer to it, or "" if that failed."""
+    """Append a traceback to the run's error.log. Return the message suffix " (details: PATH)", or "" if the write failed."""
     path = Path(output_dir, "error.log")
     with optional_file(path):
         path.parent.mkdir(parents=True, exist_ok=True)

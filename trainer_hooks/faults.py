@@ -28,7 +28,7 @@ TRAINER_MOMENTS = (*STEP_MOMENTS, "refit", "checkpoint", *_HEALS)
 ROLLOUT_MOMENTS = ("generate", "refit", "refit_stamp", "refit_colocated")
 #: The injection points at which the driver makes a trainer or rollout cell fail.
 DRIVER_MOMENTS = ("idle", "convert", "split")
-#: An exception at these points fails one refit, heal or checkpoint without killing the cell.
+#: An exception at these points fails one weight update, heal or checkpoint without killing the cell.
 _REPORTED = (*ROLLOUT_MOMENTS[1:], *_HEALS, "checkpoint")
 # The timeout in seconds for arming a fault in a process.
 _ARMED_S = 10.0
@@ -50,7 +50,7 @@ class Fault:
 
     @property
     def kills(self) -> bool:
-        """Whether the fault kills its cell, instead of failing only one step, refit, heal or checkpoint."""
+        """Whether the fault kills its cell, instead of failing only one step, weight update, heal or checkpoint."""
         return self.how != "exception" or self.moment not in (*_VOTED, *_REPORTED)
 
     @property
@@ -106,7 +106,7 @@ class FaultPlan:
         return self._injected.keys() - self._observed
 
     def arm(self) -> None:
-        """Arm this rollout's faults whose injection points are inside the cells."""
+        """Arm this rollout's faults whose injection points are inside the cells, where they fire later."""
         for fault in self._due():
             if fault.moment not in (*DRIVER_MOMENTS, *_HEALS):
                 self.inject(fault)
@@ -118,13 +118,13 @@ class FaultPlan:
                 self.inject(fault, "now")
 
     def healing(self, side: str, cell: Cell, source: Cell) -> None:
-        """Arm the faults of the heal from `source` to `cell`."""
+        """Arm the planned faults for a heal that is about to copy the training state from `source` to `cell`."""
         for fault in self._due():
             if (fault.side, fault.cell) == (side, cell.index) and fault.moment in _HEALS:
                 self.inject(fault, cell=source.index if fault.moment == "heal_source" else cell.index)
 
     def _due(self) -> list[Fault]:
-        """Return this rollout's pending faults, including earlier faults in heals that have not started yet."""
+        """Return this rollout's faults that were not injected yet, and earlier faults that still wait for a heal."""
         return [
             fault
             for fault in self.faults

@@ -12,11 +12,11 @@ CHECKPOINT_FORMAT = 2
 EVENT_LOG_FORMAT = 2
 #: The files in `spill/`.
 SPILL_FORMAT = 2
-#: The samples that slime or Miles has drawn and not trained, beside its dataset position.
+#: The file of the samples that slime or Miles has drawn but not trained. It is saved beside the dataset position.
 OPEN_SAMPLES_FORMAT = 2
 #: The training state that cells save beside Miles' LoRA adapter.
 ADAPTER_STATE_FORMAT = 1
-#: The settings of a run in slime or Miles, in each rollout that it dumps.
+#: The run's settings, which are stored in each rollout dump of slime or Miles.
 RUN_SETTINGS_FORMAT = 1
 
 

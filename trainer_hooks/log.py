@@ -71,7 +71,7 @@ class Event:
 
 
 class EventLog:
-    """A thread-safe writer. A file lock ensures that each log has only one.
+    """The thread-safe writer of an event log. A file lock ensures that each log has only one writer.
 
     An existing log is verified and continued, after a torn last line has been removed.
 
@@ -117,7 +117,7 @@ class EventLog:
 
     @property
     def recovered(self) -> Iterator[Event]:
-        """The events that were there when the log was opened, read from the file."""
+        """The events that the log already had when it was opened. They are read from the file again."""
         return islice(iter_events(self.path), self._recovered)
 
     def append(self, kind: str, **fields: Any) -> Event:
@@ -180,7 +180,7 @@ class EventLog:
         self.close()
 
     def _catch_up(self) -> None:
-        """Write the lines that the file lacks. After a failure, the next call repeats what may have been lost."""
+        """Write the buffered lines that the file lacks. After an I/O error, the next call rewrites what may be lost."""
         try:
             if self._may_be_torn:
                 os.ftruncate(self._fd, self._end)

@@ -231,7 +231,7 @@ def check(kind: str, fields: Mapping[str, Any]) -> None:
 def _fits(value: Any, expected: Any) -> bool:
     """Check a value against a type, a literal string, None, or a tuple of such alternatives."""
     if isinstance(expected, tuple):
-        return any(_fits(value, one) for one in expected)
+        return any(_fits(value, alternative) for alternative in expected)
     if expected is SAMPLES:
         return isinstance(value, list | tuple) and all(
             issubclass(kind, int | str) and kind is not bool for kind in set(map(type, value))

@@ -53,7 +53,7 @@ class LogSummary:
         - `timeline_from`: The time before which per-cell events were dropped, or 0.
         - `health`: The current values of `RunHealth.metrics`.
         - `excluded`: The lines of `RunHealth.describe_exclusions`.
-        - `places`: The lines of `Ledger.describe`.
+        - `places`: The failures of each GPU set, from `Ledger.describe`.
         - `problem`: Why the rest of the log cannot be read, or "".
         - `directory`: The name of the run's directory.
         - `id`: A string that changes when another log replaces this one.
@@ -107,7 +107,10 @@ class LogSummary:
         self._kept.append(_encoded(event))
 
     def _is_routine_refit(self, event: Event) -> bool:
-        """Return whether this refits a serving cell. A cell's first refit must be kept, because it changes its state."""
+        """Return whether the event is a successful weight update of a server that was already serving.
+
+        The summary may drop those. It must keep a server's first update, which changes the server's state.
+        """
         if event.kind == "refit" and event["ok"]:
             if event["rollout_cell"] in self._serving:
                 return True

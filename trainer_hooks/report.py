@@ -24,10 +24,10 @@ from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE
 from trainer_hooks.log import iter_events, read_events
 
 PASSED, FAILED, NOT_RUN = "passed", "**failed**", "not run"
-#: The trial's runs. Those that come first have more of the real run's layout.
+#: The trial's runs, ordered by how closely their layout matches that of the real run.
 _RUNS = ("live", "cells", "plain", "record")
 _RECORDED_ROLLOUTS = 3
-#: The relative difference of two gradient norms that counts as rounding. Cells pack other micro-batches.
+#: Two gradient norms may differ by this fraction through rounding, because cells pack different micro-batches.
 _NORM_TOLERANCE = 0.02
 #: A logprob difference may be this multiple of the one that it is compared with. Below the floor, any ratio is rounding.
 _LOGPROB_FACTOR, _LOGPROB_FLOOR = 2.0, 1e-3
@@ -37,7 +37,7 @@ _TROUBLESHOOT = "See docs/troubleshooting.md, and report it."
 
 
 class Result(NamedTuple):
-    """The outcome of a check, what it has seen, the user's next step, and the rows of a table with its header."""
+    """The result of one check: its status, what it observed, the user's next step, and a table with a header row."""
 
     status: str
     finding: str = ""
@@ -231,7 +231,7 @@ def page(trial: Path) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Print the page. Return 0 whatever its checks say, or 2 if the directory holds no trial."""
+    """Print the trial's report. Return 0 even if checks have failed, or 2 if the directory holds no trial."""
     parser = argparse.ArgumentParser(prog="megatron-rollout report", description=__doc__)
     parser.add_argument("trial", type=Path, metavar="TRIAL_DIRECTORY", help="The directory $TRIAL of docs/trial.md.")
     trial = parser.parse_args(argv).trial

@@ -22,7 +22,7 @@ class ResponseEnd:
     """The tokens and strings that end a response in a run with the options `args`.
 
     Attributes:
-        window: A stop string that a response's last token completes lies within so many tokens of its end.
+        window: The number of tokens at the end of a response that must be decoded to find a stop string there.
     """
 
     def __init__(self, args: Namespace, tokenizer: Any) -> None:
@@ -37,7 +37,10 @@ class ResponseEnd:
         }
 
     def is_reached(self, response: Sequence[int]) -> bool:
-        """Return whether the last token of a response ends it, given that no earlier one has."""
+        """Return whether a response's last token is a stop token or completes a stop string.
+
+        The caller must know that no earlier token has ended the response.
+        """
         if not response:
             return False
         if response[-1] in self._tokens:
@@ -56,11 +59,11 @@ def checkpoint_eos(checkpoint: str) -> frozenset[int]:
     """Return the EOS tokens in the configs of a checkpoint, which may be a Hub name or a model that only SGLang runs."""
     from transformers.utils import cached_file
 
-    found: set[int] = set()
+    eos_ids: set[int] = set()
     for name in ("config.json", "generation_config.json"):
         with suppress(OSError):  # The second file is optional.
             config = json.loads(Path(cached_file(checkpoint, name) or "").read_text())
             for level in (config, config.get("text_config") or {}):
                 ids = level.get("eos_token_id")
-                found.update([ids] if isinstance(ids, int) else ids or ())
-    return frozenset(found)
+                eos_ids.update([ids] if isinstance(ids, int) else ids or ())
+    return frozenset(eos_ids)

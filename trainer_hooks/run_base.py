@@ -1,4 +1,4 @@
-"""What the driver of every run has, in the built-in trainer and in slime and Miles."""
+"""The base class for a run's driver, which the built-in trainer shares with the slime and Miles integrations."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class RunBase[Group: TrainGroup]:
     """Holds the rendezvous store, the trainer cells by role, the injected faults and the control API.
 
     Args:
-        ledger: That of the run's earlier drivers.
+        ledger: The history of GPU failures, from the events of the run's earlier drivers.
         **started: Further fields of the event `run_started`.
     """
 
@@ -68,7 +68,7 @@ class RunBase[Group: TrainGroup]:
         self.steering = ControlServer(args, self.faults, self.groups, self._owner, facts)
 
     def close(self) -> None:
-        """Stop the control API, and write the events that a failing disk has held back."""
+        """Stop the control API, and write the events that are still in memory because of disk errors."""
         self.log.flush()
         if self.steering is not None:
             self.steering.close()
@@ -77,11 +77,11 @@ class RunBase[Group: TrainGroup]:
     def _actors_of(self, side: str, cell: int) -> Sequence[Any]:
         """Return the actors of a trainer cell, or [] if it is down. A subclass adds the side "rollout"."""
         group = self.groups.get("actor" if side == "trainer" else side)
-        found = None if group is None else group.cells.get(cell)
-        return found.actors if found is not None and found.alive else []
+        trainer_cell = None if group is None else group.cells.get(cell)
+        return trainer_cell.actors if trainer_cell is not None and trainer_cell.alive else []
 
     def _owner(self, side: str) -> Fleet:
-        """Return the fleet that suspends and resumes the cells of a side."""
+        """Return the `Fleet` that suspends and resumes the cells of `side`, which is "trainer" or "rollout"."""
         return self.groups["actor"]
 
     def _rollout_status(self) -> dict[str, Any]:

@@ -18,11 +18,11 @@ _BASELINE_ROLLOUTS = 20
 
 @dataclass
 class _Rollout:
-    """The time from the last commit of the previous rollout to the last commit of this one.
+    """One rollout's time span, from the last committed step of the previous rollout to its own last committed step.
 
     Attributes:
         whole: False for a driver's first rollout, whose time starts only after its generation.
-        disturbed: Whether a cell was down or slow, a step or a refit failed, or the run was restarted.
+        disturbed: Whether a cell was down or slow, a step or a weight update failed, or the run was restarted.
         down: The most trainer cells ("actor") and servers ("rollout") that were down at once.
         discarded_s: Seconds spent on discarded attempts, and on waiting to repeat them.
         useful_s: Its contribution to the goodput, once the next rollout has begun.
@@ -44,16 +44,16 @@ class _Rollout:
 
 
 class RunHealth:
-    """Follows the events of a run, in order. It is not thread-safe.
+    """Computes goodput and failure counts from a run's events, which it must see in order. It is not thread-safe.
 
     Goodput is useful time divided by elapsed time. A fault-free rollout is useful in full. A rollout that a failure
     disturbed counts for the mean duration of the recent fault-free ones, and one that was rolled back counts for
-    nothing. A disturbed rollout before the first fault-free one is judged again by those that follow it. This estimates
-    the run's speed relative to the same run without failures.
+    nothing. A disturbed rollout before the first fault-free one is re-estimated from the later fault-free ones.
+    Goodput thus estimates the run's speed relative to the same run without failures.
 
     Attributes:
         servers: The rollout cells of the run, whether live or not.
-        ledger: The failures and the time in service of each place.
+        ledger: The failures and the time in service of each GPU set.
     """
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class RunHealth:
 
     @property
     def exclusions(self) -> list[Event]:
-        """The `gpus_excluded` events that were not lifted."""
+        """The `gpus_excluded` events whose exclusions are still in force."""
         return self.ledger.exclusions
 
     def see(self, event: Event) -> None:
@@ -85,30 +85,35 @@ class RunHealth:
             handler(event)
 
     def metrics(self) -> dict[str, float]:
-        """Return the current values. slime and Miles plot keys that start with `perf/` against the rollout.
+        """Return the goodput and failure metrics. slime and Miles plot keys that start with `perf/` against the rollout.
 
-        The live cells are the fewest of the latest rollout, so that an outage shows even if it ended within it.
+        The counts of live cells are the minimum during the latest rollout, so that a short outage shows too.
         """
-        useful_s = self._useful_s + sum(self._credit(one) for one in self._rollouts[-1:] if one.useful_s is None)
+        useful_s = self._useful_s + sum(
+            self._credit(latest) for latest in self._rollouts[-1:] if latest.useful_s is None
+        )
         down = self._count_down()
         for rollout in filter(None, (*self._rollouts[-1:], self._next)):
             down |= rollout.down
-        found = {
+        values = {
             "perf/goodput": round(min(1.0, useful_s / self._elapsed_s), 6) if self._elapsed_s > 0 else 1.0,
             "perf/live_trainer_cells": max(0, len(self._trainers) - down["actor"]),
             "perf/cell_deaths": self._deaths,
             "perf/redone_steps": self._redone,
         }
         if self.servers:
-            found["perf/live_rollout_cells"] = max(0, len(self.servers) - down["rollout"])
-        return found
+            values["perf/live_rollout_cells"] = max(0, len(self.servers) - down["rollout"])
+        return values
 
     def describe_exclusions(self) -> list[str]:
-        """Return one line for each piece of hardware that was taken out, with the evidence."""
-        return [f"{one['gpus']}, under {one['side']} cell {one['cell']}: {one['cause']}" for one in self.exclusions]
+        """Return one line for each set of GPUs that the run has excluded, with the cause."""
+        return [
+            f"{event['gpus']}, under {event['side']} cell {event['cell']}: {event['cause']}"
+            for event in self.exclusions
+        ]
 
     def report_exclusions(self) -> None:
-        """Say at the end of a run which hardware needs attention."""
+        """Log which GPU sets have had failures and which were excluded. Call this at the end of a run."""
         if lines := self.ledger.describe():
             logger.warning("Failures by place, with the most first:\n%s", "\n".join(lines))
         if lines := self.describe_exclusions():
@@ -180,9 +185,9 @@ class RunHealth:
         self._retrying.clear()
         kept = max((step[0] for step in event["steps"].values() if step is not None), default=-1)
         while self._rollouts and self._rollouts[-1].rollout_id > kept:
-            void = self._rollouts.pop()
-            self._useful_s -= void.useful_s or 0.0
-            self._redone += void.steps
+            rolled_back = self._rollouts.pop()
+            self._useful_s -= rolled_back.useful_s or 0.0
+            self._redone += rolled_back.steps
         self._early = [rollout for rollout in self._early if rollout.rollout_id <= kept]
 
     def _on_cell_dead(self, event: Event) -> None:
@@ -214,7 +219,11 @@ class RunHealth:
             self._disturb()
 
     def _settle(self) -> None:
-        """Fix the useful time of the latest rollout, and correct that of the early ones if the baseline has grown."""
+        """Finalize the useful time of the latest rollout.
+
+        If the rollout was fault-free, it joins the baseline duration, and the disturbed rollouts that came before any
+        baseline are re-estimated.
+        """
         if not self._rollouts or (last := self._rollouts[-1]).useful_s is not None:
             return
         self._set_useful(last, self._credit(last))

@@ -1,4 +1,7 @@
-"""What has shaped a saved sample. A resumed run continues such samples only if it would have made them the same way."""
+"""Fingerprint the options and prompts that determine how samples are generated.
+
+A resumed run continues saved samples only if its fingerprint is the same.
+"""
 
 from __future__ import annotations
 
@@ -21,27 +24,30 @@ _REWARDS = ("rm_type", "custom_rm_path", "group_rm", "reward_key", "rollout_samp
 
 
 def sample_digest(args: Namespace, prompts: Iterable[Any] | None = None) -> dict[str, str]:
-    """Return a text for each option that shapes samples. That of `prompt_data` is a hash of the rendered `prompts`."""
+    """Return the value of each option that affects samples, as JSON text. `prompt_data` gets a hash of `prompts`."""
     option = vars(args).get
     if not option("max_rollouts_ahead"):
         names = (*_GENERATION, *_REWARDS, "rollout_function_path")
-    else:  # Only the surplus of a filter is rewarded before its rollout is due.
+    else:  # Rewards are computed before a rollout is due only if a dynamic sampling filter needs them.
         rewards = _REWARDS if option("dynamic_sampling_filter_path") else ()
         names = (*_GENERATION, *rewards, "rollout_batch_size", "dynamic_sampling_filter_path")
     digest = {name: _text(option(name)) for name in names}
     if prompts is not None:
         content = hashlib.sha256()
-        for one in prompts:
-            content.update(_text([one.prompt, one.label, one.metadata]).encode())
+        for record in prompts:
+            content.update(_text([record.prompt, record.label, record.metadata]).encode())
         digest["prompt_data"] = content.hexdigest()[:16]
     return digest
 
 
 def changed_options(saved: Mapping[str, str], own: Mapping[str, str]) -> list[str]:
-    """Return the flags whose entries differ. One that an earlier release did not record counts as unchanged."""
+    """Return the flags whose values differ between two results of `sample_digest`.
+
+    An option that `saved` lacks, because an earlier release did not record it, counts as unchanged.
+    """
     return [f"--{name.replace('_', '-')}" for name, text in own.items() if saved.get(name, text) != text]
 
 
 def _text(value: object) -> str:
-    """Return the same text in every process. An object's `repr` may hold its address."""
+    """Serialize a value to text that is the same in every process. It avoids `repr`, which may contain an address."""
     return json.dumps(value, skipkeys=True, default=lambda one: getattr(one, "tolist", lambda: type(one).__name__)())

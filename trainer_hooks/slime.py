@@ -50,10 +50,10 @@ def use_trainer_cells(args: argparse.Namespace) -> None:
 
 def problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option that Megatron rollouts do not support."""
-    found = common_problems(args) + rule_problems(args, ROLLOUTS, "slime")
+    messages = common_problems(args) + rule_problems(args, ROLLOUTS, "slime")
     if option(args, "sglang_config"):
-        found += [f"--sglang-config: {line}" for line in _group_problems(args)]
-    return found
+        messages += [f"--sglang-config: {line}" for line in _group_problems(args)]
+    return messages
 
 
 def _group_problems(args: argparse.Namespace) -> Iterable[str]:

@@ -22,10 +22,10 @@ def store_samples(directory: Path, rollout_id: int, samples: Sequence[Mapping[st
                 out.write(json.dumps({**sample, **texts}, default=str) + "\n")
         file.replace(file.with_suffix(".jsonl"))
     finally:
-        file.unlink(missing_ok=True)  # It would hold the last blocks of a full disk.
-    for other in directory.glob("*.jsonl"):  # Remove old rollouts, and those discarded by a rollback.
-        if not rollout_id - _KEPT < int(other.stem) <= rollout_id:
-            other.unlink()
+        file.unlink(missing_ok=True)  # A partial file would use up the last blocks of a full disk.
+    for stored in directory.glob("*.jsonl"):  # Remove old rollouts, and those discarded by a rollback.
+        if not rollout_id - _KEPT < int(stored.stem) <= rollout_id:
+            stored.unlink()
 
 
 def _shortened(text: str, longest: int) -> str:

@@ -68,8 +68,8 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
 
 def require_token(request: Request, token: str | None, message: str) -> None:
     """Respond with 401 and `message` if `token` is set and the request does not carry it."""
-    scheme, _, given = request.headers.get("authorization", "").partition(" ")
-    if token and not (scheme.lower() == "bearer" and secrets.compare_digest(given.encode(), token.encode())):
+    scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
+    if token and not (scheme.lower() == "bearer" and secrets.compare_digest(credentials.encode(), token.encode())):
         raise HTTPException(401, message)
 
 

@@ -1,4 +1,4 @@
-"""What all trainers share of `--skip-zero-advantages`: its effect on their means, and the advice to use it."""
+"""The parts of `--skip-zero-advantages` that all trainers share: correcting mean metrics, and recommending the option."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from typing import NamedTuple
 logger = logging.getLogger(__name__)
 
 SKIP = "--skip-zero-advantages"
-#: The metric for the share of a rollout's tokens that are in samples whose advantage is zero.
+#: The metric for the fraction of a rollout's tokens that are in samples whose advantage is zero.
 SHARE = "rollout/zero_advantage_share"
 
-#: A step's metrics that do not depend on whether such samples are trained.
+#: A step's metrics that do not depend on whether samples with zero advantage are trained.
 _UNCHANGED = ("loss", "pg_loss", "grad_norm", "lr")
 #: The advice averages this many rollouts.
 _ROLLOUTS = 3
-#: The option is recommended if it would save more than this share of a step.
+#: The option is recommended if it would save more than this fraction of a step.
 _WORTHWHILE = 0.1
-#: In passes that would shrink by less than this, most of the time does not depend on the samples.
+#: Smaller savings are not reported, because the time of such short passes hardly depends on the samples.
 _LEAST_SAVED_S = 1.0
 
 
 def means_of_trained(metrics: Mapping[str, float], trained_share: float) -> dict[str, float]:
-    """Turn a step's means, to which the skipped samples have added 0, into means over the trained samples.
+    """Rescale a step's mean metrics, in which skipped samples count as 0, to means over the trained samples only.
 
     Args:
-        trained_share: The trained samples' weight in those means. If it is 0, the means are left out.
+        trained_share: The trained samples' fraction of the weight in those means. If it is 0, the means are left out.
     """
     return {
         name: value if name in _UNCHANGED else value / trained_share
@@ -38,7 +38,11 @@ def means_of_trained(metrics: Mapping[str, float], trained_share: float) -> dict
 
 
 class StepTimes(NamedTuple):
-    """A rollout's seconds: in all, for generation, in the trainer's passes, and in the reference model's among those."""
+    """The durations of one rollout, in seconds.
+
+    `step_s` is the whole iteration, and `generation_s` its generation. `passes_s` covers the trainer's forward and
+    backward passes, and includes the reference model's pass, `reference_s`.
+    """
 
     step_s: float
     generation_s: float
@@ -46,12 +50,18 @@ class StepTimes(NamedTuple):
     reference_s: float
 
     def saved_s(self, seconds: float) -> float:
-        """Return what the step gains if the trainer saves `seconds`. An asynchronous script still waits for generation."""
+        """Return how much shorter the step gets if the trainer saves `seconds`.
+
+        The step cannot get shorter than its generation, for which an asynchronous script still waits.
+        """
         return max(0.0, min(seconds, self.step_s - self.generation_s))
 
 
 class SavingAdvice:
-    """Says once what leaving out zero advantages would save, and once what an idle reference pass costs.
+    """Logs two hints on saving training time, each at most once.
+
+    One says how much time `--skip-zero-advantages` would save. The other says what the reference model's forward pass
+    costs, if that pass does not affect the gradient.
 
     Args:
         can_skip: Returns whether the run could turn the option on. It is called at most once.
@@ -65,7 +75,10 @@ class SavingAdvice:
         self._rollouts: deque[tuple[StepTimes, float]] = deque(maxlen=_ROLLOUTS)
 
     def note_rollout(self, times: StepTimes, share: float) -> None:
-        """Record a rollout with its `SHARE`. The first one of a launch does not count, since it compiles kernels."""
+        """Record a rollout's times and its fraction of zero-advantage tokens, and log any hint that is due.
+
+        The first rollout after a launch is ignored, because it compiles kernels.
+        """
         if not self._is_first and times.step_s > 0:
             self._rollouts.append((times, share))
         self._is_first = False
