@@ -28,7 +28,7 @@ REFIT_TRANSPORTS = (None, "reshard", "mcore", "nccl_reshard")
 REFIT_BACKENDS = ("gloo", "nccl")
 _UNSUPPORTED_REFIT_BACKENDS = {
     "nvshmem": "megatron-core marks its nvshmem copy service as broken",
-    "nccl_m2n": "it has no deadline; use refit_transport nccl_reshard",
+    "nccl_m2n": "it has no timeout; use refit_transport nccl_reshard",
 }
 EXPERTS_OVER_TP = "experts are sharded across the tensor-parallel ranks; leave it out"
 

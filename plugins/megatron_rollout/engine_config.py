@@ -60,7 +60,7 @@ class EngineConfig:
         256,
         count,
         "--rollout-max-requests",
-        "Most requests that a server runs at once (default: by memory; 256 in the built-in trainer; 64 on the CPU).",
+        "Maximum running requests per server (default: by memory; 256 in the built-in trainer; 64 on the CPU).",
         server_names="--max-running-requests --rollout-max-requests",
         basic=True,
         exact=True,
@@ -156,7 +156,7 @@ class EngineConfig:
         None,
         ("mtp", "ngram"),
         "--speculative-algorithm",
-        "Draft with the MTP head (mtp) or suffix matches (ngram). The server also takes EAGLE and NEXTN for mtp.",
+        "Speculative decoding with the MTP head (mtp) or n-grams (ngram). The server takes EAGLE and NEXTN for mtp.",
         only=("server", "trainer"),
         server_kind=str,
         exact=True,
@@ -165,7 +165,7 @@ class EngineConfig:
         3,
         Number(int, f"from 1 to {MAX_DRAFT_TOKENS}", lambda n: 1 <= n <= MAX_DRAFT_TOKENS),
         "--speculative-num-steps",
-        f"Most draft tokens per request and step, up to {MAX_DRAFT_TOKENS}.",
+        f"Maximum draft tokens per request and step, up to {MAX_DRAFT_TOKENS}.",
         only=("server", "trainer"),
         trainer_default=3,
         needs="--speculative-algorithm",
@@ -176,7 +176,7 @@ class EngineConfig:
         "uniform",
         ("uniform", "gumbel"),
         "--rollout-sampling-noise",
-        "With gumbel, more drafts are accepted, but a seed gives other tokens of the same distribution.",
+        "With gumbel, more draft tokens are accepted, but a seed gives other tokens of the same distribution.",
         exact=True,
     )
     one_shot_all_reduce: bool = option(False, None, exact=True)
@@ -204,7 +204,7 @@ class EngineConfig:
         65536,
         natural,
         "--rollout-max-hold-steps",
-        "Most steps for which a request waits so that conversations stay cached; 0 turns that off.",
+        "Maximum steps for which a request waits so that conversations stay cached; 0 turns that off.",
         exact=True,
     )
     prefix_cache_versions: int = option(
@@ -219,7 +219,7 @@ class EngineConfig:
         300.0,
         positive,
         "--rollout-max-hold-seconds",
-        "Most seconds for which a request waits so that conversations stay cached.",
+        "Maximum seconds for which a request waits so that conversations stay cached.",
         exact=True,
     )
     draft_defaults: tuple[str, ...] = option((), None, exact=True)
@@ -362,13 +362,13 @@ ENGINE_FLAGS = (
     Flag(
         "--rollout-drafts",
         None,
-        "Speculative decoding that needs no draft model: make n-gram drafts and Gumbel noise the defaults.",
+        "Default to n-gram speculative decoding, which needs no draft model, and to Gumbel noise.",
         implies={"speculative_algorithm": "ngram", "sampling_noise": "gumbel"},
     ),
     Flag(
         "--no-rollout-drafts",
         None,
-        "Turn off the n-gram drafts and the Gumbel noise that servers of slime and Miles have by default.",
+        "Turn off n-gram speculative decoding and Gumbel noise, which are on by default in slime and Miles.",
         only=("server", "launcher"),
     ),
 )

@@ -231,7 +231,7 @@ class CrossWorldGroup:
         if objections := sorted({error_text for _, error_text in votes if error_text}):
             raise ValueError("; ".join(objections))
         if {number for number, _ in votes} != {version}:  # A rank is still in an older refit.
-            reason = f"the ranks refit different versions: {[number for number, _ in votes]}"
+            reason = f"the ranks are transferring different weight versions: {[number for number, _ in votes]}"
             self.abort(reason)
             raise TransferFailed(f"{self}: {reason}")
 

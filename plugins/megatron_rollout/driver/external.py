@@ -100,7 +100,7 @@ class ExternalEngine:
             self._step_s = float(info.get("watchdog_timeout") or 0.0)
         except (httpx.HTTPError, ValueError) as error:
             logger.warning(
-                "%s did not tell its --watchdog-timeout, so one failed health check counts as its death: %r",
+                "%s did not report its --watchdog-timeout, so it counts as dead after one failed health check: %r",
                 self.url,
                 error,
             )

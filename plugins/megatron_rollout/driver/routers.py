@@ -248,7 +248,7 @@ class StaticRouter:
             return cell
         remaining = [index for index in self._shares if index not in self._given_up]
         if not remaining:
-            raise RuntimeError(f"all rollout cells {list(self._shares)} were given up; nothing can be generated")
+            raise RuntimeError(f"none of the rollout cells {list(self._shares)} will restart; nothing can be generated")
         return next((index for index in remaining if index >= cell), remaining[0])
 
 

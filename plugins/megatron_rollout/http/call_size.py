@@ -66,4 +66,4 @@ class CallSize:
         if total > self._limit:
             largest = max(parts, key=parts.__getitem__)
             problem = f"this call needs at least {total:,} bytes, and one call may take {self._limit:,}"
-            raise RequestError(400, f"{problem}. The most is for {largest}; {_REMEDIES[largest]}")
+            raise RequestError(400, f"{problem}. The largest part is for {largest}; {_REMEDIES[largest]}")

@@ -101,7 +101,7 @@ class Sample:
         output = news.result()
         if output.finish_reason == "error":
             name = f"sample {self.index} ({self.request.request_id})"
-            raise RequestError(500, f"{name}: {output.error or 'the engine gave no cause'}")
+            raise RequestError(500, f"{name}: {output.error or 'the engine reported no cause'}")
         self.deltas.clear()
         for _ in self.catch_up(output):
             pass

@@ -55,7 +55,7 @@ _OURS: list[_Series] = [
     ("waiting_requests", "Samples queued", lambda s: s.queued),
     ("held_requests", "Queued samples that wait so that conversations stay cached", lambda s: s.held),
     ("outstanding_tokens", "Tokens that samples in flight may still need", lambda s: s.status.outstanding_tokens),
-    ("kv_usage_ratio", "Share of the KV cache in use", lambda s: s.status.kv_usage),
+    ("kv_usage_ratio", "Fraction of the KV cache in use", lambda s: s.status.kv_usage),
     ("http_samples_in_flight", "Samples of HTTP calls in flight", lambda s: s.frontend.samples_in_flight),
     ("generated_tokens_total", "Tokens sampled", lambda s: s.status.generated_tokens),
     ("prompt_tokens_total", "Tokens of prompts processed", lambda s: s.status.prompt_tokens),
@@ -67,8 +67,8 @@ _SGLANGS: list[_Series] = [
     ("num_running_reqs", "Samples in the engine's batch", lambda s: s.status.running_requests),
     ("num_queue_reqs", "Samples queued", lambda s: s.queued),
     ("gen_throughput", "Tokens sampled per second since the last scrape", lambda s: s.throughput),
-    ("token_usage", "Share of the KV cache in use", lambda s: s.status.kv_usage),
-    ("cache_hit_rate", "Share of all prompt tokens that were cached", lambda s: s.hit_rate),
+    ("token_usage", "Fraction of the KV cache in use", lambda s: s.status.kv_usage),
+    ("cache_hit_rate", "Fraction of all prompt tokens that were cached", lambda s: s.hit_rate),
     ("prompt_tokens_total", "Tokens of prompts processed", lambda s: s.status.prompt_tokens),
     ("generation_tokens_total", "Tokens of finished samples", lambda s: s.frontend.finished_tokens),
     ("num_requests_total", "Samples finished", lambda s: s.frontend.finished.total()),
@@ -76,9 +76,9 @@ _SGLANGS: list[_Series] = [
 ]
 _DRAFTS: list[_Series] = [
     ("accept_length", "Tokens per decode step, over all finished samples", lambda s: s.status.drafts.tokens_per_step),
-    ("accept_rate", "Share of draft tokens accepted, over all finished samples", lambda s: s.status.drafts.accept_rate),
-    ("num_steps", "Most draft tokens per step", lambda s: s.status.max_draft_tokens),
-    ("num_draft_tokens", "Most verified tokens per step", lambda s: s.status.max_draft_tokens + 1),
+    ("accept_rate", "Fraction of draft tokens accepted in all finished samples", lambda s: s.status.drafts.accept_rate),
+    ("num_steps", "Maximum draft tokens per step", lambda s: s.status.max_draft_tokens),
+    ("num_draft_tokens", "Maximum verified tokens per step", lambda s: s.status.max_draft_tokens + 1),
     ("verify_calls_total", "Decode steps of finished samples", lambda s: s.status.drafts.steps),
 ]
 #: The tables by the prefix of their names.

@@ -157,7 +157,7 @@ async def completions(frontend: Frontend, request: Request) -> Response:
     if body.stream and body.echo and body.logprobs is not None:
         raise bad_field("echo", "cannot be streamed together with logprobs")
     if body.best_of not in (None, body.n):
-        raise bad_field("best_of", f"must be n ({body.n}): samples are not compared, got {body.best_of}")
+        raise bad_field("best_of", f"must be n ({body.n}), since samples are not ranked; got {body.best_of}")
     named = {"prompt" if len(prompts) == 1 else f"prompt[{i}]": prompt for i, prompt in enumerate(prompts)}
     return await _answer(frontend, request, body, named, body.max_tokens, body.logprobs or 0)
 

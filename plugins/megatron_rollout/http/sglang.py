@@ -365,9 +365,9 @@ def check_experts(frontend: Frontend, asked: RoutingReplayFields, prompt_length:
     """Raise RequestError 400 if a request asks for routed experts or indexer keys that the server does not record."""
     start, records_experts = asked.routed_experts_start_len, frontend.client.spec.engine.return_routed_experts
     if asked.return_routed_experts and not records_experts:
-        raise bad_field("return_routed_experts", "this cell does not record them; use --use-rollout-routing-replay")
+        raise bad_field("return_routed_experts", "this server does not record them; use --use-rollout-routing-replay")
     if asked.return_indexer_topk and not frontend.client.spec.engine.return_indexer_topk:
-        raise bad_field("return_indexer_topk", "this cell does not record them; use --use-rollout-indexer-replay")
+        raise bad_field("return_indexer_topk", "this server does not record them; use --use-rollout-indexer-replay")
     if records_experts and not 0 <= start <= prompt_length:
         raise bad_field("routed_experts_start_len", f"{start} is outside the prompt of {prompt_length} tokens")
 

@@ -355,7 +355,7 @@ class WeightUpdates:
             ValueError: No update was begun, or tensors or the adapter are missing. Then the cell does not serve.
         """
         if self.missing is None or not self.has_end:
-            raise ValueError("end of a weight update that was not begun")
+            raise ValueError("cannot end a weight update that was not begun; call /begin_weight_update first")
         self.has_end = False
         concerns_adapter = bool(self._adapter_lacking) or self._adapter_expected
         if self.missing and (self._lacking or not concerns_adapter):

@@ -396,7 +396,7 @@ class SGLangUpdates:
         if action == "snapshot":
             self._snapshot = checksums
         if self._snapshot is None:
-            raise ValueError("compare needs a snapshot first")
+            raise ValueError("compare needs a snapshot of the weights; run the action snapshot first")
         if differing := [name for name, checksum in checksums.items() if checksum != self._snapshot[name]]:
             raise ValueError(
                 f"{len(differing)} of {len(checksums)} tensors differ from the snapshot: {listed(differing)}"

@@ -184,7 +184,7 @@ class HFLoader:
 
         counts = Counter(name for name, _ in tensors)
         faulty = {
-            "buffers that only the transport reshard can refit": [n for n, *_ in named_persistent_buffers(self.model)],
+            "buffers that only the reshard transport updates": [n for n, *_ in named_persistent_buffers(self.model)],
             "unknown names": [name for name in counts if not self._is_known(name)],
             "named twice": sorted(name for name, count in counts.items() if count > 1),
             "missing": sorted(set(self.expected) - set(counts)) if whole else [],

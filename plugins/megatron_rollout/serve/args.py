@@ -72,10 +72,18 @@ def parser() -> argparse.ArgumentParser:
     add("--trust-remote-code", None, "Allow custom tokenizer code from the checkpoint.")
     add("--load-format", ("auto", "safetensors", "dummy"), "With dummy, wait for an update and load nothing.", "auto")
     add("--dtype", ("auto", "bfloat16"), "The type of the weights, which is bfloat16 on GPUs and float32 on the CPU.")
-    add("--context-length --max-context-length", tokens, "Most tokens of prompt and response (default: the model's).")
-    add("--mem-fraction-static", float, "Share of a GPU for weights and KV cache, unless --rollout-kv-cache-gb is set.")
+    add(
+        "--context-length --max-context-length",
+        tokens,
+        "Maximum length of prompt plus response (default: the model's).",
+    )
+    add(
+        "--mem-fraction-static",
+        float,
+        "Fraction of GPU memory for weights and KV cache, unless --rollout-kv-cache-gb is set.",
+    )
     add("--max-total-tokens", tokens, "Shrink the KV cache of each attention DP group to this many tokens.")
-    add("--max-running-requests-cap", int, "Run at most this many requests at once, if that is fewer than otherwise.")
+    add("--max-running-requests-cap", int, "Upper bound on --max-running-requests, also on its default.")
     add("--enable-memory-saver", None, "Allow releasing and restoring the weights' memory.")
     add("--discard-weights-on-sleep", None, "Keep no host copy of released weights. Each wake needs a full update.")
     add = option_group(arg_parser, "Layout")
@@ -100,7 +108,7 @@ def parser() -> argparse.ArgumentParser:
     )
     add("--disable-piecewise-cuda-graph", None, "Ignored, as an earlier name of --cuda-graph-backend-prefill disabled.")
     add = option_group(arg_parser, "HTTP")
-    add("--host", str, "Address to listen on. Protect any other than loopback with --api-key.", "127.0.0.1")
+    add("--host", str, "Address to listen on. Protect any address other than loopback with --api-key.", "127.0.0.1")
     add("--port", int, "Port to listen on (default: any free port).", 0)
     token = os.environ.get(TOKEN_VARIABLE)
     add("--api-key", str, f"Bearer token that callers must send (default: ${TOKEN_VARIABLE}).", token)
@@ -112,8 +120,8 @@ def parser() -> argparse.ArgumentParser:
     stall = "Seconds without a generated token after which waiting calls get status 504 (default: 3600)."
     add("--request-timeout --rollout-request-timeout", float, stall)
     add("--await-weights", None, "Answer generation calls with 503 until the first weight update.")
-    add("--enable-return-top-p-token-ids", None, "Return each token's nucleus if top_p < 1, as slime expects.")
-    add("--enable-score-centering", None, "Return binary top logprobs and those of each nucleus, as slime expects.")
+    add("--enable-return-top-p-token-ids", None, "Return each token's top-p set if top_p < 1, as slime expects.")
+    add("--enable-score-centering", None, "Return binary top logprobs and those of each top-p set, as slime expects.")
     add("--scale-prompt-logprobs", None, "Apply the sampling temperature to prompt logprobs too. SGLang does not.")
     add = option_group(arg_parser, "Process")
     add("--base-gpu-id", int, "The first GPU of this node's ranks, among the visible ones.", 0)
@@ -202,7 +210,7 @@ def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None
         args.attention_dp = 1
     args.tp_size, args.pp_size = chosen = layout(architecture, tp, pp, exact=args.true_on_policy)
     if asked != chosen and args.attention_dp == 1:
-        why = "is not exact" if can_shard(architecture, tp, pp) else "does not divide this model"
+        why = "does not support --true-on-policy" if can_shard(architecture, tp, pp) else "does not divide this model"
         logger.warning("TP %d x PP %d %s: the server has TP %d x PP %d", *asked, why, *chosen)
 
 
@@ -254,7 +262,7 @@ def layout(architecture: Architecture, tp: int, pp: int, *, exact: bool = False)
                     raise ValueError(f"{tp * pp} GPUs per server do not divide this model; {ranks} would")
                 return ranks // stages, stages
     raise ValueError(
-        f"{pp} pipeline stages of this model's {architecture.num_layers} layers: one would have no attention"
+        f"{pp} pipeline stages of this model's {architecture.num_layers} layers: one would have no attention layer"
     )
 
 
@@ -370,7 +378,12 @@ def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp:
         requests //= 2
     requests = max(1, requests // tp) * tp
     if requests != engine.max_requests:
-        logger.warning("this server decodes %d samples at once, not %d", requests, engine.max_requests)
+        logger.warning(
+            "this server runs at most %d requests at once instead of %d: the number must be a multiple of TP, "
+            "and recurrent states may take at most half the cache",
+            requests,
+            engine.max_requests,
+        )
     return requests
 
 

@@ -20,7 +20,7 @@ _LEAST_TOKENS = 2048
 def obstacle(architecture: Architecture, *, tp: int, pp: int, groups: int, deterministic: bool) -> str | None:
     """Return why `tp` ranks cannot be divided into `groups` attention DP groups, or None. Memory is not considered."""
     if architecture.experts is None:
-        return "the model has no experts to share; start more servers instead"
+        return "the model has no experts to shard; start more servers instead"
     if groups < 1 or tp % groups:
         return f"it must divide --tp-size {tp}"
     if pp > 1:

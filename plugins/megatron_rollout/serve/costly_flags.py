@@ -20,7 +20,7 @@ def flag_costs(
         flag = "--cuda-graph-backend-decode disabled" if args.cuda_graph_backend_decode == "disabled" else ""
         yield f"{flag or '--disable-cuda-graph'} makes every step launch its kernels one by one"
     elif not engine.use_cuda_graphs_for_non_decode_steps:
-        yield "--disable-prefill-cuda-graph makes each step that admits a prompt or a turn run without a graph"
+        yield "--disable-prefill-cuda-graph makes each step that admits a prompt or a turn run without a CUDA graph"
     if engine.async_scheduling is False:
         yield "--disable-overlap-schedule leaves the GPU idle while the next step is scheduled"
     if not engine.prefix_caching:

@@ -64,7 +64,7 @@ RESULT = {
     "tokenizer-mode|tokenizer-backend": (
         "text is always tokenized by transformers' default tokenizer, so send token ids if that differs"
     ),
-    "speculative-accept-threshold-": "drafts never change the distribution of samples",
+    "speculative-accept-threshold-": "speculative decoding never changes the distribution of samples",
     "mamba-ssm-dtype|mamba-cache-philox": "recurrent states are always kept in float32",
     "deepep-dispatcher-output-dtype|flashinfer-a2a-dispatch-type|flashinfer-mxfp4-moe-precision": (
         "this quantization of the experts' inputs is not applied"

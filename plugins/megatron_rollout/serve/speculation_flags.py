@@ -32,13 +32,13 @@ def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
     for flag in _FLAGS:
         flag.add_to(parser, "Speculative decoding", "server")
     add = option_group(parser, "Speculative decoding")
-    add("--speculative-num-draft-tokens", int, "Most verified tokens per step, which is one more than the drafts.")
-    add("--speculative-eagle-topk", int, "Ignored. Drafts form one chain instead of a tree.", 1)
+    add("--speculative-num-draft-tokens", int, "Maximum verified tokens per step: the draft tokens plus one.")
+    add("--speculative-eagle-topk", int, "Ignored. Draft tokens form one chain instead of a tree.", 1)
     add("--speculative-draft-model-path --speculative-draft-model", str, "Ignored. Only the model's MTP head drafts.")
     add(
         BY_DEFAULT,
         None,
-        "Draft as servers of slime and Miles do: with Gumbel noise, and with n-grams unless layers are recurrent.",
+        "Default to n-gram speculative decoding with Gumbel noise, as in slime and Miles, unless layers are recurrent.",
     )
 
 
@@ -50,12 +50,12 @@ def speculation_settings(args: argparse.Namespace) -> dict[str, Any]:
     if not name:
         return settings
     if name.upper() not in _ALGORITHMS:
-        logger.warning(_NO_EFFECT, "algorithm", name, f"they have {', '.join(_ALGORITHMS)}")
+        logger.warning(_NO_EFFECT, "algorithm", name, f"the supported values are {', '.join(_ALGORITHMS)}")
         return settings
     if (path := args.speculative_draft_model_path) and Path(path).resolve() != Path(args.model_path).resolve():
         logger.warning(_NO_EFFECT, "draft-model-path", path, "only the checkpoint's own MTP head can draft")
     if args.speculative_eagle_topk > 1:
-        logger.warning(_NO_EFFECT, "eagle-topk", args.speculative_eagle_topk, "drafts form one chain")
+        logger.warning(_NO_EFFECT, "eagle-topk", args.speculative_eagle_topk, "draft tokens form one chain")
     if (drafts := _most_drafts(args)) == 0:
         return settings
     return settings | {"speculative_algorithm": _ALGORITHMS[name.upper()], "speculative_num_steps": drafts}

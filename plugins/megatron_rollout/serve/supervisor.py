@@ -112,7 +112,7 @@ def _summary(spec: RolloutSpec) -> str:
         f"{engine.max_sequence_length:,} tokens and a KV cache of {tokens:,}{groups}."
     )
     if tokens < engine.max_sequence_length:
-        text += " Longer requests than that need a larger --rollout-kv-cache-gb."
+        text += " Requests that exceed the KV cache need a larger --rollout-kv-cache-gb."
     return text
 
 
@@ -149,7 +149,7 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
             wait_at_gate(args.host, args.gated_launch_port)
     elif args.gated_launch_port:
         socket.getaddrinfo(*store)  # Fail now if the host name is unknown.
-        logger.warning("waiting for the cell's first machine at %s", args.dist_init_addr)
+        logger.warning("waiting for the server's first node at %s", args.dist_init_addr)
         while not answers(store):  # The startup timeout begins when the gate opens.
             time.sleep(WATCH_S)
     task = dict(spec=spec, settings=settings, store=store, http_port=http.port if http else 0)
@@ -178,7 +178,7 @@ def _wait_until_up(ranks: Sequence[Rank], timeout_s: float) -> None:
         answered = wait(starting, max(0.0, deadline - time.monotonic()))
         if not answered:
             late = [rank.number for rank in starting.values()]
-            raise CellEnded(f"cell 0: ranks {late} were not up within {timeout_s:g} s")
+            raise CellEnded(f"cell 0: ranks {late} did not start within {timeout_s:g} s")
         rank = starting.pop(answered[0])
         try:
             error = rank.pipe.recv()

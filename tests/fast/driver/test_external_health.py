@@ -44,7 +44,7 @@ def test_a_server_that_answers_gets_as_long_as_its_longest_step(monkeypatch, inf
 
 def test_a_server_that_does_not_tell_its_limit_is_named(monkeypatch, caplog):
     assert seconds_until_failed(monkeypatch, None, lambda now: 503 if now else 200) == 70
-    assert "did not tell its --watchdog-timeout" in caplog.text
+    assert "did not report its --watchdog-timeout" in caplog.text
 
 
 def test_long_steps_do_not_add_up(monkeypatch):

@@ -345,7 +345,7 @@ CHAT_BAD = [
     ),
     ({"functions": [{"name": "f"}]}, "functions is not supported"),
     ({"input_ids": "x"}, "input_ids: must be a non-empty list of token ids"),
-    ({"return_routed_experts": True}, "return_routed_experts: this cell does not record them"),
+    ({"return_routed_experts": True}, "return_routed_experts: this server does not record them"),
 ]
 
 

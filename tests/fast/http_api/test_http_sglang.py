@@ -264,8 +264,8 @@ BAD = [
     ({"text": "x", "return_logprob": True, "top_logprobs_num": 999}, "top_logprobs_num: 999 is more than"),
     ({"text": "x", "image_data": ["u"]}, "image_data: images are not supported"),
     ({"text": "x", "lora_path": "a"}, "lora_path: this cell generates with no adapter, not with 'a'"),
-    ({"text": "x", "return_routed_experts": True}, "return_routed_experts: this cell does not record them"),
-    ({"text": "x", "return_indexer_topk": True}, "return_indexer_topk: this cell does not record them"),
+    ({"text": "x", "return_routed_experts": True}, "return_routed_experts: this server does not record them"),
+    ({"text": "x", "return_indexer_topk": True}, "return_indexer_topk: this server does not record them"),
     ({"input_ids": [5] * 257}, "input_ids: This model's maximum context length is 256 tokens, but the prompt has 257"),
 ]
 

@@ -28,7 +28,7 @@ def test_tuning_flags_of_sglang_1_0_1_are_ignored_with_a_warning(flag, caplog):
     [
         ("device", "CUDA_VISIBLE_DEVICES"),
         ("device-lora-eviction-policy", "rollouts\n"),
-        ("speculative-accept-threshold-acc", "never change the distribution"),
+        ("speculative-accept-threshold-acc", "never changes the distribution"),
         ("hicache-ratio", "host memory"),
         ("dcp-size", "fewer tokens"),
     ],
