@@ -34,9 +34,9 @@ class Kind:
 KINDS: dict[str, Kind] = {
     "run_started": Kind(
         "A driver started or resumed. trainer_cells, rollout_cells: configured counts. checksums: whether cells report "
-        "`weights` after each committed version and each refit (default true). colocated: trainer cell i is rollout cell i, "
-        "and they die together. generates: whether samples come from rollout cells of this run (default true). "
-        "model: its name, for display.",
+        "`weights` after each committed version and each weight update (default true). colocated: trainer cell i is "
+        "rollout cell i, and they die together. generates: whether samples come from rollout cells of this run "
+        "(default true). model: its name, for display.",
         {"run": str, "trainer_cells": int, "rollout_cells": int},
         {"resumed": bool, "checksums": bool, "colocated": bool, "generates": bool, "model": str},
         durable=True,
@@ -50,7 +50,7 @@ KINDS: dict[str, Kind] = {
         "The rollout function has returned after `seconds`. at: when, by its node's clock, because the event may be "
         "logged later. tokens: those that were generated for the samples that it returned. in_background: the function "
         "may also generate between its calls, so `seconds` is only the wait for its samples. tokens_per_step: of those "
-        "samples, if the servers used drafts. scores: an evaluation's mean reward, by dataset.",
+        "samples, with speculative decoding. scores: an evaluation's mean reward, by dataset.",
         {"rollout_id": int, "evaluation": bool, "seconds": float, "at": float},
         {"tokens": int, "in_background": bool, "tokens_per_step": float, "scores": dict},
     ),
@@ -62,7 +62,7 @@ KINDS: dict[str, Kind] = {
     ),
     "accepted": Kind(
         "Samples entered the batch of a rollout. Each of `roles` must train each of them once. reward, response_length: "
-        "their means. zero_advantage_share: the share of their tokens that are in samples whose advantage is zero.",
+        "their means. zero_advantage_share: the fraction of their tokens in samples whose advantage is zero.",
         {"rollout_id": int, "samples": SAMPLES, "roles": list},
         {"reward": float, "response_length": float, "zero_advantage_share": float},
     ),
@@ -72,12 +72,12 @@ KINDS: dict[str, Kind] = {
     ),
     "quorum": Kind(
         "Membership of a role's trainer cells changed. members: [[cell, incarnation], …]. inexact: the run waits for "
-        "replacements, but goes on without one, so its bits no longer repeat.",
+        "replacements, but has continued without one, so it is no longer bitwise reproducible.",
         {"role": str, "quorum_id": int, "members": list},
         {"inexact": bool},
         durable=True,
     ),
-    "attempt": Kind("An attempt was opened to these cells.", {**_ATTEMPT, "cells": list}, durable=True),
+    "attempt": Kind("An attempt at a step began on these cells.", {**_ATTEMPT, "cells": list}, durable=True),
     "trained": Kind(
         "A cell finished forward and backward on its shard.", {**_ATTEMPT, "cell": int, "samples": SAMPLES}
     ),
@@ -89,7 +89,7 @@ KINDS: dict[str, Kind] = {
     ),
     "committed": Kind(
         "The step of these samples was applied by at least one live cell. version: of the weights after it. gradient: "
-        "its sketch (see `faults.sketch`). inexact: as in `quorum`, because the shares had rotated after an error. "
+        "its sketch (see `faults.sketch`). inexact: as in `quorum`, because the shards had rotated after an error. "
         "skipped: further samples of the step, which no cell has trained because their advantage is zero.",
         {**_ATTEMPT, "samples": SAMPLES},
         {"version": int, "loss": float, "gradient": list, "inexact": bool, "skipped": SAMPLES},
@@ -101,7 +101,7 @@ KINDS: dict[str, Kind] = {
         {"side": SIDES, "cell": int, "model": str, "version": int, "checksum": str},
     ),
     "refit": Kind(
-        "One pair's refit ended. ok: the rollout cell holds `version` and serves it.",
+        "A weight update from one trainer cell to one server ended. ok: the rollout cell holds `version` and serves it.",
         {"version": int, "trainer_cell": int, "rollout_cell": int, "ok": bool},
         {"seconds": float, "bytes": int, "cause": str},
     ),
@@ -141,7 +141,7 @@ KINDS: dict[str, Kind] = {
     ),
     "gpus_excluded": Kind(
         "The run no longer uses these GPUs. places: [[Ray's node ID, GPU index], …], which a restart avoids too. "
-        "chance: in earlier releases, marks a guess instead of a proof.",
+        "chance: in earlier releases, marks a suspected fault instead of a confirmed one.",
         {**_CELL, "gpus": str, "cause": str},
         {**_ROLE, "places": list, "chance": float},
         durable=True,
@@ -160,7 +160,7 @@ KINDS: dict[str, Kind] = {
         {**_ROLE, "side": SIDES, "start_seconds": float, "seconds": float, "bytes": int},
     ),
     "heal_failed": Kind(
-        "A transfer from `source` ended without the state; another source is next.",
+        "A heal from the cell `source` failed, and another source will be tried.",
         {"cell": int, "incarnation": int, "source": int, "cause": str},
         {**_ROLE, "side": SIDES},
     ),
@@ -175,7 +175,7 @@ KINDS: dict[str, Kind] = {
         durable=True,
     ),
     "checkpoint_began": Kind(
-        "A role of slime or Miles is about to save. kept: until which later checkpoint of all roles this one stays.",
+        "A role of slime or Miles is about to save. kept: which later checkpoint of all roles, if any, replaces this one.",
         {"role": str, "rollout_id": int, "kept": ("always", "until_next_of_script", "until_next")},
         durable=True,
     ),
@@ -191,8 +191,8 @@ KINDS: dict[str, Kind] = {
         {"role": str, "checkpoint": str, "path": str, "replaced_by": str},
     ),
     "restored": Kind(
-        "All trainer state went back to a checkpoint (null: to the initial weights). Commits after `steps` are void; "
-        "so are the accepted samples of `lost_rollouts`, which are generated again.",
+        "All trainer state went back to a checkpoint (null: to the initial weights). Commits after `steps` are rolled "
+        "back, and so are the accepted samples of `lost_rollouts`, which are generated again.",
         {"checkpoint": (str, None), "steps": dict, "version": int, "lost_rollouts": list},
         durable=True,
     ),

@@ -79,7 +79,7 @@ def check_speed(trial: Path) -> Result:
         finding += f"; whole rollouts are about {comparison['whole_rollout_ratio']:.2f} times as fast"
     if winner.startswith("megatron"):
         return Result(PASSED, finding, "Read the warnings in `compare.json`." * bool(comparison["warnings"]), table)
-    return Result(FAILED, finding, "Keep SGLang, with which cells work too. `compare.json` has the verdict.", table)
+    return Result(FAILED, finding, "Keep SGLang, with which cells work too. `compare.json` has the details.", table)
 
 
 def check_gradients(trial: Path) -> Result:

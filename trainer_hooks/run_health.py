@@ -115,9 +115,9 @@ class RunHealth:
     def report_exclusions(self) -> None:
         """Log which GPU sets have had failures and which were excluded. Call this at the end of a run."""
         if lines := self.ledger.describe():
-            logger.warning("Failures by place, with the most first:\n%s", "\n".join(lines))
+            logger.warning("Failures by GPU set, with the most first:\n%s", "\n".join(lines))
         if lines := self.describe_exclusions():
-            logger.warning("The run has taken out this hardware:\n%s", "\n".join(lines))
+            logger.warning("The run has excluded this hardware:\n%s", "\n".join(lines))
 
     def _count_down(self) -> Counter[str]:
         known = {"actor": self._trainers, "rollout": self.servers}

@@ -42,7 +42,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if not (report.finished or options.unfinished) and report.counts.get("run_started"):
         print("note: the run has not finished. If it is still running or was killed, audit it with --unfinished")
     if report.counts.get("inexact"):
-        print("note: the run went on with fewer cells or other shares, so its bits do not repeat")
+        print("note: some steps ran with fewer cells or other shards, so the run is not bitwise reproducible")
     if torn:
         print("note: the last line was cut off while it was written, and was ignored")
     print("  ".join(f"{name}={count}" for name, count in report.counts.items()))

@@ -18,7 +18,7 @@ _START: Position = (-sys.maxsize, 0)
 
 
 @dataclass
-class _Tried:
+class _AttemptRecord:
     """The audit's record of one attempt at a step: its cells, the samples of their shards, and the decision."""
 
     cells: tuple[int, ...]
@@ -48,7 +48,7 @@ class StepRules(Rules):
         self._batches: dict[int, _Batch] = {}
         #: How often each role has committed each sample.
         self._committed: dict[str, SampleTable] = defaultdict(lambda: SampleTable("B"))
-        self._tries: dict[Attempt, _Tried] = {}
+        self._tries: dict[Attempt, _AttemptRecord] = {}
         #: Steps with a decision to commit that have not been committed yet.
         self._promised: dict[Step, Attempt] = {}
         #: The committed steps of each role, each with the handle of its samples in `_lists`.
@@ -82,12 +82,12 @@ class StepRules(Rules):
             yield f"{attempt} is opened a second time"
         if self._stands(attempt.step):
             yield f"{attempt} is opened after that step, or a later one, was committed"
-        self._tries[attempt] = _Tried(tuple(event["cells"]))
+        self._tries[attempt] = _AttemptRecord(tuple(event["cells"]))
 
-    def _tried(self, event: Event) -> tuple[Attempt, _Tried]:
+    def _tried(self, event: Event) -> tuple[Attempt, _AttemptRecord]:
         """Look up the event's attempt. An attempt that was never opened has no cells."""
         attempt = Attempt.from_dict(event.fields)
-        return attempt, self._tries.get(attempt, _Tried(()))
+        return attempt, self._tries.get(attempt, _AttemptRecord(()))
 
     def on_trained(self, event: Event) -> Problems:
         attempt, tried = self._tried(event)
@@ -108,9 +108,9 @@ class StepRules(Rules):
         if tried.decision == "commit":
             objections = dict(event["votes"])
             if missing := [cell for cell in tried.cells if objections.get(cell) != ""]:
-                yield f"{attempt} is decided commit without the vote of cells {missing}"
+                yield f"{attempt} has a decision to commit without the vote of cells {missing}"
             if attempt.step in self._promised or self._stands(attempt.step):
-                yield f"{attempt.step} is decided commit a second time"
+                yield f"{attempt.step} has a decision to commit a second time"
             self._promised[attempt.step] = attempt
         else:
             tried.shards.clear()
@@ -201,7 +201,7 @@ class StepRules(Rules):
         if unfinished:
             return
         for step, attempt in self._promised.items():
-            yield f"{step} was decided commit ({attempt}) and never committed"
+            yield f"{step} had a decision to commit ({attempt}) but was never committed"
         missing = [
             f"{sample!r} for {role}"
             for batch in self._batches.values()

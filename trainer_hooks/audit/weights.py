@@ -32,7 +32,7 @@ class WeightRules(Rules):
     def on_refit(self, event: Event) -> Problems:
         version = event["version"]
         if version < self._sent:
-            yield f"refit to version {version} after version {self._sent}"
+            yield f"a weight update goes back to version {version} after version {self._sent}"
         self._sent = max(self._sent, version)
         if event["ok"] and self.run.get("checksums", True):
             for cell in (("actor", event["trainer_cell"]), ("rollout", event["rollout_cell"])):

@@ -2,7 +2,7 @@
 
 By default, this runs at most 40 trials that cover all pairs of injection point, fault type, cell, cell count and
 policy. With --host slime, it also runs the cluster failures, or with --random draws layouts and pairs of faults.
-With --network, the run is on hosts with their own addresses, which go silent or are cut from each other.
+With --network, the run is on simulated hosts, which become unreachable or are partitioned from each other.
 
 A trial passes if its faults were detected, its steps were committed, the audit is clean, and the result matches a
 fault-free baseline: bitwise weights with the policy `wait`, the first gradient within 1e-5 with `continue`, and
@@ -184,12 +184,12 @@ def chosen(options: argparse.Namespace) -> list[Trial]:
 
 def show(verdicts: Sequence[Verdict], seed: int, console: Console) -> None:
     """Print the results of the trials."""
-    table = Table("trial", "held", "seconds", "why not", title=f"chaos, seed {seed}")
+    table = Table("trial", "passed", "seconds", "problem", title=f"chaos, seed {seed}")
     for v in verdicts:
         noticed = f"{v.seconds:.2f} s" if v.seconds is not None else "–"
         table.add_row(v.trial.name, "yes" if v.held else "NO", noticed, v.why)
     console.print(table)
-    console.print(f"{sum(v.held for v in verdicts)} of {len(verdicts)} held")
+    console.print(f"{sum(v.held for v in verdicts)} of {len(verdicts)} passed")
 
 
 def long_run(chaos: BuiltIn | SlimeChaos, rollouts: int, console: Console) -> int:
@@ -225,7 +225,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--budget", type=float, metavar="MINUTES", help="Start no new run after this time")
     parser.add_argument("--resume", type=Path, metavar="FILE", help="Append results here, and skip trials that passed")
     parser.add_argument("--seed", type=int, default=1, help="Seed of the trial selection and the runs")
-    parser.add_argument("--session-deadline", type=float, metavar="SECONDS", help="Time limit of one run")
+    parser.add_argument("--session-deadline", type=float, metavar="SECONDS", help="Timeout of one training run")
     parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="Keep the runs' output here")
     parser.add_argument("--list", action="store_true", help="Only list the trials")
     parser.add_argument("extra", nargs="*", help="Additional trainer options, after --")

@@ -155,7 +155,7 @@ class NetworkRun:
             return driver.poll() is not None
 
         if not wait_until(has_ended, _WAIT_S, 0.1):
-            raise SessionFailed(f"it was not done within {_WAIT_S:g} s")
+            raise SessionFailed(f"training did not finish within {_WAIT_S:g} s")
         self._expect("the driver's exit status", driver.returncode, 0)
         wait_until(lambda: not self._job_processes(), _GONE_S, 0.5)
         self._expect("leftover processes", self._job_processes(), [])
@@ -363,7 +363,7 @@ class NetworkRun:
             return None if self._driver is None else self._driver.poll()
 
         if not wait_until(lambda: condition() or status() is not None, _WAIT_S, 0.25):
-            raise SessionFailed(f"it waited {_WAIT_S:g} s in vain for {what}")
+            raise SessionFailed(f"timed out after {_WAIT_S:g} s waiting for {what}")
         if status() is not None:
             lines = (self._output / "output.txt").read_text(errors="replace").strip().splitlines()
             last = next((line for line in reversed(lines) if "error:" in line.lower()), "".join(lines[-1:]))

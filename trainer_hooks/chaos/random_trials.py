@@ -52,7 +52,7 @@ def problem_of(schedule: Schedule, events: Sequence[Event]) -> str:
     if problems := audit(events).problems:
         return f"audit: {problems[0]} ({len(problems)} in all)"
     if of("gpus_excluded"):
-        return "sound GPUs were excluded"
+        return "healthy GPUs were excluded"
     restarted = len(of("run_started")) > 1
     if restarted and not schedule.may_restart:
         return "the run restarted from a checkpoint although a cell held its state"

@@ -152,7 +152,7 @@ class SlimeChaos(Chaos):
             gap = distance(weights(saved), weights(self._undisturbed / saved.name))
         except ValueError as error:
             return replace(verdict, why=str(error))
-        return verdict if gap <= DISTANCE else replace(verdict, why=f"a weight is {gap:.1e} off")
+        return verdict if gap <= DISTANCE else replace(verdict, why=f"a weight differs from the baseline by {gap:.1e}")
 
     def soak(self, rollouts: int) -> SoakResult:
         """Run a soak test: generate and train, and kill a cell or server in every third rollout. Raises SessionFailed."""

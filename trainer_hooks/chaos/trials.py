@@ -327,7 +327,7 @@ class TrainerRun:
         try:
             status = self.process.wait(deadline_s)
         except subprocess.TimeoutExpired:
-            raise SessionFailed(f"it was not done within {deadline_s:g} s") from None
+            raise SessionFailed(f"training did not finish within {deadline_s:g} s") from None
         if status != 0:
             words = (self.output / "output.txt").read_text(errors="replace").strip().splitlines()
             last = next((line for line in reversed(words) if "error:" in line), words[-1] if words else "")

@@ -13,7 +13,7 @@ from trainer_hooks.formats import RUN_SETTINGS_FORMAT, check_format
 from trainer_hooks.frameworks.rollouts.run_settings import COMMENT_KEY, Options, is_setting
 
 #: The patterns for dumps in a directory, of slime, Miles or the built-in trainer. The first one with a match is used.
-_PLACES = ("*[0-9].pt", "rollout_data/*[0-9].pt", "*[0-9].jsonl", "*/*[0-9].pt")
+_DUMP_PATTERNS = ("*[0-9].pt", "rollout_data/*[0-9].pt", "*[0-9].jsonl", "*/*[0-9].pt")
 _NUMBER = re.compile(r"(\d+)")
 
 
@@ -44,7 +44,7 @@ def find_dumps(paths: Sequence[Path]) -> list[Path]:
 
 
 def _dumps_in(directory: Path) -> list[Path]:
-    for pattern in _PLACES:
+    for pattern in _DUMP_PATTERNS:
         dumps = _in_order(path for path in directory.glob(pattern) if not re.search(r"eval_\d+", path.name))
         # The paths of one recording differ only in the rollout's number.
         first_of_each = {_NUMBER.sub("", str(path)): path for path in reversed(dumps)}

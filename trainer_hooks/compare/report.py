@@ -152,7 +152,7 @@ def _warnings(comparison: Comparison, doubted: Mapping[str, float]) -> Iterator[
             "precision or another --rollout-temperature"
         )
     if names := [name for name, findings in comparison.findings.items() if findings.other_text]:
-        yield f"{' and '.join(names)} read the recorded tokens as another text, so the tokenizer may be another"
+        yield f"{' and '.join(names)} decode the recorded tokens to other text, so the tokenizer may differ"
     if len(comparison.rounds) < comparison.settings.rounds:
         yield f"only {len(comparison.rounds)} of {comparison.settings.rounds} rounds have finished"
     fewest = min(turns.groups for turns in comparison.rounds)
@@ -164,7 +164,7 @@ def _warnings(comparison: Comparison, doubted: Mapping[str, float]) -> Iterator[
     has_running = any(engine.url for engine in comparison.engines)
     if comparison.has_repeated_groups and has_running and not comparison.forces_lengths:
         yield (
-            "running servers got the same prompts in several rounds, which flatters speculative decoding; "
+            "running servers got the same prompts in several rounds, which favors speculative decoding; "
             f"give {comparison.needed_dumps} dumps"
         )
     if names := list(comparison.settings.not_followed):

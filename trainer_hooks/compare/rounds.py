@@ -262,7 +262,7 @@ class Comparison:
         plain = (findings.difference or 0.0) * min(1.0, self.settings.sampling["temperature"] or 1.0)
         if findings.other_text and plain > _OTHER_WEIGHTS:
             raise ValueError(
-                f"{engine.name} reads the recorded tokens as another text, so the recording was made with another "
+                f"{engine.name} decodes the recorded tokens to other text, so the recording was made with another "
                 "tokenizer; use the model that made it"
             )
         if not plain <= _WRONG_WEIGHTS:
@@ -343,7 +343,7 @@ class Comparison:
         ratios = {name: speed_ratio(times[name], times[baseline]) for name in others}
         standing = ", ".join(f"{name} {ratio.value:.2f} ({ratio.spread})" for name, ratio in ratios.items())
         rest_s = max(0.0, min((self.settings.rounds - len(self.rounds)) * round_s, self._budget.left_s))
-        _say(f"after round {len(self.rounds)}, about {rest_s / 60:.0f} min to go; speed beside {baseline}: {standing}")
+        _say(f"after round {len(self.rounds)}, about {rest_s / 60:.0f} min to go; speedup over {baseline}: {standing}")
 
 
 def _say(line: str) -> None:

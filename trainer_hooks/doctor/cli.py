@@ -3,7 +3,8 @@
 Run it with the Python of the training job. It exits with 1 if it finds an error.
 
 With --gpu, it instead starts a server for --hf-checkpoint, compares its logprobs with those of the plain forward pass, and
-draws its tokens again. Add the server flags of your run, with or without their prefix --sglang-, and --enable-lora for LoRA.
+checks its sampling on the CPU. Add the server flags of your run, with or without their prefix --sglang-, and
+--enable-lora for LoRA.
 """
 
 from __future__ import annotations

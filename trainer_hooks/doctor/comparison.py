@@ -66,8 +66,8 @@ def judge(engine: Sequence[float], reference: Sequence[float], round_again: Call
     if passed and tolerances.mean() > _MOST_TOLERANCE:
         effect = tolerances.mean() / _FACTOR
         raise NotChecked(f"rounding alone changes this model's logprobs by {effect:.2f} on average")
-    mean = f"{differences.mean():.4f} on average (limit {tolerances.mean():.4f})"
-    return passed, f"logprobs differ by {mean} and {differences.max():.3f} at most (limit {tolerances.max():.3f})"
+    mean = f"{differences.mean():.4f} on average (tolerance {tolerances.mean():.4f})"
+    return passed, f"logprobs differ by {mean} and {differences.max():.3f} at most (tolerance {tolerances.max():.3f})"
 
 
 class Comparison:
@@ -186,7 +186,7 @@ class Comparison:
             if (accepted := sum(response.accepted for response in drafted)) >= _ENOUGH_DRAFTS:
                 break
         if accepted <= _OUTLIERS:
-            raise NotChecked("too few drafts were accepted")
+            raise NotChecked("too few draft tokens were accepted")
         return self._compare(drafted)
 
     def _draws(self) -> Outcome:
@@ -197,7 +197,7 @@ class Comparison:
             draws.redraw(response, settings[seed], seed, gumbel=gumbel) for seed, response in enumerate(responses)
         ]
         wrong = np.not_equal(expected_ids, [response.ids for response in responses])
-        text = f"{wrong.sum()} of {wrong.size} tokens differ from the draws of their seeds"
+        text = f"{wrong.sum()} of {wrong.size} tokens differ from those that the CPU samples with the same seeds"
         return bool(wrong.mean() <= draws.TOLERANCE), text
 
     def _prompt_logprobs(self) -> Outcome:
@@ -238,7 +238,7 @@ class Comparison:
             sampling_logprobs_mode="support",
         )
         wrong = np.array([outputs.wrong_nuclei(*pair) for pair in zip(responses, draws.SETTINGS, strict=True)])
-        text = f"{wrong.sum()} of {wrong.size} nuclei differ from what top-k and top-p leave of the top logprobs"
+        text = f"{wrong.sum()} of {wrong.size} sampling masks differ from top-k and top-p applied to the top logprobs"
         return bool(wrong.mean() <= draws.TOLERANCE), text
 
     def _routed_experts(self) -> Outcome:

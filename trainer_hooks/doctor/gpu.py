@@ -47,7 +47,7 @@ def examine(
                 spec = replace(spec, engine=spec.engine.without_draft_defaults())
             comparison = Comparison(server, spec, architecture, lora="--enable-lora" in flags)
             precision = str(comparison.precision).removeprefix("torch.")
-            yield Finding(OK, name, f"the limits are three times the effect of rounding to {precision}")
+            yield Finding(OK, name, f"the tolerances are three times the effect of rounding to {precision}")
             for name, check in comparison.checks.items():
                 try:
                     passed, text = check()

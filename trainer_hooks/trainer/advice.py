@@ -60,9 +60,8 @@ def warn_about_prompts(args: argparse.Namespace, tokenizer: Any, data: PromptDat
     For the second check, some labels are graded as if they were responses. Each should earn the full reward.
     """
     limit, prompts = args.rollout_max_context_len, data.prompts
-    long_prompts = (
-        record.prompt for record in prompts if len(record.prompt.encode()) + 1 >= limit
-    )  # A token has at least one byte.
+    # A token has at least one byte, so shorter texts need no tokenizing.
+    long_prompts = (record.prompt for record in prompts if len(record.prompt.encode()) + 1 >= limit)
     if count := sum(len(prompt_ids(tokenizer, text)) >= limit for text in long_prompts):
         problem = f"{count} of {len(prompts)} prompts leave no room for a response, and cannot earn a reward"
         logger.warning("%s: %s. Remove them, or raise --rollout-max-context-len %d.", data.option, problem, limit)

@@ -115,7 +115,7 @@ class Checkpoints:
 
     def _load_open(self, text: str) -> None:
         saved_state = json.loads(
-            text or "{}", object_hook=lambda own: Sample.from_dict(own) if "status" in own else own
+            text or "{}", object_hook=lambda fields: Sample.from_dict(fields) if "status" in fields else fields
         )
         self.open_rollouts.restore(saved_state)
         self._open_json = self._thread.submit(str, text if self.open_rollouts.groups else "")

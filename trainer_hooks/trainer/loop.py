@@ -173,8 +173,10 @@ def refit(runtime: Runtime, report: Report) -> None:
     seconds = max((r.seconds for r in results), default=0.0)
     report.add({"refit/seconds": seconds, "refit/failed": float(sum(not r.ok for r in results))})
     if not any(r.ok for r in results) and not runtime.fleet.may_recover():
-        causes = [r.cause for r in results] or ["none is up"]
-        raise RuntimeError(f"no rollout cell could be refitted to version {runtime.group.version}: {causes[0]}")
+        causes = [r.cause for r in results] or ["no server is running"]
+        raise RuntimeError(
+            f"the weight update failed on every server, for version {runtime.group.version}: {causes[0]}"
+        )
 
 
 def warm_up(job: Job, runtime: Runtime, report: Report) -> None:

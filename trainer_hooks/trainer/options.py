@@ -242,7 +242,7 @@ def _add_rollout_cells(parser: argparse.ArgumentParser) -> None:
     transports = ("reshard", "broadcast", "disk")
     add("--refit-transport", transports, "Weight transport to servers that are not colocated.", "reshard")
     add = option_group(parser, "Advanced: servers")
-    add("--refit-timeout", positive, "Timeout of one refit in seconds.", 120.0)
+    add("--refit-timeout", positive, "Timeout of one weight update in seconds.", 120.0)
     add("--max-failed-fraction", fraction, "Fraction of a rollout's samples that may fail before the run stops.", 0.0)
     even = "--balance-data"
     add("--balance-by", ("tokens", "flops"), "The cost that --balance-data balances.", "tokens", needs=even)

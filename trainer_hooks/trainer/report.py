@@ -174,7 +174,7 @@ class Report:
         total = sum(r["seconds/total"] for r in self.rows)
         for phase in _PHASES:
             spent = sum(r.get(f"seconds/{phase}", 0.0) for r in self.rows)
-            table.add_row(f"share of {phase}", "", f"{spent / total:.1%}")
+            table.add_row(f"time in {phase}", "", f"{spent / total:.1%}")
         files = f"metrics: {self.path}"
         with optional_file(self.directory / "run.png"):
             files += f"\nplot:    {self.plot()}"

@@ -248,8 +248,8 @@ def _routed_experts(args: argparse.Namespace, sample: Sample) -> np.ndarray:
     experts = np.frombuffer(b64decode(sample.rollout_routed_experts), np.int32)
     if experts.size != math.prod(shape):
         raise ValueError(
-            f"sample {sample.index}: the rollout named {experts.size} experts, {len(sample.tokens)} tokens in {shape[1]} "
-            f"layers with {shape[2]} each need {math.prod(shape)}"
+            f"sample {sample.index}: its routed experts have {experts.size} entries, but {len(sample.tokens)} tokens "
+            f"in {shape[1]} layers with {shape[2]} experts each need {math.prod(shape)}"
         )
     return experts.reshape(shape)
 

@@ -244,8 +244,8 @@ def check_cells(args: argparse.Namespace) -> None:
     first, last = args.profile_step_start, args.profile_step_end
     if args.profile and not 0 <= first < last <= args.num_rollout:
         raise ValueError(
-            f"--profile: rollouts --profile-step-start {first} to --profile-step-end {last} are no part of the run's "
-            f"{args.num_rollout}"
+            f"--profile: rollouts --profile-step-start {first} to --profile-step-end {last} are not a range within "
+            f"the run's {args.num_rollout} rollouts"
         )
 
 

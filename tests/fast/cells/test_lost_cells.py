@@ -51,7 +51,7 @@ def test_wait_outlasts_the_restarts_and_the_audit_says_when_it_has_ended(tmp_pat
         group.mark_dead(group.cells[1], DeathCause(DeathKind.EXIT))
         train(group, log, 1, [[7, 8]])
     assert audit_command([str(log.path), "--unfinished"]) == 0
-    assert "its bits do not repeat" in capsys.readouterr().out
+    assert "not bitwise reproducible" in capsys.readouterr().out
 
 
 def test_a_process_that_survives_sigkill_blocks_neither_the_run_nor_its_gpus(tmp_path, monkeypatch):

@@ -58,7 +58,7 @@ SOUND = [
         (SOUND, ""),
         ([*SOUND, ("run_started", {})], "restarted from a checkpoint"),
         ([*SOUND, ("cell_dead", {"side": "trainer", "cell": 0})], "[0, 1] died instead of [1]"),
-        ([*SOUND, ("gpus_excluded", {})], "sound GPUs"),
+        ([*SOUND, ("gpus_excluded", {})], "healthy GPUs"),
         ([*SOUND, ("attempt", {"cells": [0]})], "1 trainer cells"),
         (SOUND[:-1], "1 servers"),
         (SOUND[:2] + SOUND[3:], "no server's death"),

@@ -237,7 +237,7 @@ def test_weights_that_have_moved_a_little_are_reported(compare, temperature):
     ("server", "change", "message"),
     [
         (dict(drift=5.0), {}, "b has the wrong weights"),
-        (dict(drift=5.0, letters=LETTERS[::-1]), {}, "b reads the recorded tokens as another text"),
+        (dict(drift=5.0, letters=LETTERS[::-1]), {}, "b decodes the recorded tokens to other text"),
         ({}, {"tokens": [1, 900, 2], "response_length": 1, "loss_mask": None}, "has the token 900, but the vocabulary"),
     ],
 )

@@ -208,7 +208,10 @@ BROKEN: dict[str, tuple[Callable[[Events], None], str]] = {
     ),
     "decided twice": (lambda e: repeat(e, "decision"), "decided a second time"),
     "discard applied": (lambda e: change(e, "decision", 0, decision="discard"), "without the decision to commit"),
-    "decided and forgotten": (lambda e: drop(e, "committed", -1), "decided commit .* and never committed"),
+    "decided and forgotten": (
+        lambda e: drop(e, "committed", -1),
+        "had a decision to commit .* but was never committed",
+    ),
     "attempt reopened": (lambda e: repeat(e, "attempt"), "opened a second time"),
     "weights differ": (lambda e: change(e, "weights", 1, checksum="other"), "version 1: trainer cell 1 has checksum"),
     "rollout weights differ": (
@@ -216,7 +219,7 @@ BROKEN: dict[str, tuple[Callable[[Events], None], str]] = {
         "rollout cell 1 has checksum other",
     ),
     "unproved entry": (lambda e: drop(e, "weights", 6), "did not report|without having reported"),
-    "refit back": (lambda e: change(e, "refit", 3, version=1), "refit to version 1 after version 2"),
+    "refit back": (lambda e: change(e, "refit", 3, version=1), "back to version 1 after version 2"),
     "silent shrink": (lambda e: drop(e, "cell_dead"), "left the quorum without a death"),
     "join without heal": (lambda e: drop(e, "heal", 2), "joined the quorum without a heal"),
     "the dead return": (lambda e: change(e, "quorum", 2, members=[[0, 1], [1, 1]]), "in the quorum after its death"),

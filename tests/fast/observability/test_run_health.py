@@ -199,4 +199,4 @@ def test_the_built_in_trainer_ends_with_the_hardware_that_is_still_taken_out(tmp
         log.append("gpus_excluded", **cell, gpus="GPU 0 of a", cause="it hung", places=[["a", 0]])
         log.append("gpus_excluded", **cell, gpus="GPU 3 of b", cause="no start ended", places=[["b", 3]])
         log.append("cell_resumed", **cell, places=[["a", 0]])
-    assert caplog.messages == ["The run has taken out this hardware:\nGPU 3 of b, under trainer cell 1: no start ended"]
+    assert caplog.messages == ["The run has excluded this hardware:\nGPU 3 of b, under trainer cell 1: no start ended"]

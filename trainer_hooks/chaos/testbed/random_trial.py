@@ -228,7 +228,7 @@ class Trial(GatedRun):
         deadline = time.monotonic() + _WAIT_S
         while not condition():
             if self._has_ended or time.monotonic() > deadline:
-                raise ScenarioFailed(f"the trial waited in vain for {what}")
+                raise ScenarioFailed(f"the trial timed out waiting for {what}")
             while self._due and self._due[0][0] < time.monotonic() and threading.current_thread() is _MAIN:
                 self._due.pop(0)[1]()
             time.sleep(0.2)

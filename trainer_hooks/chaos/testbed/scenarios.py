@@ -124,7 +124,9 @@ class Scenarios(GatedRun):
         (self._output / "slow").unlink()
         expect("stragglers", [event["cell"] for event in self._events("straggler")], [1])
         shard_sizes = {event["cell"]: len(event["samples"]) for event in self._events("trained")}
-        expect(f"the smaller of the shares {shard_sizes}", min(shard_sizes, key=shard_sizes.__getitem__), 1)
+        expect(
+            f"the cell with the smaller of the shards {shard_sizes}", min(shard_sizes, key=shard_sizes.__getitem__), 1
+        )
         expect("deaths", self._deaths(), [])
 
     def pause(self) -> None:

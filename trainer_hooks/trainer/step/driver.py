@@ -215,7 +215,7 @@ class ModelGroup(TrainGroup):
                     self.changed.wait(0.5)
             empty = self.those(State.EMPTY)
             if not empty:
-                raise NoLiveCells(f"no {self.role} cell came back: every restart budget is spent")
+                raise NoLiveCells(f"no {self.role} cell came back: all of them are out of restarts")
             loaded = self.work(
                 empty, lambda _, a: a.read_checkpoint.remote(directory, digests), self.timeouts.checkpoint_s
             )
