@@ -50,4 +50,4 @@ def changed_options(saved: Mapping[str, str], own: Mapping[str, str]) -> list[st
 
 def _text(value: object) -> str:
     """Serialize a value to text that is the same in every process. It avoids `repr`, which may contain an address."""
-    return json.dumps(value, skipkeys=True, default=lambda one: getattr(one, "tolist", lambda: type(one).__name__)())
+    return json.dumps(value, skipkeys=True, default=lambda item: getattr(item, "tolist", lambda: type(item).__name__)())

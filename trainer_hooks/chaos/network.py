@@ -181,7 +181,7 @@ def _in_built_in(chaos: Chaos, stack: Stack, layout: Layout, seconds: dict[str, 
     options = [*_BUILT_IN.split(), "--seed", str(chaos.seed), *chaos.extra]
     events = run_scenarios(stack, layout, ["built-in", *options], output, seconds)
     checksums = weights_by_version(
-        takewhile(lambda one: (one.kind, one.get("side")) != ("cell_dead", "trainer"), events)
+        takewhile(lambda event: (event.kind, event.get("side")) != ("cell_dead", "trainer"), events)
     )
     options += ["--num-rollout", str(max(checksums) - 1)]
     with TrainerRun(output / "baseline", options, environment=stack.variables) as run:

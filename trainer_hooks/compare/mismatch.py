@@ -38,7 +38,7 @@ class _Pair:
 
 
 class RecordedRun:
-    """Compares the recorded run with its replays on the engine `name`, which is of the same kind as the recorded one."""
+    """Compares the recorded run with its replays on the engine `name`, which represents the recorded engine."""
 
     def __init__(self, name: str, rounds: Sequence[Round], recordings: Sequence[Recording]) -> None:
         self._name = name
@@ -102,9 +102,9 @@ class RecordedRun:
 
 
 def cached_share(replays: Sequence[Replay]) -> float:
-    return sum(replay.cached_tokens.total() for replay in replays) / sum(
-        replay.prompt_tokens.total() for replay in replays
-    )
+    """Return the fraction of the replays' prompt tokens that hit the prefix cache."""
+    cached_tokens = sum(replay.cached_tokens.total() for replay in replays)
+    return cached_tokens / sum(replay.prompt_tokens.total() for replay in replays)
 
 
 def _far_above(times: Sequence[tuple[float, float]]) -> tuple[float, float] | None:

@@ -92,7 +92,7 @@ def step_times(row: Mapping[str, float]) -> StepTimes:
 
 
 class SignalWatch:
-    """Warns when several consecutive rollouts give no learning signal, because their rewards are all equal.
+    """Warns when several consecutive rollouts give no learning signal, because the reward favors no response.
 
     The warning comes after 3 such rollouts, or after `total` in a shorter run, and again after 30 and 300.
     """

@@ -103,8 +103,8 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
                 refit(runtime, report)
                 refitted = True
             ends = rollout_id >= args.num_rollout
-            due = rollout_id == start or ends or (args.eval_interval and rollout_id % args.eval_interval == 0)
-            if due and job.held_out is not None:
+            is_eval_due = rollout_id == start or ends or (args.eval_interval and rollout_id % args.eval_interval == 0)
+            if is_eval_due and job.held_out is not None:
                 with report.phase("eval"):
                     report.evaluation(rollout_id, evaluate(job, runtime.generation, job.held_out.all()))
             if ends:

@@ -57,9 +57,8 @@ class Spill:
         try:
             header = dict(json.loads(first))
             check_format(header.get("format", 1), SPILL_FORMAT, path)
-            if header.get("ahead", 0) > self._ahead or any(
-                header[key] != value for key, value in self._options.items()
-            ):
+            ran_further_ahead = header.get("ahead", 0) > self._ahead
+            if ran_further_ahead or any(header[key] != value for key, value in self._options.items()):
                 return None
             if changed_options(header.get("digest", {}), self._digest):
                 return None

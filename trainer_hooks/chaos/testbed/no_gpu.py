@@ -163,7 +163,7 @@ def _sort_gpus_by_node(module: Any) -> None:
         group, bundles, gpus = create(count)
         nodes = ray.util.placement_group_table(group)["bundles_to_node_id"]
         order = {node["NodeID"]: int(node["Labels"].get("testbed-order", 0)) for node in ray.nodes()}
-        ordered = sorted(zip(bundles, gpus, strict=True), key=lambda one: (order[nodes[one[0]]], int(one[1])))
+        ordered = sorted(zip(bundles, gpus, strict=True), key=lambda pair: (order[nodes[pair[0]]], int(pair[1])))
         return group, [bundle for bundle, _ in ordered], [gpu for _, gpu in ordered]
 
     _stand_in(module, "_create_placement_group", create_sorted)

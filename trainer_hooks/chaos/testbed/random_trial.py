@@ -101,7 +101,7 @@ class Trial(GatedRun):
 
     def _begin_faults(self) -> None:
         self._ranks = self._rank_pids()
-        self._servers = [server for server, _ in sorted(_servers().items(), key=lambda one: port_of(one[1]))]
+        self._servers = [server for server, _ in sorted(_servers().items(), key=lambda item: port_of(item[1]))]
         sizes = CELLS * CELL_SIZE, self._schedule.servers
         expect("ranks and servers before the faults", (len(self._ranks), len(self._servers)), sizes)
         if self._schedule.point != "generate":
