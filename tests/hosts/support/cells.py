@@ -17,14 +17,24 @@ import ray
 import torch
 from framework_modules import framework_module
 from megatron.core.transformer.moe import moe_utils
-from worlds import Harness, TrainActor, Weights, bare_manager, manager_class
+from worlds import (
+    IS_MILES_RELEASE,
+    Harness,
+    TrainActor,
+    Weights,
+    bare_manager,
+    converted_by_miles_release,
+    manager_class,
+    other_models,
+)
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import ROLLOUTS
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.launcher.args import add_launcher_arguments, smallest_cell
 from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
 from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
+from trainer_hooks.frameworks.rank.train_actor import cell_actor
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport
 from trainer_hooks.log import read_events
 from trainer_hooks.zero_advantages import SKIP
@@ -102,7 +112,7 @@ def train_in_cells(
         group, *critics = groups
         assert start_rollout_id in (0, group.args.start_rollout_id), "the host finds out where a checkpoint ends"
         for rollout in range(start_rollout_id, rollouts):
-            data = [SimpleNamespace(inner=whole_batch(group, rollout))]
+            data = rollout_data(group, rollout)
             values = [critic.async_train(rollout, data) for critic in critics]
             group.async_train(rollout, data, *values)
             if manager:
@@ -138,7 +148,7 @@ def cells_of(
     Args:
         output: The directory of the event log.
         cells: The number of cells.
-        size: The data-parallel ranks per cell.
+        size: The ranks per cell.
         faults: Faults in the format of --inject-fault.
         without: A hook to disable (see `_without`).
         wait: Whether training waits for dead cells to be replaced.
@@ -153,20 +163,20 @@ def cells_of(
     given += [switch for switch in (SKIP, LOW_MEMORY) if switch in more]
     for name, value in vars(parser.parse_args(given)).items():
         setattr(args, name, value)
-    args.data_parallel_size = args.world_size = cells * size
+    args.world_size = cells * size
+    args.data_parallel_size = args.world_size // smallest_cell(args)
     args.num_rollout = rollouts
     args.debug_train_only = manager is None
     module: Any = importlib.import_module(forked.CELLS_MODULE)
     use_memory_hooks(FRAMEWORK, args, is_tested=True)
     module.use_trainer_cells(args)
-    kind = {"slime": "SlimeCells", "miles": "PypiCells"}[FRAMEWORK]
     places = (None, list(range(cells * size)), list(range(cells * size)))
     groups: list[Any] = []
     with forked.cluster(str(directory / "ranks.log")):
         try:
             for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
-                given = dict(role=role, with_ref=args.use_kl_loss and role == "actor", actor_cls=actor or TrainActor)
-                group = getattr(module, kind)(host.args_of(role), 1, cells * size, places, **given)
+                given = dict(role=role, **other_models(args, role))
+                group = _group(module, actor or TrainActor, host.args_of(role), 1, cells * size, places, **given)
                 if without:
                     group.actor_class = _without(without, group.actor_class)
                 groups.append(group)
@@ -178,13 +188,31 @@ def cells_of(
                     group._end()
 
 
+def _group(module: Any, actor: type, *arguments: Any, **options: Any) -> Any:
+    """Create the framework's train group as cells of `actor`."""
+    if not IS_MILES_RELEASE:
+        kind = module.SlimeCells if FRAMEWORK == "slime" else module.PypiCells
+        return kind(*arguments, **options, actor_cls=actor)
+    store = framework_module("utils.object_store")
+    store._INSTANCE = store.RayObjectStore()
+    module.actor_factory.ray = module.RayWithActorClass(cell_actor(module.MilesRank, actor))
+    return module.ReleaseCells(*arguments, **options, num_gpus_per_actor=0.4)
+
+
+def rollout_data(group: Any, rollout: int) -> Any:
+    """Return what the framework's script passes to the train group for a rollout."""
+    reference = SimpleNamespace(inner=whole_batch(group, rollout))
+    return {"data_ref": reference} if IS_MILES_RELEASE else [reference]
+
+
 def whole_batch(host: Any, rollout: int) -> dict[str, Any]:
     """Return the unsplit batch that the rollout manager builds for a rollout, using `host.args`."""
+    if IS_MILES_RELEASE:
+        return converted_by_miles_release(host.args, rollout)
     manager = bare_manager(manager_class(), host.args)
     with mock.patch.object(ray, "put", lambda value, **options: value):
         samples, _ = manager._get_rollout_data(rollout)
         batch: dict[str, Any] = manager._convert_samples_to_train_data(samples)
-    batch.setdefault("rollout_ids", list(range(len(batch["tokens"]))))
     return batch
 
 

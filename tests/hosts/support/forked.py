@@ -28,9 +28,10 @@ import ray
 from ray import cloudpickle
 
 from megatron_rollout.ray_utils import forbid_automatic_start
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 
-CELLS_MODULE = "trainer_hooks.frameworks." + {"slime": "slime.cells", "miles": "miles.rollout_manager.pypi"}[FRAMEWORK]
+_MILES_CELLS = "miles.rollout_manager." + ("pypi" if PACKAGED else "v0_1")
+CELLS_MODULE = "trainer_hooks.frameworks." + {"slime": "slime.cells", "miles": _MILES_CELLS}[FRAMEWORK]
 # The fork server imports the framework's modules once for all actors.
 _PRELOAD = [
     "trainer_hooks.chaos.testbed.no_gpu",
@@ -146,8 +147,8 @@ def _serve(driver: Any, address: str, make: bytes, log: str) -> None:
     ray.get_gpu_ids = lambda: [0]
     ray.util.get_node_ip_address = lambda: "127.0.0.1"
     gc.freeze()  # The frameworks collect garbage at every offload, which should skip the imported modules.
-    kind, arguments = cloudpickle.loads(make)
-    served = kind(*arguments)
+    kind, arguments, keywords = cloudpickle.loads(make)
+    served = kind(*arguments, **keywords)
     sending = threading.Lock()
     in_order: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
@@ -192,8 +193,8 @@ def cluster(log: str) -> Iterator[None]:
 
     def remote(**options: Any) -> Any:
         def actor_class(kind: type) -> Any:
-            def start(*arguments: Any) -> Actor:
-                actors.append(Actor(cloudpickle.dumps((kind, arguments)), log))
+            def start(*arguments: Any, **keywords: Any) -> Actor:
+                actors.append(Actor(cloudpickle.dumps((kind, arguments, keywords)), log))
                 return actors[-1]
 
             return SimpleNamespace(options=lambda **_: SimpleNamespace(remote=start))

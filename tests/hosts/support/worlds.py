@@ -49,8 +49,8 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
 
     _get_parallel_config = None  # Upstream never defines this abstract method, which Ray's actors tolerate.
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
         self.logged: list[dict[str, Any]] = []
         name = {"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK]
         trackers = framework_module(f"{name}.tracking" if IS_MILES_RELEASE else name)
@@ -63,9 +63,7 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
 
     def init_alone(self, args: Any, role: str) -> Any:
         """Call `init` as the framework's own train group does."""
-        options = {"with_ref": args.use_kl_loss and role == "actor"}
-        if getattr(args, "opd_teacher_load", None):
-            options["with_opd_teacher"] = True
+        options = other_models(args, role)
         if IS_MILES_RELEASE:
             options["indep_dp_info"] = framework_module("utils.ft_utils.indep_dp").IndepDPInfo.create_trivial()
         return self.init(args, role, **options)
@@ -105,6 +103,14 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
         """Return the metrics that this rank has logged since the last call."""
         logged, self.logged = self.logged, []
         return logged
+
+
+def other_models(args: Any, role: str) -> dict[str, bool]:
+    """Return the keywords with which the framework's driver asks a role for a reference model and a teacher."""
+    keywords = {"with_ref": role == "actor" and (args.use_kl_loss or args.kl_coef != 0)}
+    if role == "actor" and getattr(args, "opd_teacher_load", None):
+        keywords["with_opd_teacher"] = True
+    return keywords
 
 
 def free_port() -> int:
@@ -294,12 +300,18 @@ class Harness:
             return manager._split_train_data_by_dp(data, *([dp_size] if FRAMEWORK == "miles" else []))
 
 
+def converted_by_miles_release(args: Any, rollout: int) -> dict[str, Any]:
+    """Return the unsplit batch that Miles v0.1.0 makes of a rollout's samples."""
+    samples = framework_module("ray.rollout.debug_data").load_debug_rollout_data(args, rollout)
+    return framework_module("ray.rollout.train_data_conversion").convert_samples_to_train_data(
+        args, *samples, None, None
+    )
+
+
 def _batch_of_miles_release(args: Any, rollout: int, config: dict[str, int]) -> Any:
     conversion, store = framework_module("ray.rollout.train_data_conversion"), framework_module("utils.object_store")
-    samples = framework_module("ray.rollout.debug_data").load_debug_rollout_data(args, rollout)
-    data = conversion.convert_samples_to_train_data(args, *samples, None, None)
     with mock.patch.object(store, "_INSTANCE", store.RayObjectStore()):
-        return conversion.split_train_data_by_dp(args, data, config)
+        return conversion.split_train_data_by_dp(args, converted_by_miles_release(args, rollout), config)
 
 
 def train(host: Harness, size: int, rollouts: int = ROLLOUTS) -> list[dict]:
