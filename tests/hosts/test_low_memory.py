@@ -1,7 +1,9 @@
 """With --low-memory-logprobs, the framework's trainer takes the step that it takes alone. `-s` prints the errors."""
 
+import copy
 import functools
-from types import SimpleNamespace
+import importlib
+import inspect
 
 import pytest
 import torch
@@ -10,6 +12,7 @@ from one_step import ONE_STEP, TOLERANCE, Outcome, StepActor, assert_same_step, 
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
+from trainer_hooks.frameworks.rank.low_memory import _columns
 from trainer_hooks.zero_advantages import SKIP
 
 ALL = ("slime", "miles-0.1", "miles-rl")
@@ -18,7 +21,9 @@ THREE_PASSES = "--rollout-temperature 0.8 --entropy-coef 0.01 --use-kl-loss --kl
 #: These are two values of float32 away from 0.8.
 NEAR_TEMPERATURES = 0.7999999, 0.80000013
 PACKED = f"{THREE_PASSES} --use-dynamic-batch-size --max-tokens-per-gpu 128"
+SFT = "--loss-type sft_loss --calculate-per-token-loss --disable-compute-advantages-and-returns"
 CP2 = "--context-parallel-size 2 --cp-comm-type all_gather"
+ALLGATHER_CP = f"{CP2} --allgather-cp --custom-megatron-init-path {__name__}.without_attention"
 #: The job, its options, the ranks, and the frameworks that have these options.
 CASES = {
     "one rank": ("plain", f"{PACKED} --custom-megatron-init-path {__name__}.halve_entropy_coef", 1, ALL),
@@ -26,14 +31,11 @@ CASES = {
     "tp": ("tied", f"{PACKED} --tensor-model-parallel-size 2 --sequence-parallel --use-tis", 2, ALL),
     "pp": ("tied", f"{PACKED} --pipeline-model-parallel-size 2 --advantage-estimator gspo", 2, ALL),
     "cp": ("plain", f"{THREE_PASSES} {CP2}", 2, ALL[:2]),
+    "allgather": ("plain", f"{THREE_PASSES} {ALLGATHER_CP}", 2, ALL[:2]),
+    "allgather, sft": ("plain", f"{SFT} {ALLGATHER_CP}", 2, ALL[:2]),
     "bshd": ("plain", f"{THREE_PASSES} --qkv-format bshd --micro-batch-size 4", 1, ALL[1:]),
     "recomputed": ("plain", f"{PACKED} --recompute-loss-function --log-probs-chunk-size 16", 1, ALL),
-    "sft": (
-        "plain",
-        "--loss-type sft_loss --calculate-per-token-loss --disable-compute-advantages-and-returns",
-        1,
-        ALL,
-    ),
+    "sft": ("plain", SFT, 1, ALL),
     "critic": ("plain", "--advantage-estimator ppo --rollout-temperature 0.8", 1, ALL[:1]),
     "distillation": ("plain", "--use-opd --opd-type megatron --opd-teacher-load {reference}", 1, ALL[:1]),
 }
@@ -50,6 +52,20 @@ def jobs(tmp_path_factory):
 def tolerance(dtype, monkeypatch):
     monkeypatch.setenv("TESTBED_BFLOAT16", "1" * (dtype == "bfloat16"))
     return TOLERANCE[dtype]
+
+
+@pytest.fixture(autouse=True)
+def _allgather_cp_for_any_model(monkeypatch):
+    if FRAMEWORK == "slime":  # slime allows --allgather-cp only for the architectures with sparse attention.
+        arguments = framework_module("backends.megatron_utils.arguments")
+        monkeypatch.setattr(arguments, "_ALLGATHER_CP_DSA_ARCHITECTURES", {"Qwen3ForCausalLM"})
+
+
+def without_attention(args):
+    """The testbed's attention knows only the zigzag layout of CP. The loss does not depend on it."""
+    from megatron.core.transformer.attention import SelfAttention
+
+    SelfAttention.forward = lambda self, hidden, *_, **__: (0.1 * hidden, None)
 
 
 def halve_entropy_coef(args):
@@ -83,10 +99,10 @@ def test_the_step_is_that_of_the_framework_alone(jobs, reference, dtype, toleran
 
 
 def step_in_cells(job, output, options, actor=StepActor, **layout):
-    from cells import cells_of, whole_batch
+    from cells import cells_of, rollout_data
 
     with cells_of(job, output, *f"{ONE_STEP} {options}".split(), actor=actor, **layout) as (group, *critics):
-        data = [SimpleNamespace(inner=whole_batch(group, 0))]
+        data = rollout_data(group, 0)
         group.async_train(0, data, *(critic.async_train(0, data) for critic in critics))
         return Outcome.of([one._one("outcome") for one in (*critics, group)])
 
@@ -111,21 +127,102 @@ def test_the_step_of_two_cells_is_that_of_the_framework_alone(jobs, tmp_path, to
     assert_same_step(found, expected, tolerance, names)
 
 
-def add_z_loss(args):
-    """A script's own hook, which makes the loss read the logits."""
-    model = framework_module("backends.megatron_utils.model")
-    loss_function = model.loss_function
+@pytest.mark.slow
+@pytest.mark.only(*ALL[:2])
+def test_a_cell_with_only_padding_takes_the_frameworks_step_with_allgather_cp(tmp_path):
+    """One cell trains the only sample, whose short answer is on one CP rank. The other cell trains its masked copy."""
+    job = make_job(tmp_path / "job")
+    saved = torch.load(job / "0.pt")
+    torch.save(saved | {"samples": saved["samples"][:1]}, job / "0.pt")
+    options = f"""{ALLGATHER_CP} --rollout-batch-size 1 --n-samples-per-prompt 1 --global-batch-size 1
+        --disable-rewards-normalization --entropy-coef 0.01"""
+    expected = step_alone(job, options, ranks=2)
+    found = step_in_cells(job, tmp_path, f"{options} {LOW_MEMORY}", size=2)
+    assert_same_step(found, expected, TOLERANCE["float32"], [name for name in expected.metrics if "train/" in name])
 
-    def with_z_loss(args, batch, *rest, **options):
-        loss, *others = loss_function(args, batch, *rest, **options)
-        return loss + rest[-1].logsumexp(-1).square().mean(), *others
 
-    model.loss_function = functools.wraps(loss_function)(with_z_loss)
+def wrap(module, name, wrapper):
+    original = getattr(module, name)
+    setattr(module, name, functools.wraps(original)(lambda *given, **named: wrapper(original, *given, **named)))
 
 
-def test_a_loss_that_a_hook_lets_read_the_logits_is_an_error(jobs):
-    with pytest.raises(RuntimeError, match=f"the loss reads the logits, which {LOW_MEMORY} overwrites"):
-        step_alone(jobs["plain"], f"{LOW_MEMORY} --custom-megatron-init-path {__name__}.add_z_loss")
+def ban_tokens(original, logits, *rest, **options):
+    return original(logits.masked_fill(torch.arange(logits.shape[-1]) >= 38, -1e4), *rest, **options)
+
+
+def add_z_loss(original, *arguments, **options):
+    loss, *others = original(*arguments, **options)
+    return loss + arguments[-1].logsumexp(-1).square().mean(), *others
+
+
+def add_sum_of_logits(original, *arguments, **options):
+    loss, *others = original(*arguments, **options)
+    return loss + 1e-4 * arguments[-1].sum(), *others
+
+
+def halve_temperature(original, args, *rest, **options):
+    colder = copy.copy(args)
+    colder.rollout_temperature /= 2
+    return original(colder, *rest, **options)
+
+
+def pass_sampling_mask(original, *arguments, **options):
+    return original(*arguments, **options, rollout_sampling_mask=[{3, 4}])
+
+
+def owners():
+    """Return the framework's modules on the way from the loss to the softmax."""
+    home = inspect.getmodule(
+        inspect.unwrap(framework_module("backends.megatron_utils.actor").get_log_probs_and_entropy)
+    )
+    losses = importlib.import_module(home.__name__.replace("logit_processors", "losses"))
+    softmax = inspect.getmodule(home.calculate_log_probs_and_entropy)
+    return dict(model=framework_module("backends.megatron_utils.model"), losses=losses, home=home, softmax=softmax)
+
+
+_INNERMOST = "_calculate_log_probs_and_entropy_chunk" if FRAMEWORK == "slime" else "compute_log_probs"
+#: Whether a script's hook runs before the start, the function that it wraps, its wrapper, and what the error says.
+HOOKS = {
+    "z loss": (True, "model.loss_function", add_z_loss, "the loss reads the logits .*logsumexp"),
+    "sum": (True, "model.loss_function", add_sum_of_logits, "the loss reads the logits .*mul"),
+    "temperature": (True, "model.loss_function", halve_temperature, "the loss asks .* at another temperature"),
+    "mask": (True, "losses.get_log_probs_and_entropy", ban_tokens, "get_log_probs_and_entropy has been replaced"),
+    "mask of rows": (True, "home.get_responses", ban_tokens, "get_responses has been replaced"),
+    "inner mask": (True, f"softmax.{_INNERMOST}", ban_tokens, f"{_INNERMOST} has been replaced"),
+    "late mask": (False, "losses.get_log_probs_and_entropy", ban_tokens, "the loss reads the logits .*masked_fill"),
+    "late softmax": (False, "home.calculate_log_probs_and_entropy", ban_tokens, "and_entropy has been replaced"),
+    "argument": (False, "losses.get_log_probs_and_entropy", pass_sampling_mask, "was given rollout_sampling_mask"),
+}
+
+
+@pytest.mark.only(*ALL)
+@pytest.mark.parametrize(
+    "hook", [pytest.param(name, marks=[] if name in ("mask", "z loss") else pytest.mark.slow) for name in HOOKS]
+)
+def test_a_hook_that_could_change_the_softmax_is_an_error(jobs, hook):
+    is_early, target, wrapper, message = HOOKS[hook]
+    owner, name = target.split(".")
+
+    class Hooked(StepActor):
+        def init(self, *arguments, **options):
+            if is_early:
+                wrap(owners()[owner], name, wrapper)
+            start = super().init(*arguments, **options)
+            if not is_early:
+                wrap(owners()[owner], name, wrapper)
+            return start
+
+    with pytest.raises(RuntimeError, match=f"{LOW_MEMORY} computes only a plain softmax, but .*{message}"):
+        step_alone(jobs["plain"], LOW_MEMORY, actor=Hooked)
+
+
+@pytest.mark.only(*ALL)
+def test_an_unknown_argument_of_the_softmax_is_an_error_unless_it_is_none():
+    """Releases of Miles after v0.1.0 pass `sampling_mask`, which is None without top-p and top-k."""
+    scores = torch.tensor([[-1.0, 2.0]])
+    assert [column.tolist() for column in _columns(scores, None, None, sampling_mask=None)] == [[[-1.0]], [2.0]]
+    with pytest.raises(RuntimeError, match=f"{LOW_MEMORY} .* was given sampling_mask"):
+        _columns(scores, None, None, sampling_mask=torch.ones(1, 2))
 
 
 class Full(StepActor):

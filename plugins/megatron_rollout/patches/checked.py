@@ -55,7 +55,7 @@ def require(owner: Any, name: str, *, reason: str, params: Sequence[str] = (), u
         if [param for param in actual_params if param in params] != list(params):
             problem = f"takes ({', '.join(actual_params)}), but the patch expects ({', '.join(params)})"
             raise patch_error(f"{_describe(owner)}.{name} {problem}", reason)
-    if uses and (unused := sorted(set(uses) - _names(inspect.unwrap(target).__code__))):
+    if uses and (unused := sorted(set(uses) - names_used_by(inspect.unwrap(target).__code__))):
         raise patch_error(f"{_describe(owner)}.{name} no longer uses {', '.join(unused)}", reason)
     return target
 
@@ -116,8 +116,9 @@ def _first_present(owner: Any, names: Sequence[str], reason: str) -> str:
     raise patch_error(f"{_describe(owner)} has neither {' nor '.join(names)}", reason)
 
 
-def _names(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*(_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+def names_used_by(code: CodeType) -> set[str]:
+    """Return the global names and attributes that a function's code refers to, including its inner functions."""
+    return set(code.co_names).union(*(names_used_by(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
 
 
 def _resolve(owner: Any, reason: str) -> Any:

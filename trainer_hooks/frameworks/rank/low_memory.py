@@ -2,15 +2,21 @@
 
 The frameworks hold several float32 copies of the logits. `token_logprobs_and_entropy` holds none, and overwrites the logits
 with their gradient. Its two results per token then pass through the framework's own code in place of the logits.
+
+That is right only for a plain softmax, so anything that could change the softmax is an error: an unknown argument, a
+function that a hook has replaced, or any other use of the logits in the loss.
 """
 
 from __future__ import annotations
 
 import importlib
+import inspect
+import os
+import sys
 from argparse import Namespace
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from types import ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from megatron.core import parallel_state as mpu
@@ -18,12 +24,20 @@ from megatron.core.transformer.module import Float16Module
 from torch import Tensor
 
 from megatron_rollout.patches import Original, patched, require, wrapper_of
+from megatron_rollout.patches.checked import names_used_by
 from trainer_hooks.frameworks.launcher.args import raise_if
 from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
 from trainer_hooks.frameworks.launcher.trainer_memory import low_memory_problems
-from trainer_hooks.frameworks.rank.responses import Responses, unscaled
+from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments, unscaled, users_of_logprobs
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.trainer.step.logprobs import token_logprobs_and_entropy
+
+_SOFTMAX = "calculate_log_probs_and_entropy"
+#: The keywords of `_SOFTMAX` that change no logprob. `unscaled` clears `true_on_policy`, the only user of `vocab_size`.
+_NEUTRAL_KEYWORDS = ("with_entropy", "chunk_size", "true_on_policy", "vocab_size")
+#: What a loss may ask about the logits.
+_METADATA = (*(getattr(Tensor, name).__get__ for name in ("device", "dtype", "shape", "ndim")), Tensor.size, Tensor.dim)
+_PRODUCTS = (Tensor.mul, Tensor.__mul__, Tensor.__rmul__)
 
 
 def install(args: Namespace) -> None:
@@ -52,17 +66,46 @@ def _without_cast(module: object, inputs: tuple[object, ...], options: dict[str,
 
 
 class Scores:
-    """Replaces logits [B, T, vocabulary / TP] by scores [B, T, 2], which are each token's logprob and entropy."""
+    """Replaces logits [B, T, vocabulary / TP] by scores [B, T, 2], which are each token's logprob and entropy.
+
+    Raises:
+        RuntimeError: A hook has replaced one of the framework's functions between the logits and the logprobs.
+    """
 
     def __init__(self, actor: ModuleType) -> None:
+        framework = actor.__name__.partition(".")[0]
+        self._source_folders = tuple(os.path.join(folder, "") for folder in sys.modules[framework].__path__)
+        for module in users_of_logprobs(framework):
+            self._refuse_replaced(vars(module), "get_log_probs_and_entropy")
         self._responses = Responses(actor)
-        self._of_loss: Tensor | None = None
+        self._check_softmax()
 
     def install(self, actor: ModuleType, model: ModuleType) -> None:
         for module in self._responses.users:
             wrapper_of(module, "get_log_probs_and_entropy")(self.select)
         wrapper_of(actor, "get_log_probs_and_entropy")(self._select_and_free)
         wrapper_of(model, "loss_function", params=("args", "batch", "logits"))(self._loss_of_scores)
+
+    def _check_softmax(self) -> None:
+        """Check the function that slices the logits, and all functions that the scores bypass."""
+        self._refuse_replaced(vars(self._responses.home), "get_responses")
+        pending, seen = [(vars(self._responses.home), _SOFTMAX)], set()
+        while pending:
+            namespace, name = pending.pop()
+            self._refuse_replaced(namespace, name)
+            if (function := namespace[name]) not in seen:
+                seen.add(function)
+                module = function.__globals__
+                pending += [
+                    (module, used) for used in names_used_by(function.__code__) if _is_function(module.get(used))
+                ]
+
+    def _refuse_replaced(self, namespace: Mapping[str, Any], name: str) -> None:
+        """Raise unless the function's code is in the framework's source. `functools.wraps` copies all other signs."""
+        function = namespace[name]
+        source = function.__code__.co_filename if inspect.isfunction(function) else type(function).__name__
+        if not source.startswith(self._source_folders):
+            _refuse(f"{namespace['__name__']}.{name} has been replaced ({source})")
 
     def _compute(self, logits: Tensor, args: Namespace, batch: Mapping[str, Any]) -> Tensor:
         flat = logits.flatten(0, 1)
@@ -75,43 +118,94 @@ class Scores:
 
     def select(self, original: Original, logits: Tensor, *, args: Namespace, **options: Any) -> Any:
         """Let the framework select each response's logprobs and entropy from those of all tokens."""
-        scores = self._compute(logits, args, options) if self._of_loss is None else self._of_loss
-        home = self._responses.home
-        with patched(home, "calculate_log_probs_and_entropy", _columns, reason="The softmax has been computed."):
+        if unknown := unknown_arguments(options):
+            _refuse(f"get_log_probs_and_entropy was given {', '.join(unknown)}")
+        self._check_softmax()  # A hook can also run after the start.
+        if not isinstance(logits, SealedLogits):
+            scores = self._compute(logits, args, options)
+        elif logits.request == _request(args, options):
+            scores = logits.scores
+        else:
+            _refuse("the loss asks for the logprobs of other tokens, or at another temperature")
+        with patched(self._responses.home, "calculate_log_probs_and_entropy", _columns, reason="The softmax is done."):
             return original(scores, args=unscaled(args), **options)
 
     def _select_and_free(self, original: Original, logits: Tensor, **options: Any) -> Any:
         """Free the logits of a pass without gradients, which Miles would keep during the next micro-batch."""
-        found = original(logits, **options)
-        if not logits.requires_grad:
+        result = original(logits, **options)
+        if not isinstance(logits, SealedLogits) and not logits.requires_grad:
             logits.untyped_storage().resize_(0)
-        return found
+        return result
 
     def _loss_of_scores(
         self, original: Original, args: Namespace, batch: Mapping[str, Any], *rest: Any, **options: object
     ) -> Any:
         """Let the gradient reach the logits only through their logprobs and entropy."""
         *sizes, logits = rest
-        self._of_loss = scores = self._compute(logits, args, batch)
-        try:
-            loss, *others = original(args, batch, *sizes, _Sealed.apply(logits), **options)
-        finally:
-            self._of_loss = None
+        scores = self._compute(logits, args, batch)
+        sealed = SealedLogits.of(logits, scores, _request(args, batch))
+        loss, *others = original(args, batch, *sizes, sealed, **options)
         return loss + scores[:, :0].sum(), *others  # A CP rank without a response must run the backward pass too.
 
 
-def _columns(scores: Tensor, *_: object, **__: object) -> tuple[Tensor, Tensor]:
-    return scores[:, :1], scores[:, 1]
+def _request(args: Namespace, batch: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return all that the scores depend on besides the logits."""
+    lengths = (tuple(batch.get(name) or ()) for name in ("total_lengths", "response_lengths", "max_seq_lens"))
+    return args.rollout_temperature, *lengths, *map(id, batch["unconcat_tokens"])
 
 
-class _Sealed(torch.autograd.Function):
-    """Logits that pass on no gradient. That of the frameworks' `0 * logits.sum()` would take as much memory again."""
+def _columns(
+    scores: Tensor,
+    tokens: Tensor,
+    tp_group: object,
+    *,
+    with_entropy_grad: bool = True,
+    entropy_requires_grad: bool = True,
+    **keywords: object,
+) -> tuple[Tensor, Tensor]:
+    """Return the logprobs [N, 1] and the entropy [N] in `scores` [N, 2], in place of the framework's softmax."""
+    if unknown := [name for name, value in keywords.items() if name not in _NEUTRAL_KEYWORDS and value is not None]:
+        _refuse(f"{_SOFTMAX} was given {', '.join(unknown)}")
+    entropy = scores[:, 1]
+    return scores[:, :1], entropy if with_entropy_grad and entropy_requires_grad else entropy.detach()
 
-    @staticmethod
-    def forward(ctx: Any, logits: Tensor) -> Tensor:
-        return logits.detach()
 
-    @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> None:
-        if any(gradient.stride()):  # The gradient of a sum is one number, expanded.
-            raise RuntimeError(f"the loss reads the logits, which {LOW_MEMORY} overwrites; leave out that option")
+class SealedLogits(Tensor):
+    """An empty tensor that the loss receives in place of the logits. Any operation that would read them is an error.
+
+    The exception is `0 * logits.sum()`, which the frameworks add so that every CP rank runs the backward pass.
+
+    Attributes:
+        hidden: The real logits, detached.
+        scores: Their logprobs and entropy, computed for `request`.
+    """
+
+    hidden: Tensor
+    scores: Tensor
+    request: tuple[object, ...]
+
+    @classmethod
+    def of(cls, logits: Tensor, scores: Tensor, request: tuple[object, ...]) -> SealedLogits:
+        sealed = logits.new_empty(0).as_subclass(cls)
+        sealed.hidden, sealed.scores, sealed.request = logits.detach(), scores, request
+        return sealed
+
+    @classmethod
+    def __torch_function__(
+        cls, func: Callable[..., Any], types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        if func in _METADATA:
+            return func(args[0].hidden, *args[1:], **(kwargs or {}))
+        if func is Tensor.sum and len(args) == 1 and not kwargs:  # The sum stays sealed until it is multiplied by 0.
+            return args[0]
+        if func in _PRODUCTS and isinstance(args[1], int | float) and args[1] == 0:
+            return args[0].scores[:, :0].sum()
+        _refuse(f"the loss reads the logits ({torch.overrides.resolve_name(func)})")
+
+
+def _refuse(problem: str) -> NoReturn:
+    raise RuntimeError(f"{LOW_MEMORY} computes only a plain softmax, but {problem}; leave out that option")
+
+
+def _is_function(value: object) -> bool:
+    return callable(value) and not isinstance(value, type | ModuleType)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib
 import logging
+import warnings
 from argparse import Namespace
 from collections.abc import Mapping
 from types import ModuleType
@@ -24,8 +25,9 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.rope_tables import use_checkpoint_rope
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.types import GREEDY_BELOW
+from trainer_hooks.frameworks.rank.low_memory import SealedLogits
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
-from trainer_hooks.frameworks.rank.responses import Responses
+from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments
 from trainer_hooks.frameworks.settings import Settings, load_function
 
 logger = logging.getLogger(__name__)
@@ -33,6 +35,11 @@ logger = logging.getLogger(__name__)
 _METRIC = "train_rollout_logprob_max_diff"
 _DIFFERENCE = "--true-on-policy: logprobs differ from the rollout's by at most %g"
 _UNEXPECTED = ", although the samples come from the current weights; check the weight updates and your hooks"
+_TOP_P_ARGUMENTS = ("top_p_token_ids", "top_p_token_offsets")
+_UNKNOWN_SOFTMAX = (
+    "--true-on-policy does not know the argument {} of get_log_probs_and_entropy, which may change the softmax. The "
+    "trainer keeps the framework's logprobs, which can differ from the rollout's in their last bits"
+)
 
 
 def patch_actor(args: Namespace) -> None:
@@ -107,7 +114,10 @@ class _Logprobs:
         """Compute logprobs as the rollout does."""
         if not self.is_on:
             return ordinary(logits, **options)
-        self._latest = self._exact(logits.detach(), options)
+        if unknown := [name for name in unknown_arguments(options) if name not in _TOP_P_ARGUMENTS]:
+            warnings.warn(_UNKNOWN_SOFTMAX.format(", ".join(unknown)), stacklevel=1)
+            return ordinary(logits, **options)
+        self._latest = self._exact(logits.hidden if isinstance(logits, SealedLogits) else logits.detach(), options)
         result = ordinary(logits, **options)
         columns = result[1] if isinstance(result, tuple) else result
         pairs = zip(self._latest, columns["log_probs"], strict=True)

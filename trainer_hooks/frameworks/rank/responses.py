@@ -15,6 +15,12 @@ from torch import Tensor
 
 from megatron_rollout.patches import require
 
+#: The arguments of `get_log_probs_and_entropy` that leave its softmax as it is.
+_KNOWN_ARGUMENTS = (
+    *("args", "unconcat_tokens", "total_lengths", "response_lengths", "max_seq_lens"),
+    *("with_entropy", "entropy_requires_grad", "non_loss_data"),
+)
+
 
 class Responses:
     """The code of slime or Miles that turns a micro-batch's logits into the logprobs of its responses.
@@ -28,19 +34,18 @@ class Responses:
 
     def __init__(self, actor: ModuleType) -> None:
         framework = actor.__name__.partition(".")[0]
-        found = require(
+        imported = require(
             actor,
             "get_log_probs_and_entropy",
             reason="Compute the logprobs in another way.",
             params=("logits", "args", "unconcat_tokens", "total_lengths", "response_lengths"),
         )
-        function = inspect.unwrap(found)
+        function = inspect.unwrap(imported)
         self.home = sys.modules[function.__module__]
-        self.users: list[ModuleType] = [
+        self.users = [
             module
-            for path, module in list(sys.modules.items())
-            if path.partition(".")[0] == framework
-            and inspect.unwrap(vars(module).get("get_log_probs_and_entropy", None)) is function  # type: ignore[arg-type]
+            for module in users_of_logprobs(framework)
+            if inspect.unwrap(module.get_log_probs_and_entropy) is function
         ]
         self._select = require(self.home, "get_responses", reason="Let the framework find the rows of the responses.")
 
@@ -55,8 +60,23 @@ class Responses:
         layout = {
             name: batch[name] for name in ("total_lengths", "response_lengths", "max_seq_lens") if batch.get(name)
         }
-        found = self._select(numbers.view(*logits.shape[:2], 1), args=unscaled(args), unconcat_tokens=labels, **layout)
-        return [(rows[:, 0].long(), own[: len(rows)]) for rows, own in found]  # An empty response gets all its labels.
+        pairs = self._select(numbers.view(*logits.shape[:2], 1), args=unscaled(args), unconcat_tokens=labels, **layout)
+        # The framework gives an empty response all labels of its sample.
+        return [(rows[:, 0].long(), predicted[: len(rows)]) for rows, predicted in pairs]
+
+
+def users_of_logprobs(framework: str) -> list[ModuleType]:
+    """Return the framework's imported modules that have a `get_log_probs_and_entropy`."""
+    return [
+        module
+        for path, module in list(sys.modules.items())
+        if path.partition(".")[0] == framework and "get_log_probs_and_entropy" in vars(module)
+    ]
+
+
+def unknown_arguments(arguments: Mapping[str, object]) -> list[str]:
+    """Return the names of the given arguments of `get_log_probs_and_entropy` that may change its softmax."""
+    return [name for name, value in arguments.items() if name not in _KNOWN_ARGUMENTS and value is not None]
 
 
 def unscaled(args: Namespace) -> Namespace:
