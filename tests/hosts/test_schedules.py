@@ -8,8 +8,10 @@ from itertools import chain, islice
 from types import SimpleNamespace
 from unittest import mock
 
+import numpy as np
 import pytest
 import ray
+import torch
 from framework_modules import framework_module
 from worlds import IS_MILES_RELEASE, bare_manager, manager_class
 
@@ -18,7 +20,7 @@ from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.step_plan import ONE_RANK, whole_trainer
-from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
+from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples, filler_rows, with_filler, without_filler_reward
 
 HAS_SCHEDULER = importlib.util.find_spec(f"{FRAMEWORK}.utils.dp_schedule") is not None
 #: The frameworks estimate FLOPs from these.
@@ -211,7 +213,7 @@ def _steps_of_rank(args, shard, ranks):
         yield [row for _ in range(count) for row in iterator.get_next(["partition"])["partition"]]
 
 
-def steps_in_cells(args, batch, config, live):
+def framework_cells(args, config):
     module, name = (
         ("slime.cells", "SlimeCells") if FRAMEWORK == "slime" else ("miles.rollout_manager.pypi", "PypiCells")
     )
@@ -219,8 +221,13 @@ def steps_in_cells(args, batch, config, live):
     kind = getattr(importlib.import_module(f"trainer_hooks.frameworks.{module}"), name)
     cells = kind.__new__(kind)
     cells.args, cells._config = args, config
+    return cells
+
+
+def steps_in_cells(args, batch, config, live):
+    cells = framework_cells(args, config)
     with mock.patch.object(cells, "build_micro_batches", wraps=cells.build_micro_batches) as build:
-        shares = cells.split((0, {"rollout_ids": list(range(len(batch["tokens"]))), **batch}), live)
+        shares = cells.split((0, batch), live)
     steps = zip(*(share.samples for share in shares), strict=True)
     return [sorted(int(one.removeprefix("0.")) for one in chain(*step)) for step in steps], build.call_args.args[2]
 
@@ -247,3 +254,70 @@ def test_cells_take_the_steps_of_the_framework_alone(monkeypatch):
         compared.update(all=1, dropping=sum(map(len, steps)) < len(samples), partial=len(set(sizes)) > 1)
     print(compared)
     assert compared["all"] > 200 and compared["dropping"] > 50 and (compared["partial"] > 5 or not IS_MILES_RELEASE)
+
+
+def customized(batch, rng):
+    """Return `batch` as a custom conversion or reward function could have made it."""
+    if FRAMEWORK == "miles" and rng.random() < 0.5:  # Miles' manual does not ask for these.
+        batch = {name: column for name, column in batch.items() if name not in ("rollout_ids", "rollout_mask_sums")}
+    elif "rollout_ids" in batch and rng.random() < 0.5:
+        batch["rollout_ids"] = [f"episode {number}" for number in batch["rollout_ids"]]
+    for name in ("rewards", "raw_reward", "response_lengths", "truncated", "sample_indices"):
+        batch[name] = rng.choice((list, tuple, np.array, torch.tensor))(batch[name])
+    return batch
+
+
+@pytest.mark.only("slime", "miles-0.1", "miles-rl")
+def test_cells_take_the_frameworks_steps_on_a_custom_batch(monkeypatch):
+    monkeypatch.setattr(ray, "put", lambda value, **options: value)
+    compared = 0
+    for seed in range(150):
+        rng = random.Random(seed)
+        args, whole = draw_options(rng, 2), ONE_RANK | {"dp_size": 2}
+        try:
+            batch = customized(convert(args, draw_samples(rng, 2 * args.global_batch_size), whole), rng)
+            expected = steps_alone(args, dict(batch), whole)
+        except (AssertionError, ValueError):  # The framework alone cannot train on these samples.
+            continue
+        assert steps_in_cells(args, batch, ONE_RANK, 2) == expected, seed
+        compared += 1
+    assert compared > 50
+
+
+@pytest.mark.parametrize("rewards", [[1.0, 0.0, 0.5], [1.0], torch.tensor([1.0, 0.0, 0.5])], ids=str)
+def test_the_padding_sample_leaves_the_logged_rewards_as_they_are(rewards):
+    batch = {"tokens": [[1, 2, 3], [1, 2], [1, 2, 3]], "loss_masks": [[1]] * 3, "raw_reward": rewards}
+    logged = without_filler_reward(with_filler(batch)[0])["raw_reward"]
+    assert type(logged) is type(rewards) and list(logged) == list(rewards)
+
+
+@pytest.mark.only("miles-0.1")
+@pytest.mark.parametrize("model", ["Kimi-K2.5", "Inkling"])
+def test_micro_batches_keep_the_token_limit_after_miles_expands_their_images(monkeypatch, model):
+    media = framework_module("backends.training_utils.mm_data")
+    monkeypatch.setattr(ray, "put", lambda value, **options: value)
+    monkeypatch.setattr(ray, "get", lambda value, **options: value)
+    placeholder, image = {
+        "Kimi-K2.5": (media.KIMI_VL_MEDIA_TOKEN_ID, {"grid_thws": torch.tensor([[1, 64, 64]])}),
+        "Inkling": (media.INKLING_IMAGE_SENTINEL_ID, {"mm_vision_num_patches": torch.tensor([1024])}),
+    }[model]
+    args = draw_options(random.Random(0), 1)
+    vars(args).update(global_batch_size=32, use_dynamic_batch_size=True, max_tokens_per_gpu=4096)
+    vars(args).update(use_dynamic_global_batch_size=False, balance_by_flops=False)
+    # The samples without an image have more tokens, but are the shorter ones in the trainer.
+    rows = [([1] * 20 + [placeholder] + [1] * 100, dict(image)) if row % 4 else ([1] * 200, None) for row in range(32)]
+    batch = dict(zip(("tokens", "multimodal_train_inputs"), map(list, zip(*rows, strict=True)), strict=True))
+    batch |= {"response_lengths": [90] * 32, "loss_masks": [[1] * 90] * 32}
+    cells = framework_cells(args, ONE_RANK)
+    stored = cells.store(batch)
+    assert filler_rows(stored) == (32, 0) and stored[STORED].samples[-1]["tokens"] == [[1] * 200]
+    assert batch["multimodal_train_inputs"][1].keys() == image.keys()
+
+    header, columns = cells.split((0, stored), 1)[0].data.boxes[0].load(1)
+    shard = framework_module("ray.rollout.train_data_conversion").process_rollout_data_shard(args, header | columns)
+    assert set(shard["total_lengths"]) == {121, 200}, "Miles slices the rollout's logprobs by these"
+    shard |= {name: list(map(torch.tensor, shard[name])) for name in ("tokens", "loss_masks")}
+    monkeypatch.setattr(media, "get_parallel_state", lambda: SimpleNamespace(cp=SimpleNamespace(size=1)))
+    media.expand_multimodal_rollout_data_in_place(shard)
+    sizes = [sum(shard["total_lengths"][row] for row in rows) for rows in shard["micro_batch_indices"]]
+    assert sum(sizes) == 24 * 1144 + 8 * 200 and 3 * 1144 <= max(sizes) <= 4096

@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, count
 from types import ModuleType, SimpleNamespace
 from typing import Any, Protocol
 
@@ -30,8 +30,8 @@ from trainer_hooks.frameworks.trainer_protocols import Batch
 
 #: The entry of a stored batch that holds its `StoredSamples`.
 STORED = "stored_samples"
-#: The columns that the driver reads, besides the lengths.
-_DRIVER_COLUMNS = ("rollout_ids", "response_lengths", "raw_reward", "rewards", "truncated", "round_number")
+#: The columns that the driver reads, besides the lengths and the rollout IDs.
+_DRIVER_COLUMNS = ("response_lengths", "raw_reward", "rewards", "truncated", "round_number")
 #: The column of a stored batch that holds the number of unmasked tokens in each row.
 MASK_SUMS = "mask_sums"
 #: The entries of a framework's shard that depend on which cells are alive.
@@ -100,6 +100,7 @@ def store_batch(
     args: object = None,
     *,
     plan: Callable[[], StepPlan | None] = lambda: None,
+    trained_lengths: Callable[[], list[int]] | None = None,
 ) -> Batch:
     """Put each sample into the object store. The samples live as long as this process and any reference to them.
 
@@ -109,15 +110,16 @@ def store_batch(
             `put` on each in order.
         args: The run's options. With --skip-zero-advantages, the result has `MASK_SUMS`.
         plan: Returns the framework's optimizer steps on `batch`.
+        trained_lengths: Returns the length of each sample in the trainer, if that can differ from its number of tokens.
 
     Returns:
-        A small batch for the driver, in which each row of "tokens" is a range of the same length.
+        A small batch for the driver, in which each row of "tokens" is a range of its length in the trainer.
     """
     if STORED in batch:
         return batch
-    padded, filler = with_filler(batch)
-    lengths = [len(tokens) for tokens in padded["tokens"]]
-    padded["total_lengths"] = lengths
+    lengths = trained_lengths() if trained_lengths else [len(tokens) for tokens in batch["tokens"]]
+    padded, filler = with_filler(batch, lengths)
+    padded["total_lengths"] = [len(tokens) for tokens in padded["tokens"]]
     samples: list[ObjectRef] = []
     batch_wide: Batch = {}
 
@@ -133,11 +135,12 @@ def store_batch(
         samples.append(ray.put(sample))
 
     package(padded, put)
-    stored = StoredSamples(samples, lengths, padded["rollout_ids"], ray.put(batch_wide))
+    stored = StoredSamples(samples, [*lengths, min(lengths)], padded["rollout_ids"], ray.put(batch_wide))
     columns = {name: batch[name] for name in _DRIVER_COLUMNS if name in batch}
+    columns["rollout_ids"] = padded["rollout_ids"][:filler]
     if option(args, "skip_zero_advantages"):
         columns[MASK_SUMS] = [int(mask.sum() if hasattr(mask, "sum") else sum(mask)) for mask in batch["loss_masks"]]
-    return columns | {"tokens": [range(length) for length in lengths[:filler]], STORED: stored, PLAN: plan()}
+    return columns | {"tokens": [range(length) for length in lengths], STORED: stored, PLAN: plan()}
 
 
 def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[object]:
@@ -162,19 +165,31 @@ def read_shards(rank: ShardReader, module: ModuleType | str) -> None:
         return original(**given) | columns
 
 
-def with_filler(batch: Batch) -> tuple[Batch, int]:
-    """Append a padding sample with a zero loss mask. Return the new batch and that sample's row."""
-    filler, shortest = filler_rows(batch)
+def with_filler(batch: Batch, lengths: Sequence[int] | None = None) -> tuple[Batch, int]:
+    """Append a padding sample, which is the shortest one with a zero loss mask. Return the new batch and that row.
+
+    A custom conversion may have made `batch`. Its columns can then be arrays, and without "rollout_ids", each sample is a
+    rollout of its own. `lengths` are those of the samples in the trainer.
+    """
+    filler, shortest = filler_rows(batch if lengths is None else {"tokens": list(map(range, lengths))})
     padded = {
         name: [*column, column[shortest]]
-        for name, column in batch.items()
-        if isinstance(column, list | tuple) and len(column) == filler
+        for name, column in {"rollout_ids": range(filler), **batch}.items()
+        if _is_column(column) and len(column) == filler
     }
+    if len(rewards := batch.get("raw_reward", ())):  # It is only logged, so it need not have one entry per sample.
+        padding = rewards[shortest % len(rewards) :][:1]
+        padded["raw_reward"] = torch.cat([rewards, padding]) if torch.is_tensor(rewards) else [*rewards, *padding]
     padded["loss_masks"][filler] = [0] * len(padded["loss_masks"][filler])
-    padded["rollout_ids"][filler] = max(padded["rollout_ids"]) + 1
+    taken = set(padded["rollout_ids"])
+    padded["rollout_ids"][filler] = next(number for number in count(filler) if number not in taken)
     if "rollout_mask_sums" in padded:
         padded["rollout_mask_sums"][filler] = 1
     return {**batch, **padded}, filler
+
+
+def _is_column(value: object) -> bool:
+    return isinstance(value, list | tuple | range) or (isinstance(value, np.ndarray | torch.Tensor) and value.ndim > 0)
 
 
 def without_filler_reward(data: Batch) -> Batch:

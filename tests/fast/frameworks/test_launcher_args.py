@@ -222,7 +222,6 @@ def problems_in_cells(**others) -> list[str]:
         (dict(update_weight_transport="p2p"), "--update-weight-transport p2p: .* use nccl"),
         (dict(moe_router_load_balancing_type=["quantile_balancing"]), "quantile_balancing: .* use aux_loss"),
         (dict(overlap_param_gather=True), "--overlap-param-gather: .* leave it out"),
-        (dict(use_opd=True, opd_type="megatron"), "--opd-type megatron: a teacher"),
         (dict(moe_router_load_balancing_type="global_aux_loss"), "global_aux_loss: .* use aux_loss"),
     ],
 )
@@ -233,9 +232,8 @@ def test_options_unsupported_in_trainer_cells_are_rejected_by_name(wrong, messag
 
 def test_options_supported_in_trainer_cells_are_accepted():
     fine = dict(tensor_model_parallel_size=2, use_critic=True, colocate=True, rollout_num_gpus_per_engine=4)
-    assert (
-        problems_in_cells(**fine, use_opd=True, opd_type="sglang", release_train=False, update_weight_mode="full") == []
-    )
+    fine |= dict(use_opd=True, opd_type="megatron", release_train=False, update_weight_mode="full")
+    assert problems_in_cells(**fine) == []
 
 
 @pytest.fixture

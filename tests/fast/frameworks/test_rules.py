@@ -67,6 +67,25 @@ def test_the_launcher_applies_every_part_of_the_table():
     assert {(*key, rules.BOTH)[:2] for key in keys} == RULES.keys()
 
 
+def test_no_stand_in_for_a_framework_function_drops_unknown_arguments():
+    """A later release's new argument must be passed on or raise an error. With an unused `**_`, it would have no effect."""
+    dropping = set()
+    for path in ADAPTERS:
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+                used = {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}
+                if any(starred and starred.arg not in used for starred in (node.args.vararg, node.args.kwarg)):
+                    dropping.add(f"{path.name}: {getattr(node, 'name', 'lambda')}")
+    assert dropping <= {
+        "actor.py: lambda",  # An updater for a cell without engines.
+        "background.py: end_if_killed",  # A signal handler.
+        "engine_guard.py: lambda",  # The calls of a dead engine.
+        "process.py: stand_by",  # The framework's constructor gets all arguments later.
+        "router.py: lambda",  # These find a request's URL, and the request itself is sent whole.
+        "server_protocols.py: start_engines",  # A type.
+    }
+
+
 def test_no_option_is_read_with_an_unchecked_default():
     reads = [call for call in calls("getattr") if len(call.args) == 3 and ast.unparse(call.args[0]).endswith("args")]
     assert [ast.unparse(call) for call in reads + calls("args).get")] == []
@@ -77,7 +96,7 @@ def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule):
     def problems(value):
         # These options meet the condition of every rule.
         others = dict(colocate=False, debug_train_only=False, num_trainer_cells=2, context_parallel_size=2)
-        others |= dict(use_opd=feature == rules.CELLS, moe_router_bias_update_rate=0.001)
+        others |= dict(moe_router_bias_update_rate=0.001)
         others["fp8"] = rule.name == "fp8_recipe"
         args = Namespace(**others | {"update_weight_transport": "disk", rule.name: value})
         return rule_problems(args, feature, framework)

@@ -99,9 +99,10 @@ OPTIONS = {
     "death": {moment: "" for moment in ("forward", "before_reduce", "before_vote", "after_step")},
     "victim": {"0": "", "1": ""},
     "after a death": {"continue": "", "wait": ""},
+    "teacher": {"no teacher": "", "megatron": "--use-opd --opd-type megatron --opd-kl-coef 0.5"},
 }
 #: These are drawn more often. The frameworks train in bfloat16, and a cell of one rank takes the least time.
-_WEIGHTS = {"bfloat16": 2, "one rank": 3, "dp": 2, "ep": 2, "2": 3, "single": 2}
+_WEIGHTS = {"bfloat16": 2, "one rank": 3, "dp": 2, "ep": 2, "2": 3, "single": 2, "no teacher": 3}
 
 
 @dataclass(frozen=True)
@@ -146,7 +147,7 @@ def _is_comparable(trial: Trial, framework: str) -> bool:
     unreadable = {"reshardable"} if _has_slimes_patch() else OPTIONS["save"].keys() - {"no optimizer"}
     # These give a sample without an advantage a gradient or an effect. The MoE model updates its routers' biases.
     needs_all_samples = moe or mtp or trial["estimator"] not in ("grpo", "gspo", "cispo")
-    needs_all_samples |= trial["loss"] in ("entropy", "kl loss", "kl reward")
+    needs_all_samples |= trial["loss"] in ("entropy", "kl loss", "kl reward") or trial["teacher"] == "megatron"
     return not any(
         (
             by_micro_batch and trial["batching"] != "single",
@@ -157,6 +158,7 @@ def _is_comparable(trial: Trial, framework: str) -> bool:
             _PRECISION_AWARE in trial.options and trial["dtype"] == "float32",
             _PRECISION_AWARE in trial.options and trial["save"] in unreadable,
             trial["estimator"] == "ppo" and mtp,
+            framework == "miles" and trial["teacher"] == "megatron",  # miles-rl has no distillation.
             framework == "miles" and trial["batching"] == "balanced",  # miles-rl balances before it forms the steps.
             framework == "miles" and (trial["estimator"] in ("ppo", "cispo") or trial["optimizer"] == "reset"),
         )

@@ -72,8 +72,11 @@ class InspectedActor(TrainActor):
                 print(json.dumps(row | {"rollout": self._rollout}), file=file)
 
     @torch.no_grad()
-    def make_model(self) -> None:
-        """Choose weights with which rounding flips no routing: each token has its experts by a wide margin."""
+    def make_model(self, noise: float = 0.0) -> None:
+        """Choose weights with which rounding flips no routing: each token has its experts by a wide margin.
+
+        `noise` is the standard deviation by which the output layer differs from that of the usual model.
+        """
         torch.manual_seed(0)
         (chunk,) = self.model
         for name, weight in chunk.named_parameters():
@@ -85,6 +88,8 @@ class InspectedActor(TrainActor):
                 weight.copy_((torch.linalg.pinv(embeddings) @ wanted).T)
             else:
                 weight.normal_(*(0.0, 0.06) if weight.dim() == 2 else (1.0, 0.1))
+            if "output_layer" in name:
+                weight.add_(torch.randn(weight.shape, generator=torch.Generator().manual_seed(1)), alpha=noise)
             weight.copy_(weight.bfloat16())
         for name, bias in chunk.named_buffers():
             if name.endswith("expert_bias"):

@@ -55,6 +55,14 @@ def test_skipping_zero_advantages_changes_no_state(make, choices):
     assert differences(make(Trial(choices | {"samples": "some without advantage"}))) == []
 
 
+@pytest.mark.only("slime")
+def test_cells_distill_a_teacher_beside_a_reference_model(make):
+    choices = {"teacher": "megatron", "loss": "kl loss", "dtype": "float32", "after a death": "wait"}
+    job = make(Trial(choices | {"death": "after_step"}))
+    assert differences(job) == []
+    assert all(abs(row["train/opd_reverse_kl"]) > 1e-3 for row in job.metrics("cells"))
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_drawn_options_in_bfloat16(make, seed):
     trial = Trial(draw(seed, FRAMEWORK).choices | {"dtype": "bfloat16"})

@@ -24,7 +24,7 @@ from drawn_options import BATCH, ROLLOUTS, STEPS, Trial
 from framework_modules import framework_module
 from inspected_actor import InspectedActor
 from moe_job import make_moe_job
-from worlds import Harness
+from worlds import Harness, other_models
 
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.chaos.testbed import job
@@ -66,15 +66,22 @@ def model_directory(root: Path, model: str, layers: int) -> Path:
     forked.serve_forks_of_this_process()
     directory = make_moe_job(root / f"{model}-{layers}", experts=4 * (model == "moe"), rollouts=0, layers=layers)
     maker = Job(Trial({"model": model, "dtype": "float32"}), directory, directory)
-    empty = "--load", f"{directory}/none", "--ref-load", f"{directory}/iter_0000000"
-    with maker.alone(*empty, "--save", f"{directory}/start", "--save-interval", "1", "--no-save-optim") as trainer:
-        trainer.call("make_model")
-        trainer.call("save_model", 0)
+    _save_model(maker, "start")
     return directory
 
 
-def _has_reference(args: Any, role: str) -> bool:
-    return role == "actor" and (args.use_kl_loss or args.kl_coef != 0)
+def _save_model(maker: Job, name: str, noise: float = 0.0) -> None:
+    empty = "--load", f"{maker.model}/none", "--ref-load", f"{maker.model}/iter_0000000"
+    with maker.alone(*empty, "--save", f"{maker.model}/{name}", "--save-interval", "1", "--no-save-optim") as trainer:
+        trainer.call("make_model", noise)
+        trainer.call("save_model", 0)
+
+
+@functools.cache
+def _teacher(directory: Path, model: str) -> Path:
+    """Make a checkpoint that differs from the policy and from the reference model."""
+    _save_model(Job(Trial({"model": model, "dtype": "float32"}), directory, directory), "teacher", noise=0.03)
+    return directory / "teacher"
 
 
 def merged(ranks: Sequence[State]) -> State:
@@ -164,6 +171,8 @@ class Job:
     def _parse(self, name: str, gpus: int, more: Sequence[str], add: Any = None) -> Harness:
         given = f"""{_COMMON} --load-debug-rollout-data {self.directory}/{{rollout_id}}.pt
             --ref-load {self.model}/start --load {self.directory}/none""".split()
+        if self.trial["teacher"] == "megatron":
+            given += ["--opd-teacher-load", str(_teacher(self.model, self.trial["model"]))]
         own = [word for word in self.trial.options if name == "cells" or word not in _ONLY_IN_CELLS]
         if name == "alone" and FRAMEWORK == "miles":  # Only its script would offload.
             own = [word for word in own if word != "--offload-train"]
@@ -202,7 +211,7 @@ class Job:
                     port = free.getsockname()[1]
                 start = ray.remote()(InspectedActor).options().remote
                 worlds.append([start(size, rank, "127.0.0.1", port) for rank in range(size)])
-                calls = [rank.init.remote(args, role, _has_reference(args, role)) for rank in worlds[-1]]
+                calls = [rank.init.remote(args, role, **other_models(args, role)) for rank in worlds[-1]]
                 ray.get(calls, timeout=_TIMEOUT_S)
             if not args.offload_train:  # slime's `init` then leaves the reference model's weights in the model.
                 ray.get([rank._switch_model.remote("actor") for rank in worlds[-1]], timeout=_TIMEOUT_S)
@@ -227,7 +236,7 @@ class Job:
         with forked.cluster(str(self.directory / "ranks.log")):
             try:
                 for role, own in reversed(self._roles(args).items()):
-                    group = kind(own, 1, gpus, places, role=role, with_ref=_has_reference(own, role), actor_cls=actor)
+                    group = kind(own, 1, gpus, places, role=role, actor_cls=actor, **other_models(own, role))
                     groups.insert(0, group)
                     group.create(None)
                 yield InCells(groups)

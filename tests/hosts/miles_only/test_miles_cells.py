@@ -78,6 +78,37 @@ def test_cells_take_the_partial_step_that_miles_takes(tmp_path: Path) -> None:
     assert max(map(distance, one, cells)) < DISTANCE
 
 
+def documented_conversion(args: Any, samples: list[Any]) -> dict[str, Any]:
+    """Return only the columns that Miles' manual asks of --custom-convert-samples-to-train-data-path."""
+    return {
+        "tokens": [sample.tokens for sample in samples],
+        "response_lengths": [sample.response_length for sample in samples],
+        "rewards": [sample.reward - 0.5 for sample in samples],
+        "raw_reward": [sample.reward for sample in samples],
+        "truncated": [0] * len(samples),
+        "sample_indices": [sample.index for sample in samples],
+        "loss_masks": [[1] * sample.response_length for sample in samples],
+    }
+
+
+@pytest.mark.only("miles", "miles-0.1")
+@pytest.mark.timeout(3 * LIMIT_S)
+def test_cells_distill_a_megatron_teacher_on_a_custom_batch_despite_a_death(dense: Path, tmp_path: Path) -> None:
+    """The teacher is the policy after a run without one, from which the distilled policy must differ."""
+    more = ["--custom-convert-samples-to-train-data-path", f"{__name__}.documented_conversion"]
+    undistilled = train(dense, tmp_path / "teacher", *more)
+    more += f"--use-opd --opd-type megatron --opd-teacher-load {tmp_path}/teacher/saved --opd-kl-coef 5".split()
+    kill = ["--inject-fault", "after_step:SIGKILL:trainer:0@0", "--output-dir", f"{tmp_path}/events"]
+    cells = train(dense, tmp_path / "cells", "--num-trainer-cells", "2", "--on-cell-failure", "wait", *kill, *more)
+    report = audit(read_events(tmp_path / "events" / "events.jsonl"))
+    assert report.problems == []
+    assert report.counts["cell_dead"] == 1
+    alone = train(dense, tmp_path / "alone", *more)
+    print(f"the weights differ by {max(map(distance, alone, cells)):.1e}")
+    assert distance(alone[-1], undistilled[-1]) > MOVED, "the teacher changes the result"
+    assert max(map(distance, alone, cells)) < DISTANCE
+
+
 @pytest.mark.only("miles")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize(("killed", "more"), [(0, ""), (1, "--colocate")], ids=["apart", "colocated"])

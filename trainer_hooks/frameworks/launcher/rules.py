@@ -124,11 +124,6 @@ RULES: dict[tuple[str, str], list[Rule]] = {
             when=lambda args: args.num_trainer_cells > 1,
         ),
         Rule(
-            "--opd-type megatron",
-            "a teacher cannot run in cells; use sglang",
-            when=lambda args: option(args, "use_opd"),
-        ),
-        Rule(
             "--check-weights",
             f"only weights that are broadcast to servers of {ROLLOUTS} are compared; leave it out",
             when=lambda args: option(args, "rollout_backend") != "megatron" or args.colocate or _writes_weights(args),

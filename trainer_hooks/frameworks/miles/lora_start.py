@@ -27,7 +27,12 @@ def install(args: Namespace) -> None:
 
     @wrapper_of(checkpoint, "load_lora_adapter", params=("model", "adapter_path", "optimizer"))
     def load_weights_only(
-        original: Original, model: Sequence[object], directory: str, *, optimizer: Any = None, **_: object
+        original: Original,
+        model: Sequence[object],
+        directory: str,
+        *,
+        optimizer: Any = None,
+        opt_param_scheduler: object = None,
     ) -> tuple[bool, None]:
         """Start from --lora-adapter-path with a new optimizer, whose master weights are the adapter's."""
         if not checkpoint.is_lora_model(model):  # A critic keeps what it has loaded.

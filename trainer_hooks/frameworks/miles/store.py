@@ -5,12 +5,14 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Sequence
 from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+import torch
 from miles.ray.rollout import train_data_conversion
 from miles.utils import object_store
 
-from megatron_rollout.patches import Original, require, wrapper_of
+from megatron_rollout.patches import Original, patched, require, wrapper_of
 from trainer_hooks.frameworks.step_plan import ONE_RANK, StepPlan, dealt_steps, scheduled_steps
 from trainer_hooks.frameworks.stored_batch import Put, Shard, store_batch
 from trainer_hooks.frameworks.trainer_protocols import Batch
@@ -32,7 +34,23 @@ def store(args: Namespace, batch: Batch) -> Batch:
         for shard in package_shards(args, padded, [[row] for row in range(len(padded["tokens"]))]):
             put(shard)
 
-    return store_batch(batch, package, args, plan=lambda: _plan(args, batch))
+    return store_batch(batch, package, args, plan=lambda: _plan(args, batch), trained_lengths=lambda: _lengths(batch))
+
+
+def _lengths(batch: Batch) -> list[int]:
+    """Return each sample's length after Miles' trainer has expanded its media placeholders, as it does for Kimi-K2.5."""
+    lengths = [len(tokens) for tokens in batch["tokens"]]
+    if "multimodal_train_inputs" not in batch:
+        return lengths
+    from miles.backends.training_utils import mm_data
+
+    data: Batch = {name: [torch.as_tensor(row) for row in batch[name]] for name in ("tokens", "loss_masks")}
+    media = [inputs and dict(inputs) for inputs in batch["multimodal_train_inputs"]]  # Miles adds entries to them.
+    data |= {"multimodal_train_inputs": media, "total_lengths": lengths, "response_lengths": batch["response_lengths"]}
+    one_rank = SimpleNamespace(cp=SimpleNamespace(size=1))
+    with patched(mm_data, "get_parallel_state", lambda: one_rank, reason="Count media tokens outside the trainer."):
+        mm_data.expand_multimodal_rollout_data_in_place(data)
+    return list(data["total_lengths"])
 
 
 def _plan(args: Namespace, batch: Batch) -> StepPlan | None:

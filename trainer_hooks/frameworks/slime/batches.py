@@ -40,7 +40,15 @@ class Splitter:
         def package(padded: Batch, put: Put) -> None:
             rows = [[row] for row in range(len(padded["tokens"]))]
 
-            def separately(original: Original, *_: object, **__: object) -> object:
+            def separately(
+                original: Original,
+                args: Namespace,
+                config: object,
+                total_lengths: object,
+                *,
+                global_batch_size: int,
+                rollout_indices: object,
+            ) -> object:
                 """Convert each sample separately, because the driver assigns them to cells later."""
                 return rows, [[[0]]] * len(rows), [1], [len(rows)]
 

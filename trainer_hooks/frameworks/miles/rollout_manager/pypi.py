@@ -89,7 +89,9 @@ def install(rank: FrameworkRank) -> None:
     read_shards(rank, "miles.backends.training_utils.data")
     hooks.log_once(rank, tracking_utils)
     patch(actor, "get_data_iterator", micro_batches_of_cell, reason="Use the microbatches that the driver scheduled.")
-    patch(actor, "sync_actor_critic_data", lambda *_: None, reason="The roles train one after the other.")
+    patch(
+        actor, "sync_actor_critic_data", lambda args, data, group: None, reason="The roles train one after the other."
+    )
     patch(log_utils, "dist", hooks.OverCells(rank, metrics=True), reason="Sum the training metrics across cells.")
     patch(distributed_utils, "dist", hooks.OverCells(rank, metrics=False), reason="Whiten the advantages across cells.")
 
@@ -208,8 +210,7 @@ def _with_whole_batches(manager: type) -> type:
 
     class Manager(manager):
         def _split_train_data_by_dp(self, data: Batch, dp_size: int) -> list[Any]:
-            batch = {"rollout_ids": list(range(len(data["tokens"]))), **data}
-            return [rollout.Box(ray.put(_store(self.args, batch)))]
+            return [rollout.Box(ray.put(_store(self.args, data)))]
 
     return Manager
 

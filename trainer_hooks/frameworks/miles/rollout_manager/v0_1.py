@@ -51,10 +51,10 @@ class ReleaseCells(ManagedCells, ObjectStoreCells):
     def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
         args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
         args.use_fault_tolerance = False  # Cells have their own heartbeats, and the driver replaces the engines.
-        share = self._options["num_gpus_per_actor"]
-        made[:] = actor_factory.allocate_gpus_for_actor(args, self.size, places, share, None, self.role, index)
-        options = dict(with_ref=self._options["with_ref"], indep_dp_info=IndepDPInfo.create_trivial())
-        return actor_factory.ray.get([actor.init.remote(args, self.role, **options) for actor in made])
+        options = self._options | {"indep_dp_info": IndepDPInfo.create_trivial()}
+        share, role = options.pop("num_gpus_per_actor"), options.pop("role")  # The rest are for the actors' `init`.
+        made[:] = actor_factory.allocate_gpus_for_actor(args, self.size, places, share, None, role, index)
+        return actor_factory.ray.get([actor.init.remote(args, role, **options) for actor in made])
 
 
 def use_trainer_cells(args: Namespace) -> None:

@@ -40,11 +40,24 @@ from trainer_hooks.frameworks.trainer_protocols import Placement
 class WorkerCells(ObjectStoreCells):
     """Replaces Miles' `TrainerController`, the Ray actor that its training script calls."""
 
-    def __init__(self, *, trainer_id: str, deployment_identity: object, role: str, with_ref: bool, **_: object) -> None:
-        """Take the arguments of Miles' controller. The cells start in `init`, which receives the options."""
+    def __init__(
+        self,
+        *,
+        trainer_id: str,
+        deployment_identity: object,
+        role: str,
+        with_ref: bool,
+        cell_provider: object = None,
+        cell_operations: object = None,
+        **init_options: object,
+    ) -> None:
+        """Take the arguments of Miles' controller. The cells start in `init`, which receives the options.
+
+        We supervise the cells without `cell_provider` and `cell_operations`. The actors get `init_options`.
+        """
         self._pool = train.compute_trainer_pool_id(trainer_id)
         self._identity = deployment_identity
-        self._wanted = dict(role=role, with_ref=with_ref)
+        self._wanted = dict(role=role, with_ref=with_ref, **init_options)
         self._started: set[int] = set()
         self._numbers: dict[str, int] = {}
         self._version = 0
@@ -100,7 +113,7 @@ class WorkerCells(ObjectStoreCells):
         calls = []
         for actor in made:
             actor.configure_master_addr_and_port.remote(**address)
-            calls.append(actor.init.remote(args, self.role, with_ref=self._options["with_ref"], **alone))
+            calls.append(actor.init.remote(args, **self._options, **alone))
         starts: list[int] = RayWithThreads().get(calls)
         return starts
 
