@@ -49,6 +49,22 @@ def test_the_comparison_names_both_renames_and_does_not_record_them(renamed):
     assert "prefill_num_servers" in option_uses(HERE_IS).optional - set(before["absent_options"])
 
 
+@pytest.mark.only("slime", "miles-rl", "miles-0.1")
+def test_the_comparison_names_renamed_methods_that_we_override_or_call(monkeypatch):
+    """A renamed method that we override would otherwise never run."""
+    methods = {
+        *(f"RolloutManager.{name}" for name in ("dispose", "get_num_rollout_per_epoch", "offload", "onload", "save")),
+        *("MegatronTrainRayActor.save_model", "TrainRayActor.clear_memory", "RolloutDataSource.get_samples"),
+    }
+    renamed = {
+        file: {f"{name}_new" if name in methods else name: parameters for name, parameters in entries.items()}
+        for file, entries in names.defined_names(PACKAGE).items()
+    }
+    monkeypatch.setattr(names, "defined_names", lambda package: renamed)
+    gone = {line.split()[2].partition("(")[0] for line in names.differences(PACKAGE) if line.startswith("-")}
+    assert gone == methods
+
+
 def test_doctor_names_both_renames(renamed):
     paths = os.pathsep.join([str(renamed.parent), os.environ["PYTHONPATH"]])
     command = [sys.executable, "-m", "trainer_hooks.doctor.probe", "framework", renamed.name]

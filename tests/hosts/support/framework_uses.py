@@ -27,12 +27,15 @@ class Uses:
     Attributes:
         paths: The dotted paths that they import or patch.
         members: The names that they patch or call remotely on objects that they get at run time.
+        methods: Every name that they define as a method, read as an attribute or write as a string. Those that a class of
+            the framework has are the methods that they override or call.
         optional: The options that rules or `option` read. If one is renamed, they silently see None.
         required: The options that they read as attributes, and do not set themselves.
     """
 
     paths: set[str] = field(default_factory=set)
     members: set[str] = field(default_factory=set)
+    methods: set[str] = field(default_factory=set)
     optional: set[str] = field(default_factory=set)
     required: set[str] = field(default_factory=set)
 
@@ -96,6 +99,11 @@ def uses(version: str) -> Uses:
             match node:
                 case ast.Attribute(ast.Attribute(_, name), "remote"):
                     found.members.add(name)
+                case ast.Attribute(_, name) | ast.Constant(str(name)):
+                    found.methods.add(name)
+                case ast.ClassDef(body=body):
+                    functions = (ast.FunctionDef, ast.AsyncFunctionDef)
+                    found.methods.update(member.name for member in body if isinstance(member, functions))
     return found
 
 

@@ -28,49 +28,74 @@ from trainer_hooks.doctor.framework_names import (
     version_of,
 )
 
-# What cannot be derived, such as the methods that our subclasses override. Class.* means all public methods, for classes
+# What we use without importing it, such as the classes of objects that we get at run time, and base classes. Of each class
+# that is listed or imported, the methods that our code names are recorded. Class.* records all public methods, for classes
 # that call a server or whose interface we must implement.
 RELIED_ON = {
     "slime": {
-        "slime/backends/megatron_utils/actor.py": "MegatronTrainRayActor.init MegatronTrainRayActor.sleep "
-        "MegatronTrainRayActor._switch_model MegatronTrainRayActor.compute_log_prob "
-        "MegatronTrainRayActor.train MegatronTrainRayActor.update_weights MegatronTrainRayActor.wake_up",
+        "slime/backends/megatron_utils/actor.py": "MegatronTrainRayActor MegatronTrainRayActor.compute_log_prob",
         "slime/backends/megatron_utils/model.py": "finalize_model_grads get_args loss_function",
         "slime/backends/megatron_utils/update_weight/common.py": "named_params_and_buffers",
+        "slime/backends/megatron_utils/update_weight/update_weight_from_disk.py": "UpdateWeightFromDisk",
+        "slime/backends/megatron_utils/update_weight/update_weight_from_distributed.py": "UpdateWeightFromDistributed",
+        "slime/backends/megatron_utils/update_weight/update_weight_from_tensor.py": "UpdateWeightFromTensor",
+        "slime/backends/sglang_utils/external.py": "ExternalRolloutServer",
         "slime/backends/sglang_utils/sglang_engine.py": "SGLangEngine.*",
         "slime/observability/logging_utils.py": "log",
         "slime/ray/actor_group.py": "RayTrainGroup.* RayTrainGroup._allocate_gpus_for_actor",
-        "slime/ray/rollout.py": "SGLangEngine RolloutManager.clear_updatable_num_new_engines "
-        "RolloutManager.health_monitoring_pause RolloutManager.recover_updatable_engines "
-        "RolloutManager._get_updatable_server RolloutManager._split_train_data_by_dp",
+        "slime/ray/ray_actor.py": "RayActor",
+        "slime/ray/rollout.py": "SGLangEngine RolloutManager RolloutManager.clear_updatable_num_new_engines "
+        "RolloutServer ServerGroup",
+        "slime/ray/train_actor.py": "TrainRayActor",
         "slime/ray/utils.py": "Lock",
+        "slime/rollout/data_source.py": "RolloutDataSource RolloutDataSourceWithBuffer",
+        "slime/rollout/filter_hub/base_types.py": "MetricGatherer",
+        "slime/rollout/sglang_rollout.py": "GenerateState",
         "slime/utils/arguments.py": "parse_args",
+        "slime/utils/data.py": "Dataset",
         "slime/utils/external_utils/command_utils.py": "execute_train",
-        "slime/utils/health_monitor.py": "RolloutHealthMonitor._check_engine_health",
-        "slime/utils/tensor_backper.py": "TensorBackuper.create",
+        "slime/utils/health_monitor.py": "RolloutHealthMonitor",
+        "slime/utils/tensor_backper.py": "TensorBackuper",
+        "slime/utils/types.py": "Sample",
     },
     "miles": {
-        "miles/backends/megatron_utils/actor.py": "MegatronTrainRayActor._enable_weight_backup "
-        "MegatronTrainRayActor._switch_model MegatronTrainRayActor.init MegatronTrainRayActor.sleep "
-        "MegatronTrainRayActor.train MegatronTrainRayActor.update_weights MegatronTrainRayActor.wake_up",
+        "miles/backends/megatron_utils/actor.py": "MegatronTrainRayActor MegatronTrainRayActor._enable_weight_backup",
         "miles/backends/megatron_utils/model.py": "finalize_model_grads get_args loss_function",
         "miles/backends/megatron_utils/update_weight/update_weight_from_distributed/broadcast.py": ""
-        "UpdateWeightFromDistributed.connect_rollout_engines UpdateWeightFromDistributed._update_weight_implementation",
-        "miles/backends/megatron_utils/update_weight/update_weight_from_tensor.py": ""
-        "UpdateWeightFromTensor.connect_rollout_engines",
+        "UpdateWeightFromDistributed",
+        "miles/backends/megatron_utils/update_weight/update_weight_from_distributed/mixin.py": ""
+        "DistBucketedWeightUpdateMixin",
+        "miles/backends/megatron_utils/update_weight/update_weight_from_tensor.py": "UpdateWeightFromTensor",
         "miles/backends/sglang_utils/sglang_api_client.py": "SGLangApiClient.*",
-        "miles/ray/rollout/inference_controller.py": "InferenceController._reconcile "
-        "InferenceController.end_update_weights InferenceController.is_initialized InferenceController.offload "
-        "InferenceController.onload_kv InferenceController.onload_weights InferenceController.start_update_weights "
-        "InferenceController.abort_update_weights InferenceController.wait_expected_num_cells",
-        "miles/ray/rollout/server_cell.py": "ServerCell.is_pending_weights_or_serving ServerCell.server_url",
+        "miles/ray/actor_group.py": "RayTrainGroup",
+        "miles/ray/ray_actor.py": "RayActor",
+        "miles/ray/rollout.py": "RolloutManager RolloutServer ServerGroup",
+        "miles/ray/rollout/inference_controller.py": "InferenceController",
+        "miles/ray/rollout/rollout_manager.py": "RolloutManager",
+        "miles/ray/rollout/rollout_server.py": "RolloutServer",
+        "miles/ray/rollout/server_cell.py": "ServerCell",
+        "miles/ray/rollout/server_engine.py": "ServerEngine",
+        "miles/ray/rollout/server_group.py": "ServerGroup",
         "miles/ray/rollout/train_data_conversion.py": "ROLLOUT_DATA_VALUE_SPEC split_train_data_by_dp_scheduled_raw",
         "miles/ray/train/group.py": "TrainerController.*",
+        "miles/ray/train_actor.py": "TrainRayActor",
+        "miles/ray/utils.py": "Lock",
+        "miles/rollout/data_source.py": "RolloutDataSource RolloutDataSourceWithBuffer",
+        "miles/rollout/filter_hub/base_types.py": "MetricGatherer",
+        "miles/rollout/session/server.py": "SessionServer",
+        "miles/rollout/session/session_server.py": "SessionServer",
         "miles/utils/arguments.py": "parse_args",
-        "miles/utils/replay_base.py": "BaseReplayManager.clear_all",
+        "miles/utils/data.py": "Dataset",
+        "miles/utils/ft_utils/process_group_utils.py": "GeneralPGUtil MultiPGUtil",
+        "miles/utils/health_monitor.py": "RolloutHealthMonitor",
+        "miles/utils/misc.py": "NodeProbeMixin",
+        "miles/utils/object_store.py": "RayObjectStore",
+        "miles/utils/replay_base.py": "BaseReplayManager",
+        "miles/utils/tensor_backper.py": "TensorBackuper",
         "miles/utils/tracking_utils/tracking.py": "log",
-        "miles/utils/workers/ray_worker_manager.py": "RayWorkerManager.get_worker_infos RayWorkerManager.stop_cells",
-        "miles/utils/workers/worker_provider/ray.py": "RayWorkerProvider.stop_cells",
+        "miles/utils/types.py": "Sample",
+        "miles/utils/workers/ray_worker_manager.py": "RayWorkerManager",
+        "miles/utils/workers/worker_provider/ray.py": "RayWorkerProvider",
     },
 }
 
@@ -79,6 +104,7 @@ def used_names(version: str, defined: Names) -> Names:
     """Return those of a checkout's names that we use, with their signatures."""
     ours = uses(version)
     places = [*_listed(version.partition("-")[0], defined), *_derived(ours, defined)]
+    places += _methods(ours, defined, {(file, name.partition(".")[0]) for file, name in places})
     names: Names = {}
     for file, name in sorted(set(places)):
         names.setdefault(file, {})[name] = defined[file][name]
@@ -91,6 +117,16 @@ def _listed(framework: str, defined: Names):
             for name in fnmatch.filter(defined.get(file, ()), pattern.replace("*", "[a-z]*")):
                 if name == pattern or defined[file][name]:
                     yield file, name
+
+
+def _methods(ours: Uses, defined: Names, classes: set[tuple[str, str]]):
+    """Yield the methods of these classes that we override or call."""
+    for file, owner in classes:
+        for name in defined[file]:
+            prefix, _, method = name.partition(".")
+            is_method = prefix == owner and defined[file][name]  # An attribute has no parameters.
+            if is_method and method in ours.methods and not method.startswith("__"):
+                yield file, name
 
 
 def _derived(ours: Uses, defined: Names):
