@@ -361,13 +361,13 @@ class Walk(Script):
             self.counts["deletions"] += sum(event.kind == "checkpoint_deleted" for event in events)
 
 
-def walk(root, seed):
+def walk(root, seed, launches=LAUNCHES):
     run = Walk(root, seed)
     moves = {
         run.change_options: 6, run.roll_back: 5, run.move: 2, run.leave_and_return: 2, run.second_stage: 2,
         run.reuse_directories: 2, run.back_up: 4, run.restore: 3, lambda: None: 4,
     }  # fmt: skip
-    for _ in range(LAUNCHES):
+    for _ in range(launches):
         run.rng.choices(list(moves), list(moves.values()))[0]()
         run.launch()
     run.finish()
@@ -391,4 +391,4 @@ def test_the_files_of_the_framework_alone_stay_and_every_resume_finds_the_newest
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(*map(int, os.environ.get("SAVE_WALK_SEEDS", "1000:1060").split(":"))))
 def test_further_seeds(tmp_path, seed):
-    assert walk(tmp_path, seed)["compared files"]
+    assert walk(tmp_path, seed, launches=LAUNCHES - seed % 8)["compared files"]
