@@ -89,16 +89,16 @@ def test_a_run_of_an_earlier_release_resumes_from_a_temporary_checkpoint(tmp_pat
 def test_an_evaluation_of_an_older_checkpoint_leaves_the_run_alone(tmp_path):
     job = make_job(tmp_path / "job")
     status, output = launch(job, tmp_path, "a", "--save-interval 2 --recovery-save-interval 1")
-    assert status == 0 and "Overwriting old" not in output, output[-4000:]
+    assert status == 0, output[-4000:]
     before = {
         path: path.read_bytes() for name in ("a", "save") for path in (tmp_path / name).rglob("*.*") if path.is_file()
     }
 
     options = f"""--num-rollout 0 --ckpt-step 1 --num-trainer-cells 1 --output-dir {tmp_path}/a --load {tmp_path}/save
         --save {tmp_path}/save --save-interval 2 --rollout-python {PYTHON} --eval-interval 1
-        --eval-prompt-data words {job}/prompts.jsonl"""
+        --eval-prompt-data words {job}/prompts.jsonl --save-debug-rollout-data {tmp_path}/dumps/{{rollout_id}}.pt"""
     with running(job, log := tmp_path / "log", *options.split()) as run:
-        assert run.wait(LIMIT_S) == 0 and "eval/words" in log.read_text(), log.read_text()[-4000:]
-    assert {path: path.read_bytes() for path in before} == before
+        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+    assert (tmp_path / "dumps/eval_0.pt").exists() and {path: path.read_bytes() for path in before} == before
     (events,) = map(read_events, tmp_path.glob("a/evaluations/*/events.jsonl"))
     assert [event["rollout_id"] for event in events if event.kind == "loaded"] == [1]

@@ -1,12 +1,15 @@
 """Sequences in which a run could lose files that the framework alone keeps. `test_save_walk.py` draws more at random."""
 
 import json
+import logging
 import shutil
 import threading
+from pathlib import Path
 from unittest import mock
 
 import pytest
 import ray
+from megatron.core.dist_checkpointing import serialization
 from saving_runs import STEPS, Killed, Script, rollouts_in, weights_in
 
 from megatron_rollout.config import ConfigError
@@ -142,6 +145,17 @@ def test_the_marker_names_the_driver_and_the_scripts_previous_checkpoint(tmp_pat
     script.run_in_cells(5)
     marker = json.loads((path_of(tmp_path / "save", 4) / "for_recovery.json").read_text())
     assert marked(tmp_path / "save") == [4] and marker["follows"] == 3 and len(marker["identity"]) == 12
+
+
+def test_megatron_does_not_call_a_marked_directory_corrupted(tmp_path, caplog):
+    message = "Overwriting old incomplete / corrupted checkpoint..."
+    assert message in Path(serialization.__file__).read_text()
+    script = Script(tmp_path, recovery_save_interval=1)
+    script.before_write = lambda trainer, rollout: logging.getLogger(serialization.__name__).warning(
+        f"{message}{rollout}"
+    )
+    script.run_in_cells(2)
+    assert caplog.messages == [f"{message}1"]
 
 
 def test_a_rollback_keeps_its_checkpoint_and_deletes_the_abandoned_recovery_checkpoint(tmp_path):
