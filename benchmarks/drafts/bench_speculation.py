@@ -229,7 +229,7 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
     a = read_architecture(write_config("tiny-cpu" if args.quick else args.shape, directory))
     a = replace(a, family=replace(a.family, mtp=a.family.mtp or MTPNames()))
     config = EngineConfig.for_device(device.device().type, max_sequence_length=a.max_positions)
-    config = config if args.quick else replace(config, buffer_size_gb=48.0)
+    config = config if args.quick else replace(config, buffer_size_gb=48.0, defer_state_writes=args.defer_state_writes)
     model = build_model(
         a, transformer_config(a, dtype=getattr(torch, config.dtype)), max_sequence_length=a.max_positions
     )
@@ -271,7 +271,7 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
         result |= ratios if figure == "math" else {figure: min(ratios.values())}
         print(figure, ratios, flush=True)
         method = {"acceptance": "simulated", "chances": cases[figure][1], "shape": args.shape, "scale": args.scale}
-        result["speed_method"][figure] = method
+        result["speed_method"][figure] = method | {"defer_state_writes": config.defer_state_writes}
     return result
 
 
@@ -290,6 +290,7 @@ def main() -> None:
     parser.add_argument("--shape", default="qwen3-4b", help="for speed: a name in shapes.py")
     parser.add_argument("--drafts", type=int, default=2, help="for `speedup`: --speculative-num-steps")
     parser.add_argument("--scale", type=float, default=1.0, help="for speed: a factor on the workload's lengths")
+    parser.add_argument("--defer-state-writes", action="store_true", help="for speed: --rollout-defer-state-writes")
     parser.add_argument("--output", type=Path, default=_RESULTS)
     parser.add_argument("--quick", action="store_true")
     args = parser.parse_args()

@@ -222,6 +222,13 @@ class EngineConfig:
         "Maximum seconds for which a request waits so that conversations stay cached.",
         exact=True,
     )
+    defer_state_writes: bool = option(
+        False,
+        None,
+        "--rollout-defer-state-writes",
+        "Write recurrent states once per 8 tokens, and verify draft tokens in one pass. It has not run on a GPU.",
+        exact=True,
+    )
     draft_defaults: tuple[str, ...] = option((), None, exact=True)
 
     def __post_init__(self) -> None:
@@ -309,7 +316,7 @@ class EngineConfig:
         """Return the default settings for a device.
 
         Args:
-            kind: "cuda" or "cpu". The CPU defaults are float32 and a small KV cache.
+            kind: "cuda" or "cpu". The CPU defaults are float32, a small KV cache and deferred state writes.
             **overrides: Fields that replace the defaults. Those that are None are ignored.
 
         Raises:
@@ -322,6 +329,7 @@ class EngineConfig:
             block_size_tokens=INVARIANT_TILE if overrides.get("true_on_policy") else 16,
             buffer_size_gb=0.25,
             dtype="float32",
+            defer_state_writes=True,
         )
         chosen = {name: value for name, value in overrides.items() if value is not None}
         return cls(**(cpu if kind == "cpu" else {}) | chosen)

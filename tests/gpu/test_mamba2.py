@@ -80,14 +80,19 @@ def test_the_kernels_equal_the_recurrence(sizes, dtype, tolerance):
     stored = history.cuda(), states.cuda()
     out = mamba2(on_gpu, x.cuda(), *stored, plan, len(requests) + 2, prefills=True).cpu()
 
-    expected = history.double(), states.double()
+    # At real sizes, a CPU would need minutes for the float64 recurrence.
+    layer, where = sized((on_gpu, "cuda"), (layer, "cpu"))
+    x, history, states = (tensor.to(where) for tensor in (x, history, states))
+    expected, outputs = (history.double(), states.double()), []
     for first, count, source, target, snapshot, after in requests.tolist():
         before = (tensor[source].double() * (source >= 0) for tensor in (history, states))
         for done, (output, *carried) in enumerate(_recurrence(layer, x[first : first + count], *before), 1):
-            assert (out[first + done - 1] - output).norm() <= tolerance * output.norm(), (first, done)
+            outputs.append(output)
             for slot, due in ((snapshot, after), (target, count)):
                 if done == due and target >= 0:
                     expected[0][slot], expected[1][slot] = carried
+    outputs, expected = torch.stack(outputs).cpu(), [tensor.cpu() for tensor in expected]
+    assert ((out[:-PADDING] - outputs).norm(dim=1) <= tolerance * outputs.norm(dim=1)).all()
     assert not out[-PADDING:].any()
     assert torch.equal(stored[0].cpu().double(), expected[0])
     errors = (stored[1].cpu() - expected[1]).flatten(2).norm(dim=2)  # By slot and head.

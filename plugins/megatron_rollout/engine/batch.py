@@ -40,6 +40,8 @@ class Batch:
         next_token: The token that follows an incomplete prefill.
         page_of: [KV blocks], each block's page in the cache of the windowed layers, if they have their own.
         to_score: The prefills that ask for prompt logprobs, by row.
+        stored: [requests, 2], if the writes of recurrent states are deferred: the tokens that each stored state includes
+            before this step and after it. None means that no state lags behind `cached`.
     """
 
     decoding: int
@@ -62,6 +64,7 @@ class Batch:
     block_counts: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
     page_of: np.ndarray | None = None
     to_score: Mapping[int, Sample] = field(default_factory=dict)
+    stored: np.ndarray | None = None
 
     def __post_init__(self) -> None:
         if not len(self.ids):  # Without ids, the whole table is uploaded.

@@ -25,6 +25,7 @@ from megatron_rollout.engine.backends import choose_forward
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cache.kv_cache import KVCache
+from megatron_rollout.engine.cache.state_writes import RingSize
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, graph_sizes
 from megatron_rollout.engine.forward import output_logits
 from megatron_rollout.engine.free_memory import all_ranks_have_room, is_out_of_memory
@@ -102,6 +103,8 @@ class ModelRunner:
         self._sizes: dict[bool, list[int]] = {False: [], True: []}
         self._max_tokens = self._padded_size(config.max_tokens or 0, prefill=True)
         layers = [layer.layer_number - 1 for layer in model.decoder.layers]
+        recurrent = architecture.recurrent
+        ring_size = RingSize.of(recurrent, config) if recurrent and config.defer_state_writes else None
         self.cache = KVCache(
             architecture,
             layers + [architecture.num_layers] * (config.speculative_algorithm == "mtp"),
@@ -110,9 +113,10 @@ class ModelRunner:
             slots=self._spare_state + 1,
             tp=groups.tp.size(),
             dtype=self._dtype,
-            unverified=config.max_verified_tokens,
+            unverified=0 if ring_size else config.max_verified_tokens,
             window_pages=size.window_pages and size.window_pages + 1,
             fp8=config.kv_cache_dtype == "fp8_e4m3",
+            ring_size=ring_size,
         )
         kind = choose_forward(config, architecture)
         self.forward = kind(model, architecture, self.cache, config, blocks=size.blocks, max_tokens=self._max_tokens)

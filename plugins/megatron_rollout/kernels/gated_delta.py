@@ -1,7 +1,8 @@
 """Gated DeltaNet in a generation step: the short convolution, the recurrence and the gated RMSNorm.
 
 The kernels read the step's requests from device memory, so CUDA graphs can hold steps that mix prefill and decode. A
-state is read once and written once per step, and a snapshot for the prefix cache can be saved at any token.
+state is read once per step, and a snapshot for the prefix cache can be saved at any token. The state is written once per
+step too, unless its request decodes with a ring of LENGTH updates (see `state_ring.py`). LENGTH is 0 without rings.
 
 Long prefills, which run outside the graphs, can go through the chunked kernels of flash-linear-attention instead.
 
@@ -20,9 +21,12 @@ from packaging.version import Version
 from torch import Tensor
 
 from megatron_rollout.kernels.convolution import convolve
+from megatron_rollout.kernels.state_ring import append, catch_up, ring_arguments, ring_row
 
 #: For the recurrence: the values per program, its warps, and the most requests that run side by side.
 _RECURRENCE = 4, 1, 64
+#: The same with rings. More values per program share the work of loading each replayed key.
+_WITH_RINGS = 8, 1, 64
 
 
 @triton.jit
@@ -56,19 +60,20 @@ def _token_inputs(CONV, SCALARS, dims, values, real_values, K: tl.constexpr):
 
 @triton.jit
 def _recur(
-    CONV, SCALARS, STATES, OUT, REQUESTS, COUNT,
+    CONV, SCALARS, STATES, OUT, REQUESTS, COUNT, KEYS, VALUES, DECAYS, RING_ROWS, DECODING,
     MIXED: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr, K: tl.constexpr, K_PAD: tl.constexpr, V: tl.constexpr,
-    COLUMNS: tl.constexpr,
+    COLUMNS: tl.constexpr, LENGTH: tl.constexpr,
 ):  # fmt: skip
     head, column, dims = tl.program_id(1), tl.program_id(0) * COLUMNS + tl.arange(0, COLUMNS), tl.arange(0, K_PAD)
     real = (column < V)[:, None] & (dims < K)[None]
     states = STATES + (head * V + column)[:, None] * K + dims[None]
-    SLOT: tl.constexpr = HEADS * GROUP * V * K
+    VALUE_HEADS: tl.constexpr = HEADS * GROUP
+    SLOT: tl.constexpr = VALUE_HEADS * V * K
     values = 2 * K + head % GROUP * V + column
     requests = tl.load(COUNT)
     for index in range(tl.program_id(2), requests, tl.num_programs(2)):
-        # Start with the prefills, which come last in the batch and take longest.
-        request = REQUESTS + (requests - 1 - index) * 6
+        row = requests - 1 - index  # Start with the prefills, which come last in the batch and take longest.
+        request = REQUESTS + row * 6
         first, count, source = tl.load(request).to(tl.int64), tl.load(request + 1), tl.load(request + 2).to(tl.int64)
         target, snapshot, after = (
             tl.load(request + 3).to(tl.int64),
@@ -76,22 +81,42 @@ def _recur(
             tl.load(request + 5),
         )
         state = tl.load(states + source * SLOT, mask=real & (source >= 0), other=0.0)
-        conv, scalars = CONV + (first * HEADS + head // GROUP) * MIXED, SCALARS + (first * HEADS * GROUP + head) * 4
+        conv, scalars = CONV + (first * HEADS + head // GROUP) * MIXED, SCALARS + (first * VALUE_HEADS + head) * 4
         upcoming = _token_inputs(conv, scalars, dims, values, column < V, K)
+        deferred = row < tl.load(DECODING) if LENGTH else False
+        if LENGTH:
+            ring, stored, written, position = ring_row(RING_ROWS, row)
+            ring_keys = KEYS + (ring * LENGTH * HEADS + head // GROUP) * K + dims
+            ring_values = VALUES + (ring * LENGTH * VALUE_HEADS + head) * V + column
+            ring_decays = DECAYS + ring * LENGTH * VALUE_HEADS + head
+            if deferred:
+                state = catch_up(
+                    state, states + target * SLOT, ring_keys, ring_values, ring_decays, dims < K, column < V,
+                    stored, written, position, LENGTH, HEADS * K, VALUE_HEADS * V, VALUE_HEADS,
+                )  # fmt: skip
         for i in range(count):
             q, k, v, q_scale, k_scale, decay, beta = upcoming
             ahead = tl.minimum(i + 1, count - 1).to(tl.int64)  # Prefetch the next token while this one is computed.
             upcoming = _token_inputs(
-                conv + ahead * (HEADS * MIXED), scalars + ahead * (HEADS * GROUP * 4), dims, values, column < V, K
+                conv + ahead * (HEADS * MIXED), scalars + ahead * (VALUE_HEADS * 4), dims, values, column < V, K
             )
-            key = k.to(tl.float32)[None] * k_scale
+            key = k.to(tl.float32)[None]  # The ring holds it in the activations' type, so `update` takes its scale.
             state *= decay
-            state += ((v.to(tl.float32) - tl.sum(state * key, 1)) * beta)[:, None] * key
+            update = (v.to(tl.float32) - tl.sum(state * key, 1) * k_scale) * (beta * k_scale)
+            state = tl.fma(update[:, None], key, state)
             out = tl.sum(state * q.to(tl.float32)[None], 1) * q_scale
-            tl.store(OUT + ((first + i) * HEADS * GROUP + head) * V + column, out, mask=column < V)
+            tl.store(OUT + ((first + i) * VALUE_HEADS + head) * V + column, out, mask=column < V)
+            if LENGTH and deferred:
+                leads = tl.program_id(0) == 0
+                append(
+                    k, update, decay, ring_keys, ring_values, ring_decays,
+                    leads & (head % GROUP == 0) & (dims < K), column < V, leads,
+                    position + i, LENGTH, HEADS * K, VALUE_HEADS * V, VALUE_HEADS,
+                )  # fmt: skip
             if i + 1 == after:
                 tl.store(states + snapshot * SLOT, state, mask=real & (target >= 0))
-        tl.store(states + target * SLOT, state, mask=real & (target >= 0))
+        if not deferred:
+            tl.store(states + target * SLOT, state, mask=real & (target >= 0))
 
 
 @triton.jit
@@ -144,6 +169,8 @@ def gated_delta(
     plan: dict[str, Tensor],
     rows: int,
     chunked: Sequence[Sequence[int]] = (),
+    *,
+    ring: Sequence[Tensor] | None = None,
 ) -> Tensor:
     """Run a `GatedDelta` layer between its two projections, and update its states in place.
 
@@ -152,9 +179,11 @@ def gated_delta(
         x: The contiguous output of its input projection, [tokens, width].
         history: The last inputs of the convolution, [slots, window - 1, channels].
         states: The recurrent states in float32, [slots, value heads, value, key].
-        plan: The step's `state_requests`, `request_count` and `token_rows`.
-        rows: An upper bound on the number of requests.
+        plan: The step's `state_requests`, `request_count` and `token_rows`, and with a ring its `decode_count` and
+            `ring_rows`.
+        rows: For how many requests programs are started. They loop over any others.
         chunked: The beginnings of long prefills, as rows of REQUESTS. The plan's `after_chunks` removes them.
+        ring: The layer's `StateRing`, if state writes are deferred.
 
     Returns:
         The input of the output projection, [tokens, value heads * value]. Padding tokens get zeros.
@@ -163,7 +192,7 @@ def gated_delta(
     tokens, group, pad = len(x), layer.delta.group, triton.next_power_of_2
     heads, requests, count = value_heads // group, plan["state_requests"], plan["request_count"]
     sizes = dict(MIXED=channels // heads, PER_HEAD=x.shape[1] // heads, HEADS=heads)
-    conv = convolve(x, history, layer.conv, plan, rows, groups=heads)
+    conv = convolve(x, history, layer.conv, plan, rows, groups=heads, ring=ring)
     out = x.new_empty(tokens, value_heads * value)
     scalars, read = states.new_empty(tokens, value_heads, 4), states.new_empty(out.shape)
     _token_scalars[(tokens,)](
@@ -176,9 +205,10 @@ def gated_delta(
         read[span], states[target] = _chunked(conv[span], scalars[span], state, heads)
         if after == length:
             states[snapshot] = states[target]
-    columns, warps, side_by_side = _RECURRENCE
+    columns, warps, side_by_side = _WITH_RINGS if ring else _RECURRENCE
     _recur[(triton.cdiv(value, columns), value_heads, min(rows, side_by_side))](
         conv, scalars, states, read, requests, count,
+        **ring_arguments(ring, plan), DECODING=plan["decode_count"] if ring else None,
         MIXED=channels // heads, HEADS=heads, GROUP=group, K=key, K_PAD=pad(key), V=value, COLUMNS=columns, num_warps=warps,
     )  # fmt: skip
     _gated_norm[(tokens,)](

@@ -11,9 +11,12 @@ program keeps some rows of one head in registers while it goes through a prefill
 The kernels read the step from device memory, so CUDA graphs can hold them. `RecurrentAttention` describes REQUESTS, of
 which the first DECODING are not prefills. PROJECTED has, for each token and group, the gate, x, B, C and the time steps.
 CONV has x, B and C after the convolution. There are GROUPS groups of HEADS heads, each with a state of P rows by N.
+With deferred state writes, a decoding request has a ring of LENGTH updates (see `state_ring.py`), and otherwise LENGTH is 0.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import torch
 import triton
@@ -21,11 +24,15 @@ import triton.language as tl
 from torch import Tensor
 
 from megatron_rollout.kernels.convolution import convolve
+from megatron_rollout.kernels.state_ring import append, catch_up, ring_arguments, ring_row
 
 #: The tokens in a chunk, and the most bytes of its B. A larger chunk would exceed the shared memory of Ada GPUs.
 _CHUNK, _CHUNK_BYTES = 64, 16384
-#: The rows of a state per program, and the most requests that run side by side.
-_DECODE_ROWS, _DECODES = 16, 64
+#: For decoding: the rows of a state per program, its warps, and the most requests that run side by side.
+_RECURRENCE = 16, 4, 64
+#: The same with rings. A single warp needs no shared memory to spread each replayed B over its rows.
+_WITH_RINGS = 8, 1, 64
+#: For prefills: the rows of a state per program, and the most requests that run side by side.
 _PREFILL_ROWS, _PREFILLS = 32, 16
 #: The narrowest operand of a matrix product.
 _LEAST_TILE = 16
@@ -47,8 +54,9 @@ def _softplus(x):
 
 @triton.jit
 def _decode(
-    PROJECTED, CONV, A_LOG, D, DT_BIAS, STATES, OUT, REQUESTS, DECODING,
+    PROJECTED, CONV, A_LOG, D, DT_BIAS, STATES, OUT, REQUESTS, DECODING, KEYS, VALUES, DECAYS, RING_ROWS,
     GROUPS: tl.constexpr, HEADS: tl.constexpr, P: tl.constexpr, N: tl.constexpr, N_PAD: tl.constexpr, ROWS: tl.constexpr,
+    LENGTH: tl.constexpr,
 ):  # fmt: skip
     MIXED: tl.constexpr = HEADS * P + 2 * N
     WIDTH: tl.constexpr = HEADS * P + MIXED + HEADS
@@ -60,18 +68,36 @@ def _decode(
     for index in range(tl.program_id(2), tl.load(DECODING), tl.num_programs(2)):
         first, count, source, target, snapshot, after = _request(REQUESTS, index)
         state = tl.load(states + source * SLOT, mask=real & (source >= 0), other=0.0)
+        if LENGTH:
+            ring, stored, written, position = ring_row(RING_ROWS, index)
+            ring_keys = KEYS + (ring * LENGTH * GROUPS + head // HEADS) * N + dims
+            ring_values = VALUES + (ring * LENGTH * GROUPS * HEADS + head) * P + rows
+            ring_decays = DECAYS + ring * LENGTH * GROUPS * HEADS + head
+            state = catch_up(
+                state, states + target * SLOT, ring_keys, ring_values, ring_decays, dims < N, rows < P,
+                stored, written, position, LENGTH, GROUPS * N, GROUPS * HEADS * P, GROUPS * HEADS,
+            )  # fmt: skip
         for i in range(count):  # Only a request with drafts has several tokens.
             group = (first + i) * GROUPS + head // HEADS
             dt = _softplus(tl.load(PROJECTED + (group + 1) * WIDTH - HEADS + head % HEADS).to(tl.float32) + bias)
             x = tl.load(CONV + group * MIXED + head % HEADS * P + rows, mask=rows < P, other=0.0).to(tl.float32)
             b = tl.load(CONV + group * MIXED + HEADS * P + dims, mask=dims < N, other=0.0).to(tl.float32)
             c = tl.load(CONV + group * MIXED + HEADS * P + N + dims, mask=dims < N, other=0.0).to(tl.float32)
-            state = state * tl.exp(rate * dt) + (x * dt)[:, None] * b[None]
+            update, decay = x * dt, tl.exp(rate * dt)
+            state = tl.fma(update[:, None], b[None], state * decay)
             out = tl.sum(state * c[None], 1) + skip * x
             tl.store(OUT + ((first + i) * GROUPS * HEADS + head) * P + rows, out, mask=rows < P)
+            if LENGTH:
+                leads = tl.program_id(0) == 0
+                append(
+                    b, update, decay, ring_keys, ring_values, ring_decays,
+                    leads & (head % HEADS == 0) & (dims < N), rows < P, leads,
+                    position + i, LENGTH, GROUPS * N, GROUPS * HEADS * P, GROUPS * HEADS,
+                )  # fmt: skip
             if i + 1 == after:
                 tl.store(states + snapshot * SLOT, state, mask=real & (target >= 0))
-        tl.store(states + target * SLOT, state, mask=real & (target >= 0))
+        if not LENGTH:
+            tl.store(states + target * SLOT, state, mask=real & (target >= 0))
 
 
 @triton.jit
@@ -152,6 +178,7 @@ def mamba2(
     rows: int,
     *,
     prefills: bool,
+    ring: Sequence[Tensor] | None = None,
 ) -> Tensor:
     """Run a `Mamba2` layer between its two projections, and update its states in place.
 
@@ -160,9 +187,10 @@ def mamba2(
         x: The contiguous output of its input projection, [tokens, width].
         history: The last inputs of the convolution, [slots, window - 1, channels].
         states: The recurrent states in float32, [slots, heads, head size, state size].
-        plan: The step's `state_requests`, `request_count`, `decode_count` and `token_rows`.
-        rows: An upper bound on the number of requests.
+        plan: The step's `state_requests`, `request_count`, `decode_count` and `token_rows`, and with a ring `ring_rows`.
+        rows: For how many requests programs are started. They loop over any others.
         prefills: Whether the step may have prefills.
+        ring: The layer's `StateRing`, if state writes are deferred.
 
     Returns:
         The input of the output projection, [tokens, heads * head size]. Padding tokens get zeros.
@@ -170,12 +198,15 @@ def mamba2(
     (tokens, width), (_, heads, head_dim, state_size) = x.shape, states.shape
     inner, *_, heads_per_group = layer.mamba.rows
     groups = heads // heads_per_group
-    conv = convolve(x, history, layer.conv, plan, rows, groups=groups, skipped=inner, bias=layer.conv_bias)
+    conv = convolve(x, history, layer.conv, plan, rows, groups=groups, skipped=inner, bias=layer.conv_bias, ring=ring)
     read = states.new_empty(tokens, heads * head_dim)
     inputs = x, conv, layer.A_log, layer.D, layer.dt_bias, states, read, plan["state_requests"], plan["decode_count"]
     padded = max(_LEAST_TILE, triton.next_power_of_2(state_size))
     sizes = dict(GROUPS=groups, HEADS=heads_per_group, P=head_dim, N=state_size, N_PAD=padded)
-    _decode[(triton.cdiv(head_dim, _DECODE_ROWS), heads, min(rows, _DECODES))](*inputs, **sizes, ROWS=_DECODE_ROWS)
+    state_rows, warps, side_by_side = _WITH_RINGS if ring else _RECURRENCE
+    _decode[(triton.cdiv(head_dim, state_rows), heads, min(rows, side_by_side))](
+        *inputs, **ring_arguments(ring, plan), **sizes, ROWS=state_rows, num_warps=warps
+    )
     if prefills:
         chunk = max(_LEAST_TILE, min(_CHUNK, _CHUNK_BYTES // (padded * x.itemsize)))
         _prefill[(triton.cdiv(head_dim, _PREFILL_ROWS), heads, min(rows, _PREFILLS))](

@@ -41,6 +41,11 @@ class RecurrentConfig(ABC):
     def channels(self) -> int:
         """How many of those pass through the convolution."""
 
+    @property
+    @abstractmethod
+    def num_keys(self) -> int:
+        """The key vectors of one token, on all TP ranks together. Consecutive heads share a key."""
+
     @abstractmethod
     def state_shape(self, tp: int) -> tuple[int, int, int]:
         """Return a request's float32 state in one layer of one TP rank: heads, outputs per head, and key dimensions."""
@@ -87,6 +92,10 @@ class GatedDeltaNetConfig(RecurrentConfig):
     def channels(self) -> int:
         return self.key_heads * sum(self.rows[:3])
 
+    @property
+    def num_keys(self) -> int:
+        return self.key_heads
+
     def state_shape(self, tp: int) -> tuple[int, int, int]:
         return self.value_heads // tp, self.value, self.key
 
@@ -129,6 +138,10 @@ class Mamba2Config(RecurrentConfig):
     @property
     def channels(self) -> int:
         return self.groups * sum(self.rows[1:4])
+
+    @property
+    def num_keys(self) -> int:
+        return self.groups
 
     def state_shape(self, tp: int) -> tuple[int, int, int]:
         return self.heads // tp, self.head_dim, self.state_size

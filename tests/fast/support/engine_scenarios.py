@@ -13,7 +13,7 @@ from megatron_rollout.config import EngineConfig
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 BLOCK = EngineConfig().block_size_tokens
-_DRAFT_SIZES = {"speculative_algorithm", "speculative_num_steps", "max_requests", "max_tokens"}
+_DRAFT_SIZES = {"speculative_algorithm", "speculative_num_steps", "max_requests", "max_tokens", "defer_state_writes"}
 
 
 def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, snapshots=3, **options):
@@ -22,7 +22,7 @@ def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, snapshots=3, **options):
     Like a real server, it has slots for recurrent states beyond those of its requests, although so small a cache would not.
     """
     from megatron_rollout.engine.cache import cache_size
-    from megatron_rollout.engine.cache.cache_size import _selection_bytes, kv_bytes_per_token, state_bytes
+    from megatron_rollout.engine.cache.cache_size import _selection_bytes, kv_bytes_per_token, ring_bytes, state_bytes
     from megatron_rollout.model.hf_config import read_architecture
 
     architecture, layout = (
@@ -35,9 +35,12 @@ def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, snapshots=3, **options):
         * options["block_size_tokens"]
         * kv_bytes_per_token(architecture, **layout, mtp=options.get("speculative_algorithm") == "mtp")
     )
-    if architecture.mamba and options.get("speculative_algorithm"):  # Unverified inputs would take most of the blocks.
-        tokens = EngineConfig(**{key: options[key] for key in options.keys() & _DRAFT_SIZES}).max_verified_tokens
-        size += 4 * tokens * architecture.mamba.width * len(architecture.mamba.layers) // layout["tp"]
+    sizes = EngineConfig.for_device("cpu", **{key: options[key] for key in options.keys() & _DRAFT_SIZES})
+    size += (options["max_requests"] + 1) * ring_bytes(architecture, sizes, tp=layout["tp"], pp=pp)
+    if architecture.mamba and not sizes.defer_state_writes:  # Unverified inputs would take most of the blocks.
+        size += (
+            4 * sizes.max_verified_tokens * architecture.mamba.width * len(architecture.mamba.layers) // layout["tp"]
+        )
     snapshots *= options.get("enable_prefix_caching", not options.get("deterministic"))
     size += (options["max_requests"] + 1 + snapshots) * state_bytes(architecture, **layout)
     if architecture.indexer:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from megatron_rollout.device import on_gpu
 from megatron_rollout.engine.attention.plan import plan_chunked
-from megatron_rollout.engine.attention.recurrent import RecurrentAttention
+from megatron_rollout.engine.attention.recurrent import RecurrentAttention, side_by_side
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
 
@@ -50,5 +50,6 @@ class FusedGatedDeltaAttention(RecurrentAttention):
     def advance(self, x: Tensor, chunked: Sequence[Sequence[int]] = ()) -> Tensor:
         from megatron_rollout.kernels.gated_delta import gated_delta
 
-        requests = min(len(x), self.context.config.max_requests)
-        return gated_delta(self.module, x, self.history, self.states, self.context.inputs, requests, chunked)
+        inputs = self.context.inputs
+        requests = side_by_side(self.context.config, len(x), prefill=self.context.batch.has_prefill)
+        return gated_delta(self.module, x, self.history, self.states, inputs, requests, chunked, ring=self.ring)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from math import prod
 
 from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine.cache.state_writes import RingSize
 from megatron_rollout.model.architecture import Architecture
 
 _ITEM_BYTES = {"float32": 4, "bfloat16": 2, "fp8_e4m3": 1}
@@ -109,6 +110,22 @@ def state_bytes(architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: 
     return _recurrent_layers(architecture, pp) * (history + 4 * prod(recurrent.state_shape(1))) // tp
 
 
+def ring_bytes(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> int:
+    """Return the size of one request's rings on a rank of the fullest pipeline stage, or 0 without deferred writes."""
+    recurrent = architecture.recurrent
+    if recurrent is None or not config.defer_state_writes:
+        return 0
+    size, item = RingSize.of(recurrent, config), _ITEM_BYTES[config.dtype]
+    heads, value, key = recurrent.state_shape(1)
+    update = recurrent.num_keys * key * item + 4 * heads * (value + 1)
+    return _recurrent_layers(architecture, pp) * (size.updates * update + size.inputs * recurrent.channels * item) // tp
+
+
+def request_state_gb(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> float:
+    """Return the GiB of recurrent states and rings that count against half of the cache for each of `max_requests`."""
+    return architecture.state_gb(tp, pp) + ring_bytes(architecture, config, tp=tp, pp=pp) / 2**30
+
+
 def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> CacheSize:
     """Divide `config.buffer_size_gb`.
 
@@ -117,15 +134,16 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
     """
     recurrent = architecture.recurrent
     if recurrent is not None:
-        needed = config.max_requests * architecture.state_gb(tp, pp)
+        needed = config.max_requests * request_state_gb(architecture, config, tp=tp, pp=pp)
         if needed > config.buffer_size_gb / 2:
             raise ValueError(
                 f"max_requests {config.max_requests} needs {needed:.1f} GB for {recurrent.name} states, more than half of "
                 f"buffer_size_gb {config.buffer_size_gb:g}; lower --rollout-max-requests or raise --rollout-kv-cache-gb"
             )
     total, state = int(config.buffer_size_gb * 2**30), state_bytes(architecture, tp=tp, pp=pp, dtype=config.dtype)
-    left = total - (config.max_requests + 1) * state - _selection_bytes(architecture, config)
-    if recurrent is not None:  # These layers keep their inputs until the drafts have been verified.
+    per_request = state + ring_bytes(architecture, config, tp=tp, pp=pp)
+    left = total - (config.max_requests + 1) * per_request - _selection_bytes(architecture, config)
+    if recurrent is not None and not config.defer_state_writes:  # The layers keep their inputs for a second pass.
         inputs = config.max_verified_tokens * recurrent.width // tp * _ITEM_BYTES[config.dtype]
         left -= _recurrent_layers(architecture, pp) * inputs
     mtp = config.speculative_algorithm == "mtp"
@@ -178,7 +196,7 @@ def default_max_requests(architecture: Architecture, config: EngineConfig, *, tp
     """Return how many requests a GPU engine runs at once by default: those that fit with 512 tokens each, at most 1,024."""
     total = config.buffer_size_gb * 2**30
     kv = kv_bytes_per_sample(architecture, min(512, config.max_sequence_length), tp=tp, pp=pp, dtype=config.cache_dtype)
-    state = state_bytes(architecture, tp=tp, pp=pp, dtype=config.dtype)
+    state = state_bytes(architecture, tp=tp, pp=pp, dtype=config.dtype) + ring_bytes(architecture, config, tp=tp, pp=pp)
     # Recurrent states get at most a third of the memory.
     requests = int(min(1024, config.max_tokens or 1024, total / (kv + 3 * state)))
     return max(1, requests // tp) * tp

@@ -17,6 +17,7 @@ from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cache.prefix_cache import BlockAllocator, StateSnapshots
+from megatron_rollout.engine.cache.state_writes import StateWrites
 from megatron_rollout.engine.cache.window_pages import WindowPages
 from megatron_rollout.patches.megatron_versions import INFERENCE_OPTIONS, ContextWithoutCache
 
@@ -83,6 +84,7 @@ class PagedContext(ContextWithoutCache):
             self.snapshots = StateSnapshots(range(pool))  # The cache has one more slot, for dummy steps.
             # A conversation that runs has its state beside the two that it leaves.
             self.max_ends = max(size.snapshots, 2 * pool // 3, 1)
+        self._state_writes = StateWrites(config.max_requests) if recurrent and config.defer_state_writes else None
         self.windows = WindowPages(size, config) if size.window_pages else None
         if size.window_pages:
             pages = size.window_pages - tokens // config.block_size_tokens  # A prefill takes these for one step.
@@ -264,7 +266,7 @@ class PagedContext(ContextWithoutCache):
             self._chunked_blocks = torch.from_numpy(table[-1][table[-1] >= 0])
             self.total_request_count -= 1
         self.num_prefill_requests, self._prefill_states = 0, []
-        return Batch(
+        batch = Batch(
             decoding=decoding,
             sampling=rows - chunked,
             slots=slots,
@@ -282,6 +284,13 @@ class PagedContext(ContextWithoutCache):
             block_counts=self.request_kv_block_counts.numpy()[:rows],
             page_of=None if self.windows is None else self.windows.page_of,
         )
+        self._add_draft_tokens(batch)
+        if self._state_writes is not None:
+            batch.stored = self._state_writes.plan(slots, batch.cached, batch.counts, decoding)
+        return batch
+
+    def _add_draft_tokens(self, batch: Batch) -> None:
+        """Widen the decoding requests of a step by their draft tokens. Without speculative decoding there are none."""
 
     def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
         """Save the state of each decoding request that fills a block, in place of its previous snapshot."""

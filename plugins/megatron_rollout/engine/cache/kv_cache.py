@@ -12,6 +12,8 @@ from torch import Tensor
 from megatron_rollout.device import device, on_gpu, synchronize
 from megatron_rollout.engine.cache.fp8 import FP8
 from megatron_rollout.engine.cache.memory import StaticMemory, free_pinned_memory
+from megatron_rollout.engine.cache.state_ring import StateRing
+from megatron_rollout.engine.cache.state_writes import RingSize
 from megatron_rollout.model.architecture import Architecture
 
 _ALIGNMENT = 1024
@@ -28,9 +30,10 @@ class KVCache:
         slots: The number of recurrent states.
         tp: The tensor-parallel size.
         dtype: The type of the activations.
-        unverified: The most decode tokens in a step with drafts.
+        unverified: The most decode tokens in a step with drafts, unless there are rings.
         fp8: Whether keys and values are in FP8 instead of `dtype`.
         window_pages: The number of blocks in the layers with a sliding window, or 0 if they have `blocks` too.
+        ring_size: The size of the recurrent layers' rings, if the writes of their states are deferred.
 
     Attributes:
         attention: For each attention layer, keys and values, [blocks, block size, KV heads, width]. With MLA both are
@@ -40,6 +43,7 @@ class KVCache:
         recurrent: For each recurrent layer, the convolution's last inputs [slots, window - 1, channels] and the
             float32 states [slots, heads, outputs per head, key dimensions].
         unverified: For each recurrent layer, its inputs [tokens, width], kept until the drafts have been verified.
+        rings: For each recurrent layer, its rings, if `ring_size` is given.
     """
 
     def __init__(
@@ -55,6 +59,7 @@ class KVCache:
         unverified: int = 0,
         fp8: bool = False,
         window_pages: int = 0,
+        ring_size: RingSize | None = None,
     ) -> None:
         a = architecture
         recurrent = [layer for layer in layers if a.is_recurrent(layer)]
@@ -74,6 +79,8 @@ class KVCache:
             shapes.append(((len(recurrent), slots, a.recurrent.window - 1, a.recurrent.channels // tp), dtype))
             shapes.append(((len(recurrent), slots, *a.recurrent.state_shape(tp)), torch.float32))
             shapes.append(((len(recurrent), unverified, a.recurrent.width // tp), dtype))
+            if ring_size:
+                shapes += StateRing.shapes(a.recurrent, ring_size, tp, dtype) * len(recurrent)
         indexers = {layer: indexer for layer in layers if (indexer := a.indexer_of(layer))}
         shapes += [((blocks, block_size, one.head_dim), torch.bfloat16 if fp8 else dtype) for one in indexers.values()]
         tensors = iter(self._allocate(shapes))
@@ -88,6 +95,7 @@ class KVCache:
                 # With deterministic algorithms, an indexed write copies all of a target that is not contiguous.
                 (self._by_page if layer in windowed else self._by_block).extend(pair)
         states = list(itertools.islice(tensors, 3 if a.recurrent else 0))
+        self.rings = {layer: StateRing(*itertools.islice(tensors, 4)) for layer in recurrent if ring_size}
         self.index_keys = dict(zip(indexers, tensors, strict=True))
         self._by_block += self.index_keys.values()
         self.recurrent = {layer: (states[0][i], states[1][i]) for i, layer in enumerate(recurrent)}
@@ -112,11 +120,19 @@ class KVCache:
         """Zero all keys, values and states."""
         self._memory.zero_()
 
-    def release(self, blocks: Sequence[int] = (), slots: Sequence[int] = (), pages: Sequence[int] = ()) -> None:
-        """Free the memory, after offloading these `blocks`, state `slots` and window `pages`. It may be repeated."""
+    def release(
+        self,
+        blocks: Sequence[int] = (),
+        slots: Sequence[int] = (),
+        pages: Sequence[int] = (),
+        rings: Sequence[int] = (),
+    ) -> None:
+        """Free the memory, after offloading these `blocks`, state `slots`, window `pages` and `rings`, if resident."""
         if not self.resident:
             return
-        for tensors, kept in ((self._by_block, blocks), (self._by_slot, slots), (self._by_page, pages)):
+        by_ring = [tensor for ring in self.rings.values() for tensor in ring]
+        kinds = (self._by_block, blocks), (self._by_slot, slots), (self._by_page, pages), (by_ring, rings)
+        for tensors, kept in kinds:
             # Pieces of one size need little device memory.
             pieces = torch.tensor(kept, dtype=torch.long, device=device()).split(128) if kept else ()
             for tensor, index in itertools.product(tensors, pieces):

@@ -55,6 +55,7 @@ class SpeculativeContext(PagedContext):
         self.draft_length = SharedDraftLength(chooser) if architecture.attention_dp > 1 else chooser
         # These count the drafts per request of the next step and of unfinished ones.
         self._drafts = self._in_flight = 0
+        self._most_drafts = config.draft_tokens
         #: For each slot, its response's snapshot holds only block boundaries beyond this length.
         self._snapshot_since = np.zeros(config.max_requests, np.int64)
 
@@ -62,14 +63,12 @@ class SpeculativeContext(PagedContext):
         self._drafts = self.draft_length.choose(len(cached), int(cached.sum())) if len(cached) else 0
         return self._drafts + 1
 
-    def take_batch(self) -> Batch:
-        batch = super().take_batch()
+    def _add_draft_tokens(self, batch: Batch) -> None:
         batch.width, batch.lag, batch.counts = self._drafts + 1, self._in_flight, batch.counts.copy()
         batch.counts[: batch.decoding] = batch.width
-        if self._drafts:
+        if self._drafts and self._state_writes is None:
             batch.states[: batch.decoding, 1] = -1  # Recurrent states are written after the verification.
         self._in_flight += self._drafts
-        return batch
 
     def accept(self, request_ids: list[int], accepted: np.ndarray, drafts: int, *, prefill: bool = False) -> None:
         """Advance the decoding requests of a finished step by the `accepted` ones of their `drafts`, if they still run."""
@@ -99,6 +98,8 @@ class SpeculativeContext(PagedContext):
         if self.snapshots is not None:
             least, block = int(self._computed()[self._row(request_id)]), self.block_size_tokens
             boundary = min(least // block, len(hashes)) * block
-            if least + self._in_flight >= boundary + block or boundary <= self._snapshot_since[self.slots[request_id]]:
+            # A step saves the snapshot before its draft tokens are verified, so rejected ones may have replaced it.
+            may_be_later = least + self._most_drafts >= boundary + block
+            if may_be_later or boundary <= self._snapshot_since[self.slots[request_id]]:
                 self.snapshots.discard(~request_id)
         super().cache_response(request_id, hashes)

@@ -59,11 +59,16 @@ class SpeculativeRunner(ModelRunner):
         #: For each request of a step: its accepted drafts, its new tokens, and the row of the last of those.
         self._accepted, self._gained, self._last = zeros(3, requests).unbind()
 
+    @property
+    def _commits_states(self) -> bool:
+        """Whether recurrent layers run a second time over the accepted tokens, because they have no rings."""
+        return bool(self.cache.recurrent) and not self.cache.rings
+
     def _capture(self) -> None:
         super()._capture()
         dummy = self._dummy(prefill=False)
         self._capture_drafting(dummy)
-        for size in reversed(self._sizes[False] if self.cache.recurrent else ()):
+        for size in reversed(self._sizes[False] if self._commits_states else ()):
             self.forward.load(dummy, size)
             self.graphs.capture(("commit", size), functools.partial(self.forward.commit_states, size))
         logits = self._logits(self._decoder(dummy, self._padded_size(1, prefill=False)), dummy)
@@ -109,6 +114,8 @@ class SpeculativeRunner(ModelRunner):
         locations = self._locations[:, :n, : batch.width + 1]
         if self.cache.recurrent:  # A snapshot is due after the token that fills the block.
             inputs["state_requests"].view(-1, 6)[:n, 5] *= -locations[2, :, 1] % self.config.block_size_tokens + 1
+        if self.cache.rings:
+            inputs["ring_rows"].view(-1, 4)[:n, 3] = locations[2, :, 0]
         if batch.width > 1:
             chain = inputs["tokens"][: batch.decode_tokens].view(n, -1)
             self.drafter.propose(batch, inputs["slots"][:n], locations, chain)
@@ -213,7 +220,7 @@ class SpeculativeRunner(ModelRunner):
             self._newest[slots[n:]] = tokens[batch.decode_tokens :]
         self.sampler.penalize_kept(tokens, chains, self._counts)
         self.drafter.observe(Verified(batch, step.samples, slots, hidden, tokens, last, counts, logits))
-        if self.cache.recurrent:
+        if self._commits_states:
             self._commit_states(batch, counts[:n])
         return tokens
 

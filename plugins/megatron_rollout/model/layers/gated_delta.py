@@ -20,7 +20,7 @@ from torch.utils.checkpoint import checkpoint
 from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.device import device
 from megatron_rollout.model.layers.attention import padded_lengths
-from megatron_rollout.model.layers.recurrent import Carried, RecurrentLayer, sharded_parameter
+from megatron_rollout.model.layers.recurrent import Carried, RecurrentLayer, StateUpdate, sharded_parameter
 from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig
 
 #: The chunk length of the chunkwise-parallel delta rule.
@@ -63,21 +63,20 @@ class GatedDelta(RecurrentLayer):
 
     # -- generation ---------------------------------------------------------------------------------------------
 
-    def decode(self, tokens: Tensor, slots: Tensor, inputs: Tensor, states: Tensor) -> Tensor:
-        """Decode one token per request, updating `inputs` and `states` at `slots` in place. Slot -1 marks padding."""
-        # Padding rows repeat the first request, so their writes are harmless duplicates.
-        rows = torch.arange(len(slots), device=slots.device).where(slots >= 0, 0)
-        tokens, slots = tokens[rows], slots[rows]
+    def step(self, tokens: Tensor, carried: Carried) -> tuple[Tensor, Carried, StateUpdate]:
         mixed, rest = self._split(tokens)
-        recent = torch.cat([inputs[slots], mixed[:, None]], 1)
-        inputs[slots] = recent[:, 1:]
+        history, state = carried
+        recent = torch.cat([history, mixed[:, None]], 1)
         mixed = F.silu((recent * self.conv[:, 0].t()).sum(1))
-        query, key, value, decay, beta = self._heads(mixed, rest)
-        state = states[slots] * decay.exp()[..., None, None]
+        query, key, value, log_decay, beta = self._heads(mixed, rest)
+        decay = log_decay.exp()
+        state = state * decay[..., None, None]
         change = (value - (state * key[..., None]).sum(-2)) * beta[..., None]
         state = state + key[..., None] * change[..., None, :]
-        states.mT[slots] = state.mT  # The cache holds the transpose, and a contiguous target is never copied whole.
-        return self._output((state * query[..., None]).sum(-2), rest)
+        # The key is exact in the activations' type only before its normalization, so the value takes that factor.
+        _, raw_key, _ = self._split_convolved(mixed)
+        update = StateUpdate(raw_key, change * _inverse_norm(raw_key).repeat_interleave(self.delta.group, 1), decay)
+        return self._output((state * query[..., None]).sum(-2), rest), (recent[:, 1:], state), update
 
     def extend(self, tokens: Tensor, carried: Carried | None) -> tuple[Tensor, Carried]:
         mixed, rest = self._split(tokens)
@@ -116,14 +115,16 @@ class GatedDelta(RecurrentLayer):
         mixed, rest = tokens.unflatten(-1, (-1, sum(rows))).split([sum(rows[:3]), sum(rows[3:])], -1)
         return mixed.flatten(1), rest
 
+    def _split_convolved(self, mixed: Tensor) -> tuple[Tensor, ...]:
+        """Split the convolution's output [T, channels] into queries, keys and values, each [T, key heads, ...]."""
+        rows = self.delta.rows[:3]
+        return mixed.unflatten(-1, (-1, sum(rows))).split(rows, -1)
+
     def _heads(self, mixed: Tensor, rest: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
         """Return float32 query, key and value [T, value heads, dim], and log decay and beta [T, value heads]."""
         delta, rows = self.delta, self.delta.rows
-        query, key, value = mixed.unflatten(-1, (-1, sum(rows[:3]))).split(rows[:3], -1)
-        query, key = (
-            (x.float() * (x.float().square().sum(-1, keepdim=True) + 1e-6).rsqrt()).repeat_interleave(delta.group, 1)
-            for x in (query, key)
-        )
+        query, key, value = self._split_convolved(mixed)
+        query, key = ((x.float() * _inverse_norm(x)).repeat_interleave(delta.group, 1) for x in (query, key))
         _, beta, step = rest.split(rows[3:], -1)
         decay = -self.A_log.float().exp() * F.softplus(step.flatten(1).float() + self.dt_bias.float())
         value = value.unflatten(-1, (-1, delta.value)).flatten(1, 2).float()
@@ -136,6 +137,11 @@ class GatedDelta(RecurrentLayer):
         weight = copy_to_tensor_model_parallel_region(self.norm, group=self.tp)
         normed = F.rms_norm(out, (self.delta.value,), weight.float(), self.config.layernorm_epsilon)
         return (normed * F.silu(gate.float())).to(rest.dtype).flatten(1)
+
+
+def _inverse_norm(x: Tensor) -> Tensor:
+    """Return the float32 factor that gives the last dimension of `x` a length of 1."""
+    return (x.float().square().sum(-1, keepdim=True) + 1e-6).rsqrt()
 
 
 def delta_rule(

@@ -15,7 +15,7 @@ from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinea
 from torch import Tensor
 
 from megatron_rollout.model.layers.attention import padded_lengths
-from megatron_rollout.model.layers.recurrent import Carried, RecurrentLayer, sharded_parameter
+from megatron_rollout.model.layers.recurrent import Carried, RecurrentLayer, StateUpdate, sharded_parameter
 from megatron_rollout.model.recurrent_config import Mamba2Config
 
 #: The tokens that `scan` computes at once.
@@ -51,15 +51,15 @@ class Mamba2(RecurrentLayer):
         out = torch.cat([self.extend(tokens, None)[0] for tokens in sequences])
         return self.out_proj(out.view(b, s, -1).transpose(0, 1).contiguous())
 
-    def decode(self, tokens: Tensor, slots: Tensor, inputs: Tensor, states: Tensor) -> Tensor:
+    def step(self, tokens: Tensor, carried: Carried) -> tuple[Tensor, Carried, StateUpdate]:
         gate, mixed, step = self._split(tokens)
-        recent = torch.cat([inputs[slots], mixed[:, None]], 1)
-        inputs[slots] = recent[:, 1:]
+        history, state = carried
+        recent = torch.cat([history, mixed[:, None]], 1)
         x, b, c, dt = self._heads((recent.float() * self.conv[:, 0].t()).sum(1), step)
-        decay = (-self.A_log.exp() * dt).exp()
-        state = states[slots] * decay[..., None, None] + b[..., None] * (x * dt[..., None])[..., None, :]
-        states.mT[slots] = state.mT  # The cache holds the transpose, and a contiguous target is never copied whole.
-        return self._output((state * c[..., None]).sum(-2), x, gate)
+        b_by_group = b[:, :: self.mamba.rows[4]].to(tokens.dtype)  # `_heads` has rounded B to this type.
+        update = StateUpdate(b_by_group, x * dt[..., None], (-self.A_log.exp() * dt).exp())
+        state = state * update.decay[..., None, None] + b[..., None] * update.value[..., None, :]
+        return self._output((state * c[..., None]).sum(-2), x, gate), (recent[:, 1:], state), update
 
     def extend(self, tokens: Tensor, carried: Carried | None) -> tuple[Tensor, Carried]:
         gate, mixed, step = self._split(tokens)

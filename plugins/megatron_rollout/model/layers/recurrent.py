@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from typing import NamedTuple
 
 import torch
 from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear, set_tensor_model_parallel_attributes
@@ -16,18 +17,44 @@ from megatron_rollout.device import device
 Carried = tuple[Tensor, Tensor]
 
 
+class StateUpdate(NamedTuple):
+    """What one token per request does to the states: S becomes decay S + key ⊗ value.
+
+    Attributes:
+        key: [requests, keys, key dimensions], in the activations' type. Consecutive heads share a key.
+        value: [requests, heads, outputs per head], in float32.
+        decay: [requests, heads], in float32.
+    """
+
+    key: Tensor
+    value: Tensor
+    decay: Tensor
+
+
 class RecurrentLayer(MegatronModule, ABC):
     """A recurrence between two projections, in plain torch. `RecurrentConfig` has its sizes.
 
-    `decode` and `extend` take the output of `in_proj`, [tokens, width], and return the input of `out_proj`.
+    `step`, `decode` and `extend` take the output of `in_proj`, [tokens, width], and return the input of `out_proj`.
     """
 
     in_proj: ColumnParallelLinear
     out_proj: RowParallelLinear
 
     @abstractmethod
+    def step(self, tokens: Tensor, carried: Carried) -> tuple[Tensor, Carried, StateUpdate]:
+        """Decode one token per request. Also return what to carry beyond it, and its update of the states.
+
+        Both tensors of `carried` have a row per request, and stay unchanged.
+        """
+
     def decode(self, tokens: Tensor, slots: Tensor, inputs: Tensor, states: Tensor) -> Tensor:
-        """Decode one token per request. `inputs` and `states` hold what each slot carries, and are updated in place."""
+        """Decode one token per request, updating `inputs` and `states` at `slots` in place. Slot -1 marks padding."""
+        # Padding rows repeat the first request, so their writes are harmless duplicates.
+        rows = torch.arange(len(slots), device=slots.device).where(slots >= 0, 0)
+        slots = slots[rows]
+        out, (inputs[slots], state), _ = self.step(tokens[rows], (inputs[slots], states[slots]))
+        states.mT[slots] = state.mT  # The cache holds the transpose, and a contiguous target is never copied whole.
+        return out
 
     @abstractmethod
     def extend(self, tokens: Tensor, carried: Carried | None) -> tuple[Tensor, Carried]:

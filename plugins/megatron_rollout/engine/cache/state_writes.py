@@ -1,0 +1,58 @@
+"""Decides in which decode steps a request's recurrent state is written. This module needs no torch.
+
+Reading and writing the state for every token is half of a large batch's step. With deferred writes, a decode step only
+appends each token's update to the request's ring (`state_ring.py`), and rebuilds the state by replaying the updates that
+the stored state lacks. A ring is indexed by token position, so the next step overwrites the updates of rejected draft
+tokens, as it does in the KV cache. The stored state never includes a token that could still be rejected.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.model.recurrent_config import RecurrentConfig
+
+#: Without draft tokens, a state is written once per this many tokens.
+WINDOW = 8
+
+
+class RingSize(NamedTuple):
+    """The number of rings per layer, and the tokens for which each holds state updates and convolution inputs."""
+
+    rings: int
+    updates: int
+    inputs: int
+
+    @classmethod
+    def of(cls, recurrent: RecurrentConfig, config: EngineConfig) -> RingSize:
+        """Return the sizes for an engine. The last ring belongs to dummy steps."""
+        width = config.draft_tokens + 1
+        # After `StateWrites.plan`, a step ends at most max(WINDOW, width) tokens beyond the stored state, plus the
+        # draft tokens of the step in flight. The following step appends its tokens while it replays those.
+        updates = max(WINDOW, width) + config.draft_tokens + width
+        return cls(config.max_requests + 1, updates, recurrent.window - 1 + width)
+
+
+class StateWrites:
+    """Tracks how many tokens the stored state of each request includes."""
+
+    def __init__(self, max_requests: int) -> None:
+        self._stored = np.zeros(max_requests, np.int32)
+
+    def plan(self, slots: np.ndarray, cached: np.ndarray, counts: np.ndarray, decoding: int) -> np.ndarray:
+        """Return [requests, 2], the tokens that each stored state includes before this step and after it.
+
+        Args:
+            slots: [requests], the requests' slots.
+            cached: [requests], the tokens that are known to be accepted. The step in flight may have accepted more.
+            counts: [requests], the tokens of this step.
+            decoding: The number of decoding requests, which come first. A prefill writes its state after its last token.
+        """
+        before, ends = self._stored[slots], cached + counts
+        after = np.where(ends - before > WINDOW, cached, before)
+        after[decoding:] = ends[decoding:]
+        self._stored[slots] = after
+        return np.column_stack((before, after))
