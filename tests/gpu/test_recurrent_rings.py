@@ -131,8 +131,8 @@ def on_two_gpus(*values):
         (1, "nemotron_h-dense", "ngram", dict(defer_state_writes=False)),
         on_two_gpus("qwen3_5_text", "ngram", {}),
         on_two_gpus("nemotron_h-dense", "ngram", {}),
-        on_two_gpus("qwen3_next", "mtp", dict(attention_dp=2, max_requests=3)),
-        on_two_gpus("nemotron_h", "ngram", dict(attention_dp=2, max_requests=3)),
+        on_two_gpus("qwen3_next", "mtp", dict(attention_dp=2)),
+        on_two_gpus("nemotron_h", "ngram", dict(attention_dp=2)),
     ],
 )
 def test_a_random_load_equals_transformers(tmp_path, ranks, family, algorithm, options):
@@ -145,4 +145,4 @@ def test_a_random_load_equals_transformers(tmp_path, ranks, family, algorithm, o
 @pytest.mark.parametrize("fault", ["snapshot", "ring", "convolution"])
 def test_the_random_load_notices_a_planted_fault(tmp_path, fault):
     wrong, _, _ = _load(tmp_path, 1, "qwen3_5_text", "ngram", {}, fault)
-    assert wrong
+    assert max(wrong.values(), default=0) > 1e-2

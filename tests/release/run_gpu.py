@@ -4,8 +4,8 @@
                                  [--slime-python COMMAND] [--miles-python COMMAND] [--output runs/gpu]
                                  [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
-STEPS is the list of everything that needs a GPU, in the order of what it decides: first whether the default drafts are
-right, then the README's figures, and then which other models may draft by default.
+STEPS is the list of everything that needs a GPU, in the order of what it decides: first whether recurrent models may defer
+their state writes and use speculative decoding by default, then what has never passed on a GPU, and then the other figures.
 The comparisons run only with --sglang-python. Each writes its own model's weights into the temporary directory when its turn
 comes, and prints and stores each ratio as soon as it has it. The tests of torch's new NCCL backend run only with
 --newest-python, and those in a framework with --slime-python or --miles-python.
@@ -56,7 +56,8 @@ class Step:
 
     Attributes:
         command: The arguments of `python`, or a command that starts with `env`. {out} expands to the step's output
-            folder, and {sglang} to --sglang-python, as do {newest}, {slime} and {miles} to theirs.
+            folder, and {sglang} to --sglang-python, as do {newest}, {slime} and {miles} to theirs. {python}
+            is the Python that runs this script.
         limit_s: The time limit of this step.
         quick: The command to use with --quick, or "" to skip the step then.
         beside: Arguments of `python` that run meanwhile if there is an SGLang, and whose outcome does not count.
@@ -85,16 +86,65 @@ def _beside_sglang(model: str, *options: str, deep_gemm: bool = False) -> str:
 
 
 _ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs"
-_DRAFT_TESTS = "-k 'default_drafts or sampling_kernel or winner or suffix or turned_off or 0.5b or 6x12x2x10'"
+_DRAFT_TESTS = "-k 'default_drafts or sampling_kernel or winner or suffix or turned_off or 0.5b'"
+_DEFERRED_SERVER = '--ours "{python} -m megatron_rollout.serve --rollout-defer-state-writes"'
+_PROFILE_RECURRENT = "-m benchmarks.drafts.profile_drafts --shape qwen3.5-4b --output {out}/profile.json"
 _SPEED = "-m benchmarks.drafts.bench_speculation speed --figures"
 # The comparisons need a GPU that nothing else uses. Their limits include writing the weights and compiling kernels.
 STEPS = (
+    # This chooses the tilings of the recurrent kernels. It needs no model.
+    Step("recurrence", "-m benchmarks.tuning.tune_recurrence --output {out}/recurrence.json", 150, ""),
     # SGLang's first start compiles for over a minute, so it happens here, where nothing is timed.
     Step(
-        "draft-kernels",
-        _tests("default_drafts kernels speculation_gpu mamba2", "-n 10", _DRAFT_TESTS),
+        "recurrent-rings",
+        _tests("recurrent_rings", "-n 12"),
         300,
-        beside=_beside_sglang("qwen3-4b", "--ours '' --policies fcfs --workloads gsm --skip-logprobs"),
+        beside=_beside_sglang("qwen3.5-4b", "--ours '' --policies fcfs --variants --workloads gsm --skip-logprobs"),
+    ),
+    Step("mamba-2", _tests("mamba2", "-n 14"), 180),
+    # With deferred writes, the targets are 11 ms for `plain` at 256 requests, and 4.08 ms at 14. There `three_drafts`
+    # should cost 1.2 plain steps.
+    Step("recurrent-profile-deferred", f"{_PROFILE_RECURRENT} --defer-state-writes", 180, ""),
+    Step("recurrent-profile", _PROFILE_RECURRENT, 180, ""),
+    # The target for `math` is 1.35. With 1.1, and a `worst` of 0.95, `drafts_by_default` may include recurrent models.
+    Step(
+        "drafts-qwen3.5-4b",
+        f"{_SPEED} math worst --shape qwen3.5-4b --defer-state-writes --output {{out}}/speculation.json",
+        480,
+        "",
+    ),
+    # The target for the ratios is 1.0.
+    Step("sglang-qwen3.5", _beside_sglang("qwen3.5-4b", "--skip-logprobs", _DEFERRED_SERVER), 600, ""),
+    Step("first-broadcast", _tests("first_broadcast"), 240),
+    # Every engine checks its sampling kernels at the start, and refuses to serve if they differ from torch.
+    Step("draft-kernels", _tests("default_drafts kernels speculation_gpu", "-n 10", _DRAFT_TESTS), 300),
+    # This says why --true-on-policy keeps only 0.67 of the speed with long shared prompts. The target is 0.85.
+    Step(
+        "true-on-policy-profile",
+        "-m benchmarks.trainer.profile_true_on_policy --output {out}/true-on-policy-profile.json",
+        240,
+        "-m benchmarks.trainer.profile_true_on_policy --quick",
+    ),
+    # This downloads a model. On a machine without network access, run the script by hand with --model.
+    Step(
+        "real-text",
+        f"-m benchmarks.drafts.bench_real_text {_sglang()} --output {{out}}/real-text-h200.json",
+        600,
+        "-m benchmarks.drafts.bench_real_text --quick",
+    ),
+    # The next six steps have tests that have not yet passed on a GPU in their present form.
+    Step("training", _tests("training", "-n 4 -k gradient"), 300),
+    Step("combined-features", _tests("combinations random_features", "-n 6"), 600),
+    Step("sparse-attention", _tests("sparse_attention_gpu", "-n 3"), 300),
+    # These tests spend most of their time compiling kernels, so they share the GPU.
+    Step("engine", _tests(_ENGINE, "-n 10 -m 'not alone'"), 420),
+    Step("runs", _tests("run refits"), 420),
+    Step("ppo", _tests("training cells_nccl", "-k 'not gradient'"), 900),
+    Step(
+        "on_gpu_colocated.py",
+        "env PYTHONPATH=tests/hosts/support:plugins:. {slime} tests/hosts/support/on_gpu_colocated.py {out} {python}",
+        600,
+        "",
     ),
     # The targets are a `drafts_ratio` of 1.5 for `math`, and a `ratio` of 0.97 for every workload.
     Step(
@@ -103,10 +153,11 @@ STEPS = (
         660,
         _beside_sglang("tiny-cpu", "--quick --workloads short few --also drafts"),
     ),
-    # With a `math` of 1.1 and a `worst` of 0.95, `drafts_by_default` may include models of the shape's kind.
-    *(
-        Step(f"drafts-{shape}", f"{_SPEED} math worst --shape {shape} --output {{out}}/speculation.json", 480, quick)
-        for shape, quick in (("30b-a3b", f"{_SPEED} math worst --quick"), ("qwen3.5-4b", ""))
+    Step(
+        "drafts-30b-a3b",
+        f"{_SPEED} math worst --shape 30b-a3b --output {{out}}/speculation.json",
+        480,
+        f"{_SPEED} math worst --quick",
     ),
     # These say where the half of `short` goes that does not shrink with the model.
     *(
@@ -143,8 +194,6 @@ STEPS = (
         600,
         _beside_sglang("tiny-cpu", "--quick --workloads document agent --policies lpm"),
     ),
-    # The target for the ratios is 1.05.
-    Step("sglang-qwen3.5", _beside_sglang("qwen3.5-4b", "--skip-logprobs"), 600, ""),
     Step("deep-gemm", "env {sglang} -m benchmarks.tuning.compile_deep_gemm", 180, ""),
     # The target for the ratio is 1.0.
     Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", "--skip-logprobs", deep_gemm=True), 480, ""),
@@ -162,8 +211,6 @@ STEPS = (
         600,
         "-m benchmarks.compare.run_compare tiny-cpu --quick",
     ),
-    # These tests spend most of their time compiling kernels, so they share the GPU.
-    Step("engine", _tests(_ENGINE, "-n 10 -m 'not alone'"), 420),
     Step("engine-alone", _tests(_ENGINE, "-m alone"), 120),
     Step("devices", _tests("devices prompt_scores"), 180),
     # The target is the verdict PASSED within a few minutes.
@@ -187,17 +234,14 @@ STEPS = (
     ),
     Step("newest-torch", "env {newest} " + _tests("devices parallel_generation refits refit_failures"), 600, ""),
     Step("node", _tests("node"), 420),
-    Step("sparse-attention", _tests("sparse_attention_gpu", "-n 3"), 300),
     Step("true-on-policy", _tests("same_bits", "-n 5"), 600),
     Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
     Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
     Step("attention-variants", _tests("attention_variants", "-n 8"), 420),
     Step("families", _tests("families", "-n 6"), 420),
-    Step("combined-features", _tests("combinations random_features", "-n 6"), 600),
     # The target for the ratios is 1.05. The weights take 42 and 50 GB of disk.
     Step("sglang-gpt-oss", _beside_sglang("gpt-oss-20b", "--skip-logprobs"), 600, ""),
     Step("sglang-gemma-4", _beside_sglang("gemma-4-26b-a4b", "--skip-logprobs"), 600, ""),
-    Step("mamba-2", _tests("mamba2", "-n 4"), 420),
     # The target for the ratios is 1.0. The weights take 63 GB of disk.
     Step("sglang-nemotron", _beside_sglang("nemotron-3-nano", "--skip-logprobs"), 600, ""),
     # The target for `fp8_cache_ratio` is 1.3.
@@ -228,7 +272,6 @@ STEPS = (
         120,
         "-m benchmarks.trainer.bench_refit --quick --only transfers --mib 96",
     ),
-    Step("runs", _tests("run refits"), 420),
     Step("sglang-30b-a3b", _beside_sglang("30b-a3b", "--skip-logprobs"), 540, ""),
     Step("sglang-moonlight", _beside_sglang("moonlight", "--skip-logprobs"), 540, ""),
     *(
@@ -254,18 +297,16 @@ STEPS = (
         "",
     ),
     Step("decode-8b", "-m benchmarks.server.profile_decode --model 8b --steps 60", 150, ""),
-    Step("training", _tests("training", "-k gradient"), 300),
     Step("recovery", "-m benchmarks.trainer.bench_recovery", 420, "-m benchmarks.trainer.bench_recovery --quick"),
     Step("failures", _tests("heal refit_failures spares_gpu"), 600),
     Step("async-save", "env {slime} tests/hosts/support/on_gpu_async_save.py {out}", 600, ""),
     Step("lora-offloaded-resume", "env {miles} tests/hosts/lora/on_gpu_resume.py {out}", 600, ""),
-    Step("ppo", _tests("training cells_nccl", "-k 'not gradient'"), 900),
 )
 
 
 def run(command: str, limit_s: float, output: Path, log: Path, beside: str = "") -> dict[str, Any]:
     """Run one step with this checkout first on the import path, and return as `run_step` does."""
-    words = shlex.split(command.replace("{out}", str(output)))
+    words = shlex.split(command.replace("{out}", str(output)).replace("{python}", sys.executable))
     if words[0] != "env":
         words.insert(0, sys.executable)
     if beside:

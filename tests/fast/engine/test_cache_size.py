@@ -13,6 +13,7 @@ from megatron_rollout.engine.cache.cache_size import (
     default_max_requests,
     kv_bytes_per_sample,
     kv_bytes_per_token,
+    ring_bytes,
     state_bytes,
 )
 from megatron_rollout.model.architecture import MLAConfig
@@ -107,6 +108,19 @@ def test_states_and_blocks_fit_the_memory_and_run_out_together():
             typical = min(context, 8192) // 64
             assert 0 <= size.blocks - size.snapshots * typical <= typical + state / block
     assert balanced > 100
+
+
+def test_the_capacity_counts_the_rings_of_deferred_state_writes():
+    a = architecture_from_config(NEMOTRON["Nano-30B-A3B"])
+    immediate = EngineConfig(buffer_size_gb=40, max_sequence_length=32768, speculative_algorithm="ngram")
+    deferred = replace(immediate, defer_state_writes=True)
+    # Each of 23 layers has 15 updates of 8 keys, 64 values and 64 decays, and 7 inputs of its convolution.
+    ring = 23 * (15 * (8 * 128 * 2 + 64 * 64 * 4 + 64 * 4) + 7 * 6144 * 2)
+    assert (ring_bytes(a, immediate), ring_bytes(a, deferred), ring_bytes(a, deferred, tp=2)) == (0, ring, ring // 2)
+    assert default_max_requests(a, deferred) < 0.9 * default_max_requests(a, immediate)
+    size, block = cache_size(a, deferred), 64 * kv_bytes_per_token(a)
+    used = 257 * ring + (257 + size.snapshots) * state_bytes(a) + (size.blocks + 1) * block
+    assert 0 <= 40 * 2**30 - used <= block
 
 
 def _allocated(rank, world, checkpoint):

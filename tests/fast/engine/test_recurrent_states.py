@@ -22,7 +22,7 @@ def slow(*values):
 def _check(ranks, directory, family, algorithm, options):
     checkpoint = write_model(family, algorithm, directory)
     (results, seen), *_ = ranks.run(run_load, checkpoint, options | dict(speculative_algorithm=algorithm), 0, TURNS)
-    assert compare_with_transformers(checkpoint, results) == ([], set(range(WINDOW)))
+    assert compare_with_transformers(checkpoint, results) == ({}, set(range(WINDOW)))
     assert set(+seen) >= EVENTS
     assert not algorithm or min(seen["accepted"], seen["rejected"]) > 100
 
@@ -52,8 +52,8 @@ def test_a_random_load_equals_transformers(one_rank, tmp_path, family, algorithm
         ("qwen3_5_text", "mtp", {}),
         ("qwen3_next", "ngram", {}),
         ("nemotron_h", "ngram", {}),
-        ("qwen3_next", "mtp", dict(attention_dp=2, max_requests=3)),
-        ("nemotron_h", "ngram", dict(attention_dp=2, max_requests=3)),
+        ("qwen3_next", "mtp", dict(attention_dp=2)),
+        ("nemotron_h", "ngram", dict(attention_dp=2)),
     ],
 )
 def test_a_random_load_on_two_ranks_equals_transformers(two_ranks, tmp_path, family, algorithm, options):
@@ -62,10 +62,11 @@ def test_a_random_load_on_two_ranks_equals_transformers(two_ranks, tmp_path, fam
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("fault", ["snapshot", slow("ring"), slow("convolution")])
-def test_the_random_load_notices_a_planted_fault(one_rank, checkpoints, fault):
-    checkpoint = str(checkpoints["qwen3_5_text"])
+def test_the_random_load_notices_a_planted_fault(one_rank, tmp_path, fault):
+    checkpoint = write_model("qwen3_5_text", "ngram", tmp_path)
     ((results, _),) = one_rank.run(run_load, checkpoint, dict(speculative_algorithm="ngram"), 0, TURNS, fault)
-    assert compare_with_transformers(checkpoint, results)[0]
+    errors, _ = compare_with_transformers(checkpoint, results)
+    assert max(errors.values(), default=0) > 1e-2
 
 
 @pytest.mark.parametrize("most_drafts", range(9))

@@ -30,9 +30,10 @@ HEADS = {
 class ModelWithHead:
     """Writes a checkpoint whose MTP layer is the last layer of another random model, and runs both in transformers."""
 
-    def __init__(self, family, directory, head_seed=1):
+    def __init__(self, family, directory, head_seed=1, **options):
         base, self._hidden_first = family.replace("mimo", "qwen2"), family == "mimo"
-        self.path, donor = make_model(base, directory / "model"), make_model(base, directory / "donor", seed=head_seed)
+        self.path = make_model(base, directory / "model", **options)
+        donor = make_model(base, directory / "donor", seed=head_seed, **options)
         self.reference, self._donor = load_reference(self.path), load_reference(donor).model
         *self._norms, final = copy.deepcopy(self._donor.norm), copy.deepcopy(self._donor.norm), self._donor.norm
         for norm in (*self._norms, final):

@@ -19,13 +19,16 @@ from tiny_models import load_reference, make_model
 from megatron_rollout.engine.cache.state_writes import WINDOW
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
-BLOCK, CONTEXT, CONVERSATIONS = 16, 112, 5
-#: With Gumbel noise, a higher temperature has more draft tokens accepted.
+BLOCK, CONTEXT, CONVERSATIONS = 16, 128, 5
+#: A small vocabulary and high temperatures with Gumbel noise make the draft tokens of a random model often right.
+VOCABULARY = 12
 TEMPERATURES = 1.0, 2.0, 6.0
 
 
 def write_model(family, algorithm, directory):
-    return str(ModelWithHead(family, directory).path if algorithm == "mtp" else make_model(family, directory))
+    if algorithm == "mtp":
+        return str(ModelWithHead(family, directory, vocab=VOCABULARY).path)
+    return str(make_model(family, directory, vocab=VOCABULARY))
 
 
 def _head_scale(version):
@@ -53,12 +56,11 @@ def _planted(fault):
 def run_load(rank, world, checkpoint, options, seed, turns, fault=None):
     """Run `turns` requests. Return each with its output and its conversation's previous prompt, and what happened."""
     settings = dict(
-        block_size_tokens=BLOCK, max_sequence_length=CONTEXT, max_tokens=48, max_requests=4, num_cuda_graphs=2
+        block_size_tokens=BLOCK, max_sequence_length=CONTEXT, max_tokens=48, max_requests=6, num_cuda_graphs=2
     )
     settings |= dict(speculative_adaptive=False, sampling_noise="gumbel", kv_cache_management_mode="offload")
-    blocks = 16 // options.get("attention_dp", 1) + 1
     with _planted(fault):
-        engine = gpu_like_engine(checkpoint, blocks, tp=world, snapshots=6, **settings | options)
+        engine = gpu_like_engine(checkpoint, 48, tp=world, snapshots=12, **settings | options)
         return _drive(engine, random.Random(seed), turns)
 
 
@@ -72,12 +74,14 @@ def _drive(engine, rng, turns):
     def start_turn(previous=None):
         nonlocal started
         text = previous.prompt_ids + previous.output_ids if previous else ()
-        if len(text) > CONTEXT - 45:
+        if len(text) > CONTEXT - 50:
             text, previous = (), None
         # A response's first state write follows from its prompt's length, so these lengths go through the window.
-        text += tuple(rng.choices(range(120), k=1 + (started - len(text) - 1) % WINDOW))
-        length = rng.choice((1, 2, *range(10, 30)))
-        stops = tuple(rng.sample(range(120), rng.choice((0, 5))))
+        text += tuple(rng.choices(range(VOCABULARY), k=1 + (started - len(text) - 1) % WINDOW))
+        # Many responses end beside a block boundary, where draft tokens may or may not have saved a snapshot.
+        beside_a_boundary = BLOCK + -len(text) % BLOCK + rng.randint(-3, 2)
+        length = rng.choice((rng.randint(1, 30), beside_a_boundary))
+        stops = (rng.randrange(VOCABULARY),) if rng.random() < 0.2 else ()
         sampling = SamplingParams(
             max_new_tokens=length, temperature=rng.choice(TEMPERATURES), seed=rng.randrange(2**63), stop_token_ids=stops
         )
@@ -96,7 +100,7 @@ def _drive(engine, rng, turns):
 
     for _ in range(CONVERSATIONS):
         start_turn()
-    for action in rng.choices(["step", "sleep", "update", "abort"], [60, 1, 3, 1], k=100 * turns):
+    for action in rng.choices(["step", "sleep", "update", "abort", "preemption"], [150, 1, 6, 2, 2], k=100 * turns):
         if not running:
             break
         seen[action] += 1
@@ -104,6 +108,8 @@ def _drive(engine, rng, turns):
             receive(engine.step().finished)
         elif action == "abort":
             receive(engine.abort([rng.choice(list(running))]))
+        elif action == "preemption":
+            engine.scheduler.preempt(engine.scheduler.resident[:1])
         else:
             engine.suspend(keep_memory=action == "update", in_place=True)
             if action == "update":
@@ -112,9 +118,7 @@ def _drive(engine, rng, turns):
             engine.resume()
     assert not running, "the engine has stalled"
     counts = engine.draft_counts
-    seen.update(
-        preemption=engine.counters.preemptions, accepted=counts.accepted, rejected=counts.proposed - counts.accepted
-    )
+    seen.update(accepted=counts.accepted, rejected=counts.proposed - counts.accepted)
     return results, seen
 
 
@@ -134,8 +138,8 @@ def _gumbel_noise(seed, positions, vocabulary):
 
 @torch.no_grad()
 def compare_with_transformers(checkpoint, results, tolerance=1e-4):
-    """Return the ids of the wrong outputs, and the offsets in the window of the prefix hits on a response's snapshot."""
-    reference, wrong, offsets = load_reference(checkpoint), [], set()
+    """Return the errors of the wrong outputs by id, and the offsets in the window of the prefix hits on a response's snapshot."""
+    reference, wrong, offsets = load_reference(checkpoint), {}, set()
     for request, previous_prompt, output in results:
         if previous_prompt is not None and output.cached_tokens > previous_prompt:
             offsets.add((output.cached_tokens - previous_prompt) % WINDOW)
@@ -150,5 +154,5 @@ def compare_with_transformers(checkpoint, results, tolerance=1e-4):
         noisy = expected + _gumbel_noise(request.sampling.seed, len(prompt) + index, expected.shape[1])
         errors = abs(expected[index, tokens] - output.logprobs), noisy.max(1) - noisy[index, tokens]
         if not np.max(errors) <= tolerance:
-            wrong.append(request.request_id)
+            wrong[request.request_id] = np.max(errors)
     return wrong, offsets
