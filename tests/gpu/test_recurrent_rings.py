@@ -109,10 +109,10 @@ def test_draft_tokens_and_the_times_of_writes_change_no_bit(name, dtype):
 def _load(directory, ranks, family, algorithm, options, fault=None):
     checkpoint = write_model(family, algorithm, directory)
     with rank_pool(ranks) as pool:
-        (results, seen), *_ = pool.run(
+        (results, seen, offsets), *_ = pool.run(
             run_load, checkpoint, options | dict(speculative_algorithm=algorithm), 0, TURNS, fault
         )
-    return *compare_with_transformers(checkpoint, results), seen
+    return compare_with_transformers(checkpoint, results), offsets, seen
 
 
 def on_two_gpus(*values):

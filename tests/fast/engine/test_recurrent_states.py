@@ -21,8 +21,11 @@ def slow(*values):
 
 def _check(ranks, directory, family, algorithm, options):
     checkpoint = write_model(family, algorithm, directory)
-    (results, seen), *_ = ranks.run(run_load, checkpoint, options | dict(speculative_algorithm=algorithm), 0, TURNS)
-    assert compare_with_transformers(checkpoint, results) == ({}, set(range(WINDOW)))
+    (results, seen, offsets), *_ = ranks.run(
+        run_load, checkpoint, options | dict(speculative_algorithm=algorithm), 0, TURNS
+    )
+    assert not compare_with_transformers(checkpoint, results)
+    assert offsets == set(range(WINDOW))
     assert set(+seen) >= EVENTS
     assert not algorithm or min(seen["accepted"], seen["rejected"]) > 100
 
@@ -60,12 +63,21 @@ def test_a_random_load_on_two_ranks_equals_transformers(two_ranks, tmp_path, fam
     _check(two_ranks, tmp_path, family, algorithm, options)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("family", "algorithm"), [("qwen3_5_text", "mtp"), ("nemotron_h", "ngram")])
+def test_a_random_load_that_overflows_the_cache_equals_transformers(one_rank, tmp_path, family, algorithm):
+    checkpoint = write_model(family, algorithm, tmp_path)
+    options = dict(speculative_algorithm=algorithm, blocks=14, snapshots=2, max_requests=4)
+    ((results, seen, _),) = one_rank.run(run_load, checkpoint, options, 1, TURNS)
+    assert not compare_with_transformers(checkpoint, results) and seen["full cache"]
+
+
 @pytest.mark.e2e
 @pytest.mark.parametrize("fault", ["snapshot", slow("ring"), slow("convolution")])
 def test_the_random_load_notices_a_planted_fault(one_rank, tmp_path, fault):
     checkpoint = write_model("qwen3_5_text", "ngram", tmp_path)
-    ((results, _),) = one_rank.run(run_load, checkpoint, dict(speculative_algorithm="ngram"), 0, TURNS, fault)
-    errors, _ = compare_with_transformers(checkpoint, results)
+    ((results, _, _),) = one_rank.run(run_load, checkpoint, dict(speculative_algorithm="ngram"), 0, TURNS, fault)
+    errors = compare_with_transformers(checkpoint, results)
     assert max(errors.values(), default=0) > 1e-2
 
 

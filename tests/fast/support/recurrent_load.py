@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from drafts import ModelWithHead
 from engine_scenarios import gpu_like_engine
+from safetensors.torch import load_file, save_file
 from tiny_models import load_reference, make_model
 
 from megatron_rollout.engine.cache.state_writes import WINDOW
@@ -26,9 +27,16 @@ TEMPERATURES = 1.0, 2.0, 6.0
 
 
 def write_model(family, algorithm, directory):
+    """Write a checkpoint whose states fade slowly, so that a wrong state shows for many tokens."""
     if algorithm == "mtp":
-        return str(ModelWithHead(family, directory, vocab=VOCABULARY).path)
-    return str(make_model(family, directory, vocab=VOCABULARY))
+        path = ModelWithHead(family, directory, vocab=VOCABULARY).path
+    else:
+        path = make_model(family, directory, vocab=VOCABULARY)
+    tensors = {name: tensor.clone() for name, tensor in load_file(path / "model.safetensors").items()}
+    tensors |= {name: torch.linspace(-4, 0, len(tensor)) for name, tensor in tensors.items() if name.endswith("A_log")}
+    (path / "model.safetensors").unlink()  # transformers may still map the old file.
+    save_file(tensors, path / "model.safetensors")
+    return str(path)
 
 
 def _head_scale(version):
@@ -54,13 +62,16 @@ def _planted(fault):
 
 
 def run_load(rank, world, checkpoint, options, seed, turns, fault=None):
-    """Run `turns` requests. Return each with its output and its conversation's previous prompt, and what happened."""
+    """Run `turns` requests. Return each with its output, the counts of events, and the offsets of prefix hits.
+
+    An offset is the number of tokens, modulo the window, from a prompt's end to a snapshot that its response has saved.
+    """
     settings = dict(
         block_size_tokens=BLOCK, max_sequence_length=CONTEXT, max_tokens=48, max_requests=6, num_cuda_graphs=2
     )
     settings |= dict(speculative_adaptive=False, sampling_noise="gumbel", kv_cache_management_mode="offload")
     with _planted(fault):
-        engine = gpu_like_engine(checkpoint, 48, tp=world, snapshots=12, **settings | options)
+        engine = gpu_like_engine(checkpoint, tp=world, **dict(blocks=48, snapshots=12) | settings | options)
         return _drive(engine, random.Random(seed), turns)
 
 
@@ -69,15 +80,16 @@ def _drive(engine, rng, turns):
         chooser, lengths = engine.context.draft_length, random.Random(0)
         choose = chooser.choose
         chooser.choose = lambda *load: min(choose(*load), lengths.choice((0, 1, 2, 8, 8, 8, 8)))
-    seen, running, results, started = Counter(), {}, [], 0
+    seen, running, results, offsets, started = Counter(), {}, [], set(), 0
 
     def start_turn(previous=None):
         nonlocal started
         text = previous.prompt_ids + previous.output_ids if previous else ()
         if len(text) > CONTEXT - 50:
             text, previous = (), None
-        # A response's first state write follows from its prompt's length, so these lengths go through the window.
-        text += tuple(rng.choices(range(VOCABULARY), k=1 + (started - len(text) - 1) % WINDOW))
+        # A response's first state write follows from its prompt's length, which is chosen for an offset without a hit.
+        offset = rng.choice(sorted(set(range(WINDOW)) - offsets) or range(WINDOW))
+        text += tuple(rng.choices(range(VOCABULARY), k=1 + (-offset - len(text) - 1) % WINDOW))
         # Many responses end beside a block boundary, where draft tokens may or may not have saved a snapshot.
         beside_a_boundary = BLOCK + -len(text) % BLOCK + rng.randint(-3, 2)
         length = rng.choice((rng.randint(1, 30), beside_a_boundary))
@@ -94,7 +106,10 @@ def _drive(engine, rng, turns):
             dist.broadcast_object_list(message := [outputs])
             (outputs,) = message
         for output in outputs:
-            results.append((*running.pop(output.request_id), output))
+            request, previous_prompt = running.pop(output.request_id)
+            results.append((request, output))
+            if previous_prompt is not None and output.cached_tokens > previous_prompt:
+                offsets.add((output.cached_tokens - previous_prompt) % WINDOW)
             if started < turns:
                 start_turn(output)
 
@@ -118,8 +133,9 @@ def _drive(engine, rng, turns):
             engine.resume()
     assert not running, "the engine has stalled"
     counts = engine.draft_counts
+    seen["full cache"] = engine.counters.preemptions
     seen.update(accepted=counts.accepted, rejected=counts.proposed - counts.accepted)
-    return results, seen
+    return results, seen, offsets
 
 
 def _splitmix(state, index):
@@ -138,11 +154,9 @@ def _gumbel_noise(seed, positions, vocabulary):
 
 @torch.no_grad()
 def compare_with_transformers(checkpoint, results, tolerance=1e-4):
-    """Return the errors of the wrong outputs by id, and the offsets in the window of the prefix hits on a response's snapshot."""
-    reference, wrong, offsets = load_reference(checkpoint), {}, set()
-    for request, previous_prompt, output in results:
-        if previous_prompt is not None and output.cached_tokens > previous_prompt:
-            offsets.add((output.cached_tokens - previous_prompt) % WINDOW)
+    """Return the largest error of each output whose logprobs or tokens are wrong, by request id."""
+    reference, wrong = load_reference(checkpoint), {}
+    for request, output in results:
         if not (tokens := output.output_ids):
             assert output.finish_reason == "abort"
             continue
@@ -155,4 +169,4 @@ def compare_with_transformers(checkpoint, results, tolerance=1e-4):
         errors = abs(expected[index, tokens] - output.logprobs), noisy.max(1) - noisy[index, tokens]
         if not np.max(errors) <= tolerance:
             wrong[request.request_id] = np.max(errors)
-    return wrong, offsets
+    return wrong

@@ -130,7 +130,7 @@ def warnings(caplog):
 
 
 @pytest.mark.parametrize(
-    ("reported", "named"), [(__version__, None), ("0.3.0", "0.3.0"), (None, "0.2.0")], ids=["same", "other", "old"]
+    ("reported", "named"), [(__version__, None), ("0.1.5", "0.1.5"), (None, "0.2.0")], ids=["same", "other", "old"]
 )
 def test_servers_of_another_version_are_reported_once_per_node(monkeypatch, warnings, reported, named):
     info = {"backend": "megatron"} | ({"plugin_version": reported} if reported else {})
