@@ -6,6 +6,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "benchmarks/README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+CHANGELOG = ROOT / "CHANGELOG.md"
 WORDS_PER_PAGE = 3000
 
 
@@ -28,8 +29,8 @@ def words_outside_tables(page):
 
 
 def test_each_page_stays_within_the_word_limit():
-    """Tables are for look-up, and Upgrading grows with each release, so neither counts."""
-    lengths = {page.name: words_outside_tables(page) for page in PAGES if page.name != "upgrading.md"}
+    """Tables are for look-up, so they do not count."""
+    lengths = {page.name: words_outside_tables(page) for page in PAGES}
     too_long = {name: words for name, words in lengths.items() if words > WORDS_PER_PAGE}
     assert too_long == {}, "shorten or split the page, or move its details into the code's docstrings"
 
@@ -44,7 +45,7 @@ def test_every_page_can_be_reached_from_the_readme():
 
 def test_links_resolve():
     broken = []
-    for page in PAGES:
+    for page in (*PAGES, CHANGELOG):
         for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", prose(page)):
             target = page.parent / path if path else page
             if not target.exists() or (anchor and anchor not in anchors(target)):
