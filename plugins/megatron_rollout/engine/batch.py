@@ -27,7 +27,7 @@ class Batch:
         shared: [decoding], the number of leading blocks that other requests use too.
         tokens: [tokens], the token ids. Those of decoding requests are undefined, since they are still on the device.
         positions: [tokens], each token's position in its sequence.
-        places: [tokens], each token's place in the KV cache, block * block size + offset.
+        places: [tokens], each token's KV cache slot, block * block size + offset.
         states: [requests, 4], for recurrent layers: the slot to read (-1 for an empty state), the slot to write, the slot of
             a snapshot, and the token count after which the snapshot is taken (0 for none).
         ids: [requests], the scheduler's request ids. By default they are -1, which stands for an unknown request.
@@ -73,7 +73,7 @@ class Batch:
 
     @property
     def decode_tokens(self) -> int:
-        """The number of tokens of all decoding requests, including drafts."""
+        """The number of tokens of all decoding requests, including their draft tokens."""
         return self.decoding * self.width
 
     @property
@@ -83,7 +83,7 @@ class Batch:
 
     @property
     def speculative(self) -> bool:
-        """Whether this step has drafts, or its positions depend on those of the previous step."""
+        """Whether this step has draft tokens, or its positions depend on how many the previous step has accepted."""
         return self.decoding > 0 and (self.width > 1 or self.lag > 0)
 
     @property
@@ -96,7 +96,10 @@ class Batch:
         return np.concatenate(([0], self.counts.cumsum()))
 
     def for_drafting(self) -> Batch:
-        """Return the decoding requests with one token each, which may be moved to the position of any of their drafts."""
+        """Return a batch of the decoding requests with one token each, on which an MTP head proposes draft tokens.
+
+        That token may then be moved to the position of any of the request's draft tokens.
+        """
         n, first = self.decoding, slice(0, self.decode_tokens, self.width)
         by_request = "slots", "cached", "table", "states", "ids", "block_counts"
         arrays = {name: getattr(self, name)[:n] for name in by_request}
@@ -107,7 +110,10 @@ class Batch:
     def dummy(
         cls, block: int, block_size: int, slot: int, *, prefill: bool, tokens: int = 1, state_slot: int | None = None
     ) -> Batch:
-        """Return a batch of one request that writes only to a spare `block`, `slot` and `state_slot`, by default `slot`."""
+        """Return a batch of one fake request, for warm-up and idle steps.
+
+        It writes only to the spare KV `block`, request `slot` and `state_slot`, which defaults to `slot`.
+        """
         zero = np.zeros(1, np.int32)
         return cls(
             decoding=int(not prefill),

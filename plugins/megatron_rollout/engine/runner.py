@@ -67,7 +67,7 @@ def _generating() -> Iterator[None]:
 
 
 class StepShape(NamedTuple):
-    """What selects a step's padded size and its CUDA graph. Attention DP groups share it, whatever their batches."""
+    """The two values that select a step's padded size and CUDA graph. All attention DP groups use the same ones."""
 
     tokens: int
     prefill: bool
@@ -162,7 +162,7 @@ class ModelRunner:
             logger.warning(_TOO_FULL, free / 2**30, config.max_requests, needed / 2**30)
 
     def _try_scoring(self) -> None:
-        """Score a full slice, so that a lack of memory shows at the start and not with the first long prompt."""
+        """Compute prompt logprobs for a dummy prompt, to warn at the start if they would run out of memory."""
         scoring, hidden = PromptScoring(top_k=1, token_ids=((0,),)), self._graph_hidden
         chunk = ScoredChunk([0] * _TRIED_TOKENS, scoring, range(_TRIED_TOKENS), 1.0, self.sampler.vocab_size)
         (fits,) = all_ranks_have_room([chunk.device_bytes], self.groups.tp, self.groups.pp)
@@ -210,7 +210,7 @@ class ModelRunner:
         return step
 
     def _score_prompts(self, step: Launched, hidden: Tensor) -> None:
-        """Start scoring the prompt tokens that the step predicts. `hidden` has all of its tokens."""
+        """Queue the prompt logprobs for the prompt tokens that this step predicts. `hidden` has all of the step's tokens."""
         batch, chunks = step.batch, {}
         for row, sample in batch.to_score.items():
             first = int(batch.cached[row]) + 1
@@ -224,7 +224,10 @@ class ModelRunner:
             step.scores[row] = batch.to_score[row].id, slices
 
     def _score(self, chunk: ScoredChunk, hidden: Tensor, cached: int) -> list[Tables] | None:
-        """Score a chunk whose `hidden` states follow `cached` tokens. Return None if a lone rank runs out of memory."""
+        """Compute the prompt logprobs of a chunk whose `hidden` states follow `cached` tokens.
+
+        Return None if the cell's only rank runs out of memory. With several ranks, that error is raised.
+        """
 
         def logits_of(start: int, end: int) -> Tensor:
             return output_logits(self.model, hidden[start - cached : end - cached])
@@ -243,7 +246,9 @@ class ModelRunner:
     def _recorded(
         self, record: Tensor | None, tokens: int, layers: Tensor | None = None
     ) -> tuple[Tensor, Tensor] | None:
-        """Start copying the tokens' places in the KV cache, and their rows of a record [tokens, layers, k], to the host.
+        """Start copying to the host the step's KV cache slots and its rows of `record` [tokens, layers, k].
+
+        `record` has the routed experts or the selected keys.
 
         Only the rank that replies does so, and only for these `layers`, by default all.
         """
@@ -260,12 +265,12 @@ class ModelRunner:
 
     @_generating()
     def launch_dummy(self, shape: StepShape) -> None:
-        """Queue the decoder's pass of a step, with its collectives, without touching any request."""
+        """Queue a forward pass that touches no request, so that an idle attention DP group joins the collectives."""
         size = self._padded_size(shape.tokens, prefill=shape.prefill)
         self._decoder(self._dummy(prefill=False), size, shape.prefill)
 
     def _sample(self, step: Launched, hidden: Tensor) -> Tensor:
-        """Set the step's draws, and return its tokens on the device, [scored tokens]."""
+        """Sample the step's tokens, store the results in `step.draws`, and return the tokens on the device."""
         return self._draw(step, self._logits(hidden, step.batch)) if step.batch.sampling else self._newest[:0]
 
     def _draw(self, step: Launched, logits: Tensor) -> Tensor:
@@ -276,7 +281,7 @@ class ModelRunner:
         return tokens
 
     def _complete_inputs(self, batch: Batch) -> None:
-        """Fill in the decode tokens, which only the device knows."""
+        """Fill in each decoding request's newest token, which so far only the device knows."""
         inputs, n = self.forward.inputs, batch.decoding
         torch.index_select(self._newest, 0, inputs["slots"][:n], out=inputs["tokens"][:n])
 
@@ -304,7 +309,7 @@ class ModelRunner:
         return hidden
 
     def _logits(self, hidden: Tensor, batch: Batch) -> Tensor:
-        """Return [scored tokens, vocabulary] on every rank."""
+        """Return the logits [tokens that are sampled from, vocabulary] on every rank."""
         model, pipeline, n = self.model, self.groups.pp, batch.scored_tokens
         if model.post_process:
             hidden = self._all_tokens(hidden)

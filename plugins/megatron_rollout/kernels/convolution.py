@@ -23,7 +23,7 @@ _CHANNELS = 1024
 
 @triton.jit
 def _in_ring(RING, RING_ROWS, row, index, channel, LENGTH: tl.constexpr, CHANNELS: tl.constexpr):
-    """Return where a request's ring holds its input number `index` of this step, which may be negative."""
+    """Return the address in a request's ring of its convolution input number `index` of this step, which may be negative."""
     ring, _, _, position = ring_row(RING_ROWS, row)
     return RING + (ring * LENGTH + (position + index + LENGTH) % LENGTH) * CHANNELS + channel
 
@@ -77,7 +77,7 @@ def _save_history(
     MIXED: tl.constexpr, PER_HEAD: tl.constexpr, HEADS: tl.constexpr, BACK: tl.constexpr, CHANNELS: tl.constexpr,
     LENGTH: tl.constexpr, BACK_PAD: tl.constexpr,
 ):  # fmt: skip
-    """Store each request's last inputs in its target slot, and those at its snapshot in the snapshot's slot."""
+    """Store each request's last convolution inputs in its state slot, and those at its snapshot in the snapshot's slot."""
     channel, i = tl.program_id(1) * CHANNELS + tl.arange(0, CHANNELS)[None], tl.arange(0, BACK_PAD)[:, None]
     for row in range(tl.program_id(0), tl.load(COUNT), tl.num_programs(0)):
         request, decodes = REQUESTS + row * 6, row < tl.load(DECODING) if LENGTH else False

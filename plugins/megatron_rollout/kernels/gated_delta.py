@@ -1,6 +1,6 @@
 """Gated DeltaNet in a generation step: the short convolution, the recurrence and the gated RMSNorm.
 
-The kernels read the step's requests from device memory, so CUDA graphs can hold steps that mix prefill and decode. A
+The kernels read the step's requests from device memory, so CUDA graphs can capture steps that mix prefill and decode. A
 state is read once per step, and a snapshot for the prefix cache can be saved at any token. The state is written once per
 step too, unless its request decodes with a ring of LENGTH updates (see `state_ring.py`). LENGTH is 0 without rings.
 

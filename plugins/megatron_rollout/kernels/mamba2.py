@@ -77,7 +77,7 @@ def _decode(
                 state, states + target * SLOT, ring_keys, ring_values, ring_decays, dims < N, rows < P,
                 stored, written, position, LENGTH, GROUPS * N, GROUPS * HEADS * P, GROUPS * HEADS,
             )  # fmt: skip
-        for i in range(count):  # Only a request with drafts has several tokens.
+        for i in range(count):  # Only a request with draft tokens has several tokens.
             group = (first + i) * GROUPS + head // HEADS
             dt = _softplus(tl.load(PROJECTED + (group + 1) * WIDTH - HEADS + head % HEADS).to(tl.float32) + bias)
             x = tl.load(CONV + group * MIXED + head % HEADS * P + rows, mask=rows < P, other=0.0).to(tl.float32)

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 
 class RecurrentConfig(ABC):
-    """All that the cache, the scheduler, snapshots and drafts know about a model's recurrent layers.
+    """The sizes of a model's recurrent layers, as far as the cache, the scheduler and speculative decoding need them.
 
     Such a layer projects its input, passes a part of that through a short causal convolution, and updates one state
     matrix per head. A request carries the convolution's last inputs and those matrices from step to step.
@@ -34,12 +34,12 @@ class RecurrentConfig(ABC):
     @property
     @abstractmethod
     def width(self) -> int:
-        """The outputs of the input projection, on all TP ranks together."""
+        """The number of outputs of the input projection, on all TP ranks together."""
 
     @property
     @abstractmethod
     def channels(self) -> int:
-        """How many of those pass through the convolution."""
+        """The number of the input projection's outputs that pass through the convolution."""
 
     @property
     @abstractmethod
@@ -48,7 +48,7 @@ class RecurrentConfig(ABC):
 
     @abstractmethod
     def state_shape(self, tp: int) -> tuple[int, int, int]:
-        """Return a request's float32 state in one layer of one TP rank: heads, outputs per head, and key dimensions."""
+        """Return the shape of a request's state in one layer of one TP rank: heads, outputs per head, key dimensions."""
 
     def state_gb(self, stage: range, tp: int) -> float:
         """Return one request's float32 recurrent state, in GB, on one TP rank of a pipeline stage."""

@@ -1,4 +1,4 @@
-"""Gated DeltaNet with kernels."""
+"""Gated DeltaNet in a generation step, with GPU kernels."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ GatedDeltaAttention = RecurrentAttention  # The name in earlier releases.
 
 
 class FusedGatedDeltaAttention(RecurrentAttention):
-    """Triton kernels. Steps too large for a CUDA graph may use flash-linear-attention, which reads lengths on the host."""
+    """Gated DeltaNet with Triton kernels.
+
+    Steps too large for a CUDA graph may use flash-linear-attention instead, which reads lengths on the host.
+    """
 
     @functools.cached_property
     def _has_chunked_kernels(self) -> bool:
@@ -30,7 +33,7 @@ class FusedGatedDeltaAttention(RecurrentAttention):
 
     @property
     def _chunked(self) -> list[Sequence[int]]:
-        """The step's work for the chunked kernels."""
+        """The long prefills of this step that go to flash-linear-attention's chunked kernels."""
         return self.context.shared(plan_chunked, list)
 
     def capacities(self, tokens: int) -> dict[str, int]:

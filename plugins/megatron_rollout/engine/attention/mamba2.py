@@ -1,4 +1,4 @@
-"""Mamba-2 with kernels."""
+"""Mamba-2 in a generation step, with GPU kernels."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from megatron_rollout.kernels.mamba2 import mamba2
 
 
 class FusedMamba2(RecurrentAttention):
-    """One Triton kernel for the decoding requests, and a chunked one for the prefills. CUDA graphs can hold both."""
+    """Mamba-2 with one Triton kernel for decoding and a chunked one for prefills. CUDA graphs can capture both."""
 
     def mix(self, x: Tensor) -> Tensor:
         return self._run(x, prefills=self.context.batch.has_prefill)

@@ -19,7 +19,7 @@ _FILL_THE_GPU = 8
 
 
 def side_by_side(config: EngineConfig, tokens: int, *, prefill: bool) -> int:
-    """Return for how many requests the kernels start programs in a step of `tokens`. The programs loop over any others.
+    """Return for how many requests the recurrent kernels start programs in a step of `tokens`. They loop over the rest.
 
     A CUDA graph serves all steps of its size, so this is the fewest requests that a decode step of that size can have.
     Programs that find no request would cost more than the draft tokens' work.
@@ -29,7 +29,7 @@ def side_by_side(config: EngineConfig, tokens: int, *, prefill: bool) -> int:
 
 
 class RecurrentAttention(Attention):
-    """A `RecurrentLayer` in plain torch.
+    """Runs a `RecurrentLayer` in a generation step, in plain torch.
 
     With `defer_state_writes`, decoding requests append to their rings, as `cache/state_writes.py` explains. Otherwise a
     step with draft tokens leaves the states unchanged until `commit`.
@@ -131,7 +131,7 @@ class RecurrentAttention(Attention):
         return out
 
     def _decode_with_ring(self, x: Tensor, ring: StateRing) -> Tensor:
-        """Return the outputs of the decode tokens, and append those to their rings."""
+        """Return the outputs of the decode tokens, and append their state updates to their requests' rings."""
         batch = self.context.batch
         _, _, _, slots, snapshots, snapshot_after = self._rows("state_requests", 6, 0, batch.decoding)
         rings, stored, written, positions = self._rows("ring_rows", 4, 0, batch.decoding)
@@ -155,7 +155,7 @@ class RecurrentAttention(Attention):
         return torch.stack(outputs, 1).flatten(0, 1)
 
     def _rows(self, name: str, columns: int, begin: int, end: int) -> Tensor:
-        """Return [columns, requests] from the rows of an input on the device."""
+        """Return the rows of requests [begin, end) from the step input `name`, transposed to [columns, requests]."""
         return self.context.inputs[name].view(-1, columns)[begin:end].long().T
 
     def _save(self, slots: int | Tensor, history: Tensor, states: Tensor) -> None:

@@ -18,7 +18,7 @@ _TYPICAL_LENGTH = 8192
 
 @dataclass(frozen=True)
 class CacheSize:
-    """The usable parts of the cache. All ranks of a cell agree on them.
+    """The capacity of one rank's cache. All ranks of a cell agree on it.
 
     Attributes:
         blocks: The KV blocks.
@@ -40,9 +40,9 @@ class CacheSize:
 
 
 def _layer_bytes(a: Architecture, layer: int, tp: int, dtype: str) -> int:
-    """Return the KV cache of one token in an attention layer. With MLA, every TP rank has the latent."""
-    own = a.attention(layer)
-    heads, width = own.num_kv_heads * own.kv_copies // tp, 2 * own.head_dim
+    """Return the bytes of KV cache per token in one attention layer of a TP rank. With MLA, every rank has the latent."""
+    attention = a.attention(layer)
+    heads, width = attention.num_kv_heads * attention.kv_copies // tp, 2 * attention.head_dim
     if a.latent:
         heads, width = 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
     size = heads * (width * _ITEM_BYTES[dtype] + _SCALE_BYTES * (dtype == "fp8_e4m3"))
@@ -59,7 +59,7 @@ def _selection_bytes(a: Architecture, config: EngineConfig) -> int:
 
 
 def _stage_bytes(architecture: Architecture, tp: int, pp: int, dtype: str, mtp: bool) -> list[tuple[int, int]]:
-    """Return for each pipeline stage the KV cache of one token in its layers without a window, and with one."""
+    """Return for each pipeline stage the KV bytes per token in its full-attention layers and in its windowed layers."""
     a = architecture.over(tp)
     stages = []
     for stage in a.stages(pp):
@@ -71,7 +71,7 @@ def _stage_bytes(architecture: Architecture, tp: int, pp: int, dtype: str, mtp: 
 
 
 def _longest_window(architecture: Architecture) -> int:
-    return max((one.window or 0 for one in architecture.attention_layers), default=0)
+    return max((layer.window or 0 for layer in architecture.attention_layers), default=0)
 
 
 def _pages_per_request(window: int, config: EngineConfig) -> int:
@@ -83,14 +83,14 @@ def _pages_per_request(window: int, config: EngineConfig) -> int:
 def kv_bytes_per_token(
     architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16", mtp: bool = False
 ) -> int:
-    """Return the KV cache of one token on a rank of the fullest pipeline stage, while it is inside all windows."""
+    """Return the KV cache bytes of one token on a rank of the fullest pipeline stage, while it is inside all windows."""
     return kv_bytes_per_sample(architecture, 1, tp=tp, pp=pp, dtype=dtype, mtp=mtp)
 
 
 def kv_bytes_per_sample(
     architecture: Architecture, length: int, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16", mtp: bool = False
 ) -> int:
-    """Return the KV cache that a sample of `length` tokens needs on a rank of the fullest pipeline stage."""
+    """Return the KV cache bytes that a sample of `length` tokens needs on a rank of the fullest pipeline stage."""
     inside = min(length, _longest_window(architecture))
     most = max(length * full + inside * windowed for full, windowed in _stage_bytes(architecture, tp, pp, dtype, mtp))
     return most or length * _layer_bytes(architecture.over(tp), 0, tp, dtype)  # The model may have no attention at all.
@@ -111,7 +111,10 @@ def state_bytes(architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: 
 
 
 def ring_bytes(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> int:
-    """Return the size of one request's rings on a rank of the fullest pipeline stage, or 0 without deferred writes."""
+    """Return the bytes of one request's rings of deferred state updates, on a rank of the fullest pipeline stage.
+
+    This is 0 without `defer_state_writes`.
+    """
     recurrent = architecture.recurrent
     if recurrent is None or not config.defer_state_writes:
         return 0
@@ -122,12 +125,12 @@ def ring_bytes(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
 
 
 def request_state_gb(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> float:
-    """Return the GiB of recurrent states and rings that count against half of the cache for each of `max_requests`."""
+    """Return the GiB of one request's recurrent states and rings. Those of `max_requests` may take half of the cache."""
     return architecture.state_gb(tp, pp) + ring_bytes(architecture, config, tp=tp, pp=pp) / 2**30
 
 
 def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> CacheSize:
-    """Divide `config.buffer_size_gb`.
+    """Divide the cache memory, `config.buffer_size_gb`, among KV blocks, window pages and recurrent states.
 
     Raises:
         ValueError: The states of `config.max_requests` requests take more than half of it.
@@ -161,7 +164,7 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
 
 
 def _snapshots(total: int, state: int, block_bytes: int, config: EngineConfig) -> int:
-    """Return how many snapshots fit into `total` bytes, if each comes with the KV blocks of a typical sample.
+    """Return how many recurrent state snapshots fit into `total` bytes, each with the KV blocks of a typical sample.
 
     Snapshots only save time, so the blocks of one full context come first, except for the two of a single conversation.
     """

@@ -23,7 +23,7 @@ from megatron_rollout.patches.megatron_versions import INFERENCE_OPTIONS, Contex
 
 
 class PagedContext(ContextWithoutCache):
-    """The running requests, one row each.
+    """The scheduler's record of the running requests and their KV blocks, with one row per request.
 
     A step is `prepare_requests` (one more token for each row), `add_request` for each prefill, and `take_batch`. Between
     steps, a request whose chunked prefill is incomplete has no row but keeps its blocks.
@@ -109,12 +109,12 @@ class PagedContext(ContextWithoutCache):
 
     @property
     def running_tokens(self) -> int:
-        """The total length of the rows."""
+        """The total number of tokens that the running requests have in the KV cache."""
         return int(self._computed().sum())
 
     @property
     def tokens_left(self) -> np.ndarray:
-        """The tokens that each row may generate after the one from its latest step."""
+        """For each running request, how many tokens it may still generate after the one from its latest step."""
         return self.request_output_lengths.numpy()[: self.total_request_count] - self._computed() - 1
 
     def cached_blocks(self, req: DynamicInferenceRequest) -> int:
@@ -140,7 +140,7 @@ class PagedContext(ContextWithoutCache):
         return blocks - (np.count_nonzero(self.kv_block_allocator.block_ref_counts.numpy()[matched]) if matched else 0)
 
     def has_pages_for(self, req: DynamicInferenceRequest, tokens_left: np.ndarray) -> bool:
-        """Return whether the window pages suffice for the next chunk of a prompt, and for a new request's reserve.
+        """Return whether enough sliding-window pages are available for a prompt's next chunk, and a new request's reserve.
 
         `tokens_left` are the tokens that each row may still generate.
         """
@@ -156,11 +156,11 @@ class PagedContext(ContextWithoutCache):
         return needed <= windows.available
 
     def has_state_for(self, req: DynamicInferenceRequest) -> bool:
-        """Return whether a request has a state slot or can take one. If not, it can in the next step."""
+        """Return whether a request has a recurrent state slot or can get one. If not, it can get one in the next step."""
         return self.snapshots is None or req.request_id in self.state_slots or self.snapshots.has_room
 
     def _computed(self) -> np.ndarray:
-        """Return the least number of tokens that each row has in the KV cache after its latest step."""
+        """Return a lower bound on the tokens that each running request has in the KV cache after its latest step."""
         rows = self.total_request_count
         return self.request_kv_length_offsets.numpy()[:rows] + self.request_query_lengths.numpy()[:rows]
 
@@ -175,7 +175,7 @@ class PagedContext(ContextWithoutCache):
         return bool(self._missing_blocks().sum() <= free_blocks)
 
     def _decode_width(self, cached: np.ndarray) -> int:
-        """Choose the tokens per row of a step whose rows have so many `cached` tokens."""
+        """Return the tokens per decoding request in this step, which is 1 without speculative decoding."""
         return 1
 
     def prepare_requests(self) -> None:
@@ -216,7 +216,7 @@ class PagedContext(ContextWithoutCache):
             self._plan_states(self.snapshots, req, row)
 
     def _plan_states(self, snapshots: StateSnapshots, req: DynamicInferenceRequest, row: int) -> None:
-        """Choose the slots from which a new row's recurrent state comes, and to which it and its snapshot go."""
+        """Choose a prefill's recurrent state slots: the one to start from, the one to write, and one for a snapshot."""
         hashes, block = req.precomputed_block_hashes, self.block_size_tokens
         start, count = int(self.request_kv_length_offsets[row]), int(self.request_query_lengths[row])
         if req.request_id in self.state_slots:
@@ -234,7 +234,7 @@ class PagedContext(ContextWithoutCache):
     def _hold_pages(
         self, windows: WindowPages, req: DynamicInferenceRequest, row: int, continued: bool, known: int
     ) -> None:
-        """Give a new row the pages of its prefill, and of the window before it."""
+        """Give a newly added request the sliding-window pages for its prefill, and for the window before it."""
         table, block, rows = self.request_to_kv_block_ids.numpy(), self.block_size_tokens, slice(row, row + 1)
         start = int(self.request_kv_length_offsets[row])
         if not continued:
@@ -245,7 +245,7 @@ class PagedContext(ContextWithoutCache):
         self.kv_block_allocator.supersede(table[row, start // block :][: len(hashes)].tolist(), hashes)
 
     def take_batch(self) -> Batch:
-        """Return the step that has been put together, and count its prefills as done."""
+        """Return the scheduled step as a `Batch`, and count its prefills as done."""
         rows, tokens = self.total_request_count, self.active_token_count
         decoding = rows - self.num_prefill_requests
         chunked = int(self.request_ids[rows - 1]) == self.chunked_prefill_request_id
@@ -293,7 +293,7 @@ class PagedContext(ContextWithoutCache):
         """Widen the decoding requests of a step by their draft tokens. Without speculative decoding there are none."""
 
     def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
-        """Save the state of each decoding request that fills a block, in place of its previous snapshot."""
+        """Snapshot the recurrent state of each decoding request that fills a KV block, replacing its previous snapshot."""
         for row in np.flatnonzero(lengths % self.block_size_tokens == 0):
             key = ~int(self.request_ids[row])  # A negative key cannot collide with a hash.
             snapshots.discard(key)
@@ -313,7 +313,7 @@ class PagedContext(ContextWithoutCache):
             self.snapshots.rename(~request_id, hashes[count - 1])
 
     def _count_shared(self, row: int) -> int:
-        """Record and return how many blocks a row has up to the last one that another request has too."""
+        """Record and return the length, in blocks, of the prefix that a row shares with any other request."""
         count = 0
         if self.enable_prefix_caching:
             blocks = self.request_to_kv_block_ids.numpy()[row, : self.request_kv_block_counts.numpy()[row]]

@@ -68,8 +68,12 @@ class KVCache:
         windowed = {layer for layer in attention if window_pages and a.attention(layer).window}
         shapes: list[tuple[tuple[int, ...], torch.dtype]] = []
         for layer in attention:
-            own, count = a.attention(layer), window_pages if layer in windowed else blocks
-            parts, heads, width = 2, own.num_kv_heads * own.kv_copies // tp, own.head_dim
+            layer_attention, count = a.attention(layer), window_pages if layer in windowed else blocks
+            parts, heads, width = (
+                2,
+                layer_attention.num_kv_heads * layer_attention.kv_copies // tp,
+                layer_attention.head_dim,
+            )
             if a.latent:
                 parts, heads, width = 1, 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
             shapes.append(((parts, count, heads, block_size, width), FP8 if fp8 else dtype))
@@ -82,7 +86,10 @@ class KVCache:
             if ring_size:
                 shapes += StateRing.shapes(a.recurrent, ring_size, tp, dtype) * len(recurrent)
         indexers = {layer: indexer for layer in layers if (indexer := a.indexer_of(layer))}
-        shapes += [((blocks, block_size, one.head_dim), torch.bfloat16 if fp8 else dtype) for one in indexers.values()]
+        shapes += [
+            ((blocks, block_size, layer_indexer.head_dim), torch.bfloat16 if fp8 else dtype)
+            for layer_indexer in indexers.values()
+        ]
         tensors = iter(self._allocate(shapes))
         self.attention: dict[int, tuple[Tensor, Tensor]] = {}
         self.scales: dict[int, tuple[Tensor, Tensor]] = {}
@@ -127,7 +134,10 @@ class KVCache:
         pages: Sequence[int] = (),
         rings: Sequence[int] = (),
     ) -> None:
-        """Free the memory, after offloading these `blocks`, state `slots`, window `pages` and `rings`, if resident."""
+        """Free the cache's memory, after offloading these `blocks`, state `slots`, window `pages` and `rings` to the host.
+
+        It does nothing if the memory is already released.
+        """
         if not self.resident:
             return
         by_ring = [tensor for ring in self.rings.values() for tensor in ring]

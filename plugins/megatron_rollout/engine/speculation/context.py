@@ -1,8 +1,8 @@
-"""The scheduler's record of requests that advance by several tokens per step.
+"""The scheduler's record of running requests under speculative decoding, where a step may add several tokens.
 
-The next step is scheduled before the host knows how many drafts the running one accepts. So the record holds lower bounds,
-which `accept` raises later, and every request owns enough KV blocks for the upper bound. Rejected drafts need no cleanup,
-because the next step overwrites their keys and values.
+The next step is scheduled before the host knows how many draft tokens the running one accepts. So the record holds lower
+bounds on the lengths, which `accept` raises later, and every request owns enough KV blocks for the upper bound. Rejected
+draft tokens need no cleanup, because the next step overwrites their keys and values.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def _slowest(groups: Sequence[dist.ProcessGroup], seconds: float) -> float:
 
 
 class SpeculativeContext(PagedContext):
-    """A context whose decode steps have as many drafts as `draft_length` chooses."""
+    """A `PagedContext` for speculative decoding. `draft_length` chooses the number of draft tokens in each step."""
 
     def __init__(
         self,
@@ -71,7 +71,10 @@ class SpeculativeContext(PagedContext):
         self._in_flight += self._drafts
 
     def accept(self, request_ids: list[int], accepted: np.ndarray, drafts: int, *, prefill: bool = False) -> None:
-        """Advance the decoding requests of a finished step by the `accepted` ones of their `drafts`, if they still run."""
+        """Advance the decoding requests of a finished step, if they still run, by their `accepted` draft tokens.
+
+        Each of them had `drafts` draft tokens.
+        """
         self._in_flight -= drafts
         self.draft_length.observe(accepted, drafts, prefill=prefill)
         if not drafts:
@@ -94,7 +97,7 @@ class SpeculativeContext(PagedContext):
                 self._snapshot_since[self.slots[~key]] = lengths[row] - 1 + self._in_flight
 
     def cache_response(self, request_id: int, hashes: list[int]) -> None:
-        """Cache a response, but keep its recurrent state only if it is certain to be that of the last full block."""
+        """Add a response to the prefix cache. Keep its state snapshot only if it is surely that of the last full block."""
         if self.snapshots is not None:
             least, block = int(self._computed()[self._row(request_id)]), self.block_size_tokens
             boundary = min(least // block, len(hashes)) * block

@@ -1,7 +1,7 @@
-"""A step with drafts: propose, verify in one forward pass, and accept, all without waiting for the device.
+"""A step of speculative decoding: propose, verify in one forward pass, and accept, all without waiting for the device.
 
-Every position is sampled with the random number that it would get without drafts. The request then keeps its tokens up to
-and including the first one that differs from the draft.
+Every position is sampled with the random number that it would get without speculative decoding. The request then keeps
+its tokens up to and including the first one that differs from its draft token.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from megatron_rollout.model.mtp import MTPHead
 
 
 class SpeculativeRunner(ModelRunner):
-    """A runner that verifies drafts. It takes the arguments of `ModelRunner`, and the MTP head if that is the drafter.
+    """A `ModelRunner` for speculative decoding. It also takes the MTP head, if that proposes the draft tokens.
 
     Attributes:
         fused: Whether one kernel locates the requests and one accepts their drafts, or torch's operators do.
@@ -61,7 +61,7 @@ class SpeculativeRunner(ModelRunner):
 
     @property
     def _commits_states(self) -> bool:
-        """Whether recurrent layers run a second time over the accepted tokens, because they have no rings."""
+        """Whether recurrent layers must run again over the accepted tokens, which is so without `defer_state_writes`."""
         return bool(self.cache.recurrent) and not self.cache.rings
 
     def _capture(self) -> None:
@@ -93,7 +93,7 @@ class SpeculativeRunner(ModelRunner):
         self.drafter.capture(self.graphs, dummy)
 
     def _describe(self, decoding: int, lagging: bool) -> None:
-        """Tell the graphs how many requests decode, and whether the host's lengths lack the last step's drafts."""
+        """Tell the CUDA graphs how many requests decode, and whether the host's lengths lack accepted draft tokens."""
         if (decoding, lagging) != self._described:
             self._described = decoding, lagging
             self._decoding.fill_(decoding)
@@ -122,7 +122,7 @@ class SpeculativeRunner(ModelRunner):
             self.constraints.note_drafts(chain[:, 1:])
 
     def _locate(self, width: int, requests: int) -> None:
-        """Fill in the newest tokens, and move each request past the drafts of which the host does not know yet."""
+        """Fill in the newest tokens, and advance each request's positions by accepted draft tokens unknown to the host."""
         inputs, block, rows = self.forward.inputs, self.config.block_size_tokens, requests * width
         loaded = inputs.stacked("positions", "places", "visible")
         if self.fused:
@@ -147,7 +147,7 @@ class SpeculativeRunner(ModelRunner):
         newest.copy_(torch.where(real, self._newest[slots], newest))
 
     def _accept(self, width: int, requests: int) -> None:
-        """Let each decoding request keep its tokens up to and including the first that differs from the draft."""
+        """Verify draft tokens: each request keeps its tokens up to and including the first that differs from its draft."""
         inputs = self.forward.inputs
         sampled, chain = (x[: requests * width].view(-1, width) for x in (self._sampled, inputs["tokens"]))
         matches = self.matches(sampled[:, :-1], chain[:, 1:])
@@ -166,7 +166,10 @@ class SpeculativeRunner(ModelRunner):
         self._newest[slots] = sampled.gather(1, accepted[:, None])[:, 0]
 
     def verify_fixed_step(self, *, fused: bool) -> list[Tensor]:
-        """Return what `_locate` and `_accept` make of fixed inputs, with the kernels or with torch. It leaves no trace."""
+        """Run `_locate` and `_accept` on fixed inputs, with the kernels or with torch, and return the resulting tensors.
+
+        The start check compares the two. All state is restored afterwards.
+        """
         config, inputs = self.config, self.forward.inputs
         width = min(config.draft_tokens + 1, config.max_verified_tokens)
         requests = min(config.max_requests, config.max_verified_tokens // width, 2 * width)
@@ -190,11 +193,11 @@ class SpeculativeRunner(ModelRunner):
         sampled, chain = (x[: requests * width].view(-1, width) for x in (self._sampled, inputs["tokens"]))
         sampled[:, :-1] = chain[:, 1:] + (self._offsets[1:width] == rows[:, None] % width)
         self._accept(width, requests)
-        found = [tensor.clone() for tensor in touched]
+        results = [tensor.clone() for tensor in touched]
         self.fused = was_fused
         for tensor, saved in zip(touched, before, strict=True):
             tensor.copy_(saved)
-        return found
+        return results
 
     def _sample(self, step: Launched, hidden: Tensor) -> Tensor:
         batch, inputs = step.batch, self.forward.inputs
@@ -225,11 +228,11 @@ class SpeculativeRunner(ModelRunner):
         return tokens
 
     def matches(self, sampled: Tensor, drafts: Tensor) -> Tensor:
-        """Return which drafts [requests, drafts] are right."""
+        """Return which draft tokens [requests, drafts] equal the sampled tokens."""
         return sampled == drafts
 
     def _commit_states(self, batch: Batch, counts: Tensor) -> None:
-        """Run the recurrent layers again over the accepted tokens, so that no state per draft is stored."""
+        """Run the recurrent layers again over the accepted tokens, which avoids storing a state per draft token."""
         inputs, size = self.forward.inputs, self._padded_size(batch.decode_tokens, prefill=False)
         requests = inputs["state_requests"].view(-1, 6)[: batch.decoding]
         requests[:, 1], requests[:, 3] = counts, requests[:, 2]
@@ -240,7 +243,10 @@ class SpeculativeRunner(ModelRunner):
 
 @functools.lru_cache(maxsize=16)
 def _layout(decoding: int, width: int, sampling: int) -> tuple[Tensor, ...]:
-    """Return `Chains.ahead`, `Chains.siblings`, and each request's first row of logits."""
+    """Return the row layout of a step that verifies draft tokens: `Chains.ahead`, `Chains.siblings`, and first rows.
+
+    The last has each request's first row of logits.
+    """
     sizes = np.where(np.arange(sampling) < decoding, width, 1)
     first = sizes.cumsum() - sizes
     siblings = (first[:, None] + np.arange(width) % sizes[:, None]).repeat(sizes, 0)

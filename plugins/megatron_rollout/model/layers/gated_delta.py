@@ -96,13 +96,13 @@ class GatedDelta(RecurrentLayer):
         """
         mixed, rest = self._split(tokens)
         back = self.delta.window - 1
-        place = _places(tuple(lens), tokens.device)
+        position = _places(tuple(lens), tokens.device)
         before = F.pad(mixed, (0, 0, back, 0))
         weight = self.conv[:, 0].t()
         convolved = mixed * weight[back]
         for distance in range(1, back + 1):
             shifted = before[back - distance : back - distance + len(mixed)]
-            convolved = convolved + shifted * (place >= distance)[:, None] * weight[back - distance]
+            convolved = convolved + shifted * (position >= distance)[:, None] * weight[back - distance]
         # The chunks take several GB per layer, so backward recomputes them. Saving the unused RNG state would sync the
         # GPU.
         heads = self._heads(F.silu(convolved), rest)
@@ -166,7 +166,7 @@ def delta_rule(
     Returns:
         The output [T, heads, value] and the final states [n, heads, key, value].
     """
-    rows, place, widths, order = _chunks(tuple(lens), query.device)
+    rows, index, widths, order = _chunks(tuple(lens), query.device)
 
     def chunked(x: Tensor) -> Tensor:
         """Reshape [T, heads, …] to [chunks, heads, tokens, …]. Zero padding leaves the state unchanged."""
@@ -182,24 +182,24 @@ def delta_rule(
         upper=False,
         unitriangular=True,
     )
-    own, known = written.split([value.shape[-1], key.shape[-1]], -1)
+    solved, known = written.split([value.shape[-1], key.shape[-1]], -1)
     read = query * faded
     within = query @ key.mT * between
     keys = key.mT * between[..., -1:, :]
     kept = faded[..., -1:, :]
-    steps = zip(*(x.split(widths) for x in (own, known, read, within, keys, kept)), strict=True)
+    steps = zip(*(x.split(widths) for x in (solved, known, read, within, keys, kept)), strict=True)
     state = query.new_zeros(widths[0], *key.shape[1:2], key.shape[-1], value.shape[-1])
     if initial is not None:
         state = state + initial
-    found, ended = [], []
-    for own, known, read, within, keys, kept in steps:
-        ended.append(state[len(own) :])
-        state = state[: len(own)]
-        change = own - known @ state
-        found.append(read @ state + within @ change)
+    outputs, ended = [], []
+    for solved, known, read, within, keys, kept in steps:
+        ended.append(state[len(solved) :])
+        state = state[: len(solved)]
+        change = solved - known @ state
+        outputs.append(read @ state + within @ change)
         state = state * kept + keys @ change
     ended.append(state)
-    return torch.cat(found).transpose(1, 2).flatten(0, 1)[place], torch.cat(ended[::-1])[order]
+    return torch.cat(outputs).transpose(1, 2).flatten(0, 1)[index], torch.cat(ended[::-1])[order]
 
 
 # These indices are the same in every layer, so they are cached.
@@ -219,7 +219,7 @@ def _chunks(lens: tuple[int, ...], where: torch.device) -> tuple[Tensor, Tensor,
 
     Returns:
         rows: [chunks, 64], the token indices, padded with T.
-        place: [T], each token's index in the flattened `rows`.
+        index: [T], each token's index in the flattened `rows`.
         widths: The number of sequences that have a first chunk, a second chunk, and so on.
         order: [n], each sequence's index in the sorted order.
     """
@@ -228,6 +228,6 @@ def _chunks(lens: tuple[int, ...], where: torch.device) -> tuple[Tensor, Tensor,
     longest_first = sorted(range(len(lens)), key=lambda i: -len(chunks[i]))
     widths = [sum(n > number * _CHUNK for n in lens) for number in range(max(map(len, chunks)))]
     rows = torch.stack([chunks[i][number] for number, width in enumerate(widths) for i in longest_first[:width]])
-    place = rows.flatten().argsort(stable=True)[:total]
+    index = rows.flatten().argsort(stable=True)[:total]
     order = torch.tensor(longest_first).argsort()
-    return rows.to(where), place.to(where), widths, order.to(where)
+    return rows.to(where), index.to(where), widths, order.to(where)

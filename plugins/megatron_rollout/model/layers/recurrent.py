@@ -42,7 +42,7 @@ class RecurrentLayer(MegatronModule, ABC):
 
     @abstractmethod
     def step(self, tokens: Tensor, carried: Carried) -> tuple[Tensor, Carried, StateUpdate]:
-        """Decode one token per request. Also return what to carry beyond it, and its update of the states.
+        """Decode one token per request. Return the output, the convolution inputs and states after it, and its update.
 
         Both tensors of `carried` have a row per request, and stay unchanged.
         """
@@ -58,7 +58,10 @@ class RecurrentLayer(MegatronModule, ABC):
 
     @abstractmethod
     def extend(self, tokens: Tensor, carried: Carried | None) -> tuple[Tensor, Carried]:
-        """Run the next tokens of one sequence, or with None its first. Also return what to carry beyond them."""
+        """Prefill the next tokens of one sequence, and return the output and the convolution inputs and states after them.
+
+        `carried` is None at the start of the sequence.
+        """
 
 
 def sharded_parameter(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:
