@@ -93,11 +93,34 @@ def test_source_files_named_in_the_design_pages_exist():
     assert paths and [path for path in paths if not any((root / path).exists() for root in roots)] == []
 
 
+def test_source_files_named_in_docstrings_and_comments_exist():
+    """A name may be any tail of a path. Only `compat/` may name the files of earlier releases."""
+    sources = [path for folder in ("plugins", "trainer_hooks") for path in (ROOT / folder).rglob("*.py")]
+    other_files = [path for folder in ("benchmarks", "docs", "tests") for path in (ROOT / folder).rglob("*.py")]
+    paths = [str(path) for path in (*sources, *other_files, *ROOT.glob("*.py"))]
+    framework_scripts = ("train.py", "train_async.py")
+    mentions = [
+        (source.name, name)
+        for source in sources
+        if "compat" not in source.relative_to(ROOT).parts
+        for name in re.findall(r"`([\w/]+\.py)`", source.read_text())
+        if name not in framework_scripts
+    ]
+    missing = [(source, name) for source, name in mentions if not any(path.endswith(f"/{name}") for path in paths)]
+    assert mentions and missing == []
+
+
 def test_tests_and_benchmarks_named_in_the_manual_exist():
     # The upgrade notes name files that have moved, and the script tables name the frameworks' files.
     text = "".join(page.read_text() for page in PAGES if not page.name.startswith(("upgrading", "scripts_")))
     paths = re.findall(r"(?<![\w/.-])(?:tests|benchmarks)/[\w./-]*\w", text)
     assert paths and [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def written_words(page):
+    """Count a page's words without the glossary and the generated text."""
+    text = page.read_text().partition("<!-- Everything below is generated")[0]
+    return len(re.sub(r"(?ms)^## Terms\n.*?(?=^## )", "", text).split())
 
 
 def test_the_written_manual_and_its_ordered_pages_stay_within_their_word_limits():
@@ -113,6 +136,6 @@ def test_the_written_manual_and_its_ordered_pages_stay_within_their_word_limits(
     written = [page for page in PAGES if page.stem not in generated and page.parent.name != "benchmarks"]
     rows = re.findall(r"(?m)^\| \d+\. [^|]*", (ROOT / "README.md").read_text())
     ordered = [ROOT / "README.md", *(ROOT / path for path in re.findall(r"\((docs/\w+\.md)\)", "".join(rows)))]
-    words = {page: len(page.read_text().split()) for page in written}
+    words = {page: written_words(page) for page in written}
     assert len(ordered) > 8 and sum(words[page] for page in ordered) <= 7500
     assert sum(words.values()) <= 37_500, "delete what is replaced or stands twice"

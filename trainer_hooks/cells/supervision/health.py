@@ -1,6 +1,6 @@
 """Failure detection for cells: timeouts, causes of death, and the judge of heartbeats and progress.
 
-Each phase has one judge. During a save it is the files (`writes.py`), during other work the progress counter, and
+Each phase has one judge. During a save it is the files (`save_watch.py`), during other work the progress counter, and
 otherwise the heartbeats. No deadline ends work that advances.
 """
 
