@@ -1,7 +1,8 @@
-"""What has happened on each place that a run's cells and servers have used, and what follows from that.
+"""The ledger records how long each cell and server has run on each set of GPUs, and how often it failed there.
 
-A place is the GPUs of one cell or server. Failures rarely tell a faulty place from faulty software or an outage, so they
-only order the places. A proof alone keeps a cell off a GPU. The ledger is not thread-safe.
+A GPU set ("place" in the event log and in names) is the GPUs of one cell or server. A failure rarely shows whether the
+hardware, the software or an outage caused it, so failures only rank the GPU sets. Only a confirmed hardware fault keeps
+cells off a GPU. The ledger is not thread-safe.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ type Place = frozenset[Gpu]
 #: The role of a cell, or "rollout" for a server, and its index.
 type Owner = tuple[str, int]
 
-#: Seconds after which a move no longer counts, and a place that was unreachable is no longer avoided.
+#: Seconds after which a move is forgotten, and nodes that were unreachable are no longer avoided.
 _MEMORY_S = 24 * 3600.0
-#: Seconds after which a cell that cannot start or link goes back to a place that it has left.
+#: Seconds after which a cell that cannot start or connect may go back to a GPU set that it has left.
 _RETURN_S = 3600.0
 
 
 def owner_of(fields: Mapping[str, Any]) -> Owner:
-    """Return the cell or server that an event's fields name."""
+    """Return the (role, index) of the cell or server that an event is about, given the event's fields."""
     if fields["side"] == "rollout":
         return "rollout", fields["cell"]
     return fields.get("role", "actor"), fields["cell"]
@@ -39,14 +40,16 @@ def _place_in(event: Event) -> Place:
 
 @dataclass
 class Record:
-    """One cell or server on one place.
+    """The history of one cell or server on one GPU set.
 
     Attributes:
-        gpus: The place's name for an operator.
-        since: When its current service began, or None. `served_s` has the earlier ones.
-        failures: Its deaths in service, and its `failed_tries` to start or to link. The last one was at `failed_at`.
-        is_doubtful: Whether its last try has failed, and no outage that has ended explains that.
-        left_at: When it moved away because it kept failing.
+        gpus: The name of the GPU set, for an operator.
+        since: When its current period of service began, or None. `served_s` is the total length of the earlier periods.
+        failures: All its failures: deaths in service, plus `failed_tries`, the failed attempts to start or to connect
+            to other cells. The last one was at `failed_at`.
+        is_doubtful: Whether its last attempt to start or connect failed, and is not explained by an outage that has
+            since ended.
+        left_at: When it moved to other GPUs because it kept failing.
     """
 
     gpus: str
@@ -74,13 +77,15 @@ class Record:
 
 
 class Ledger:
-    """Follows the events of a run, in order. The logs of earlier releases contribute only their exclusions.
+    """The failure history of a run's GPU sets, built from the run's events in order.
+
+    The logs of earlier releases contribute only their GPU exclusions.
 
     Attributes:
         now: The time of the latest event. The caller may advance it.
-        records: By owner and place. The places are in the order of their first use.
-        exclusions: The `gpus_excluded` events that rest on a proof and were not lifted.
-        proved: Their GPUs, on which nothing may start.
+        records: The history of each cell or server on each GPU set. The GPU sets are in the order of their first use.
+        exclusions: The `gpus_excluded` events that come from a confirmed hardware fault and were not lifted.
+        proved: The GPUs of those events, on which nothing may start.
     """
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
@@ -93,7 +98,7 @@ class Ledger:
             self.see(event)
 
     def see(self, event: Event) -> None:
-        """Account for the next event."""
+        """Update the ledger with the next event of the run."""
         if event.kind == "run_started":
             self.end_service()
         self.now = max(self.now, event.time)
@@ -103,12 +108,19 @@ class Ledger:
             self.proved |= place
         elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
             self.proved -= place
-            self.exclusions = [one for one in self.exclusions if _place_in(one) & self.proved or not _place_in(one)]
+            self.exclusions = [
+                exclusion
+                for exclusion in self.exclusions
+                if _place_in(exclusion) & self.proved or not _place_in(exclusion)
+            ]
         elif event.kind == "place":
             self._record(owner_of(event.fields), place, event["gpus"], event["outcome"])
 
     def end_service(self) -> None:
-        """Record that the driver has ended, and with it all cells and servers. It no longer holds the places it left."""
+        """Record that the driver has exited, which ends the service of all cells and servers.
+
+        Their earlier moves are forgotten too, because the driver's reservation of the GPUs that they left has ended.
+        """
         for _, record in self._all():
             record.end_service(self.now)
             record.left_at = -math.inf
@@ -128,63 +140,73 @@ class Ledger:
         if outcome == "abandoned":
             record.left_at = self.now
         elif outcome == "serving":
-            was_outage = record.is_doubtful  # It works where it has just failed.
-            for other in records.values():
-                if other.is_doubtful:
-                    other.left_at = -math.inf
-                    other.is_doubtful = not was_outage
+            was_outage = record.is_doubtful  # It now works on the GPUs where it has just failed.
+            for earlier in records.values():
+                if earlier.is_doubtful:
+                    earlier.left_at = -math.inf
+                    earlier.is_doubtful = not was_outage
             record.since = self.now
 
     def _all(self) -> Iterator[tuple[Place, Record]]:
         return (entry for records in self.records.values() for entry in records.items())
 
     def left_lately(self, owner: Owner) -> list[Place]:
-        """Return the places that the owner has left within a day because it kept failing."""
+        """Return the GPU sets that a cell or server has left within the last day because it kept failing there."""
         return [place for place, record in self.records[owner].items() if record.left_at > self.now - _MEMORY_S]
 
     def may_return(self, owner: Owner, here: Place, other: Place) -> bool:
-        """Return whether an owner that gets no new place should try an earlier one, where all may be well by now."""
+        """Return whether a cell or server that gets no new GPUs should move from `here` back to the GPU set `other`.
+
+        It should if it cannot start or connect `here`, and left `other` so long ago that the problem there may be over.
+        """
         records = self.records[owner]
         cannot_work = here in records and records[here].is_doubtful
         left = [place for place, record in records.items() if record.left_at < self.now - _RETURN_S]
         return cannot_work and any(other & place for place in left)
 
     def may_work_now(self, owner: Owner, place: Place) -> bool:
-        """Return whether another cell or server has started on a place since this owner's last try there has failed."""
-        own = self.records[owner].get(place)
-        if own is None or not own.is_doubtful:
+        """Return whether another cell or server has started on these GPUs since `owner` failed to start or connect."""
+        owner_record = self.records[owner].get(place)
+        if owner_record is None or not owner_record.is_doubtful:
             return False
-        return any(other & place and (record.since or 0.0) > own.failed_at for other, record in self._all())
+        return any(gpus & place and (record.since or 0.0) > owner_record.failed_at for gpus, record in self._all())
 
     def sort_key(self, place: Place) -> tuple[bool, float]:
-        """Order places, best first.
+        """Return a key that sorts GPU sets from best to worst.
 
-        Those that are avoided, or whose last start or link has failed, come last. Then fewer failures per second win.
+        Sets that are avoided, or on which the last attempt to start or connect failed, come last. Within each of the
+        two groups, sets with fewer failures per second of service come first.
         """
-        records = [record for other, record in self._all() if other & place]
+        records = [record for gpus, record in self._all() if gpus & place]
         doubtful = self.avoids(place) or any(record.is_doubtful for record in records)
-        return doubtful, sum(one.failures / (one.service_s(self.now) + 1.0) for one in records)
+        return doubtful, sum(record.failures / (record.service_s(self.now) + 1.0) for record in records)
 
     def is_free(self, place: Place) -> bool:
-        """Return whether nothing serves on a place, and none of its GPUs was proved faulty."""
-        is_used = any(other & place and record.since is not None for other, record in self._all())
+        """Return whether no cell or server is running on these GPUs, and none of them is confirmed faulty."""
+        is_used = any(gpus & place and record.since is not None for gpus, record in self._all())
         return self.proved.isdisjoint(place) and not is_used
 
     @property
     def unreachable(self) -> list[set[str]]:
-        """The nodes that the run has lately left with a restart, each time because no replacement could reach them."""
+        """The nodes that the run has left within the last day, as one set per restart.
+
+        Each of these restarts happened because no replacement cell could reach the live cells on those nodes.
+        """
         return [nodes for time, nodes in self._unreachable if time > self.now - _MEMORY_S]
 
     def avoids(self, place: Place) -> bool:
-        """Return whether a restarted run should load its state elsewhere. A later guess replaces an earlier one."""
+        """Return whether a restarted run should load its state on other GPUs than these.
+
+        It should if one of them is confirmed faulty, or is on a node that was unreachable at the latest such restart.
+        """
         return bool(place & self.proved) or any(node in nodes for node, _ in place for nodes in self.unreachable[-1:])
 
     def describe(self) -> list[str]:
-        """Return one line for each place of the cells and servers that have failed. Those with most failures come first."""
-        places = [
+        """Return a line for each GPU set used by a cell or server that has ever failed, with the most failures first."""
+        entries = [
             (record, f"{record.gpus}, under {role} cell {cell}: {record.describe(self.now)}")
             for (role, cell), records in sorted(self.records.items())
             if any(record.failures for record in records.values())
             for record in records.values()
         ]
-        return [line for _, line in sorted(places, key=lambda place: -place[0].failures)]
+        return [line for _, line in sorted(entries, key=lambda place: -place[0].failures)]

@@ -1,4 +1,8 @@
-"""Call the ranks of trainer cells outside a step, and tell a cell's death from an error that any cell would raise."""
+"""Call the ranks of trainer cells outside a training step.
+
+A failed call either means that one cell has died, which the run survives, or is an error that any cell would raise,
+which is passed to the caller.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +18,10 @@ from trainer_hooks.cells.supervision.health import DeathKind, death_of, is_inter
 
 
 class MemberCalls:
-    """The methods of `Membership` with the same names describe the arguments.
+    """Implements the methods of `Membership` that call all ranks of some cells. The arguments are documented there.
 
     Attributes:
-        last_loss: The latest cell that has died with the run's state.
+        last_loss: The most recent cell that died while it held the training state.
     """
 
     def __init__(self, fleet: Fleet) -> None:
@@ -34,7 +38,7 @@ class MemberCalls:
     def by_cell(
         self, cells: Sequence[Cell], call: Call, timeout_s: float, failed: Failed = lambda cell, cause: None
     ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
-        """Return the results of the cells on which a call has succeeded, and the errors of the others."""
+        """Run `call` on every rank of the cells, and return (results by rank, first error), each keyed by cell index."""
 
         def request(cell: Cell) -> Requests:
             return {rank: call(cell, actor) for rank, actor in enumerate(cell.actors)}
@@ -51,7 +55,11 @@ class MemberCalls:
         return results, errors
 
     def work(self, cells: Sequence[Cell], call: Call, timeout_s: float, again: Call) -> dict[int, list[Any]]:
-        """Return the results of the cells that have survived a call, and raise the errors that are no deaths."""
+        """Run `call` on every rank of the cells, and return the results of the cells that survive it.
+
+        A cell whose error concerns its GPU or memory is marked dead. An error that does not come from a death is
+        raised. If only the connection to a live cell broke, `again` is called on that cell instead.
+        """
         results, failed = self.by_cell(cells, call, timeout_s)
         for cell in cells:
             if cell.index not in failed:
@@ -74,7 +82,7 @@ class MemberCalls:
         return results
 
     def died(self, cell: Cell) -> bool:
-        """Return whether a cell is dead, once all its ranks have answered a ping or one has died."""
+        """Ping all ranks of a cell, wait until they answer or one dies, and return whether the cell is dead."""
 
         def ping(cell: Cell) -> Requests:
             return {rank: actor.beat.remote() for rank, actor in enumerate(cell.actors)}

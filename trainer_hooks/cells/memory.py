@@ -23,14 +23,17 @@ from trainer_hooks.cells.ranks.state import named_tensors, optimizer_parts, para
 
 logger = logging.getLogger(__name__)
 
-#: The share of memory that training state may fill. The rest is left for activations and for other processes.
+#: The fraction of memory that training state may fill. The rest is left for activations and for other processes.
 _GPU_LIMIT, _CPU_LIMIT = 0.8, 0.9
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
 @dataclass
 class Usage:
-    """Bytes of one kind of memory. `sharded` is proportional to the number of cells, and `fixed` is independent of it."""
+    """The bytes that training state needs in GPU or CPU memory.
+
+    `sharded` is the part that grows in proportion to the number of cells, and `fixed` is the part that does not.
+    """
 
     capacity: int
     fixed: int = 0
@@ -85,14 +88,17 @@ def measure_rank(
 
 
 def report_memory(role: str, cells: Mapping[int, Sequence[RankMemory]]) -> None:
-    """Print the estimate for the fullest GPU and node, and warn with a cell count that fits if this one does not."""
+    """Print the memory estimate for the fullest GPU and node. If it does not fit, warn and suggest fewer cells."""
     count, ranks = len(cells), [rank for cell in cells.values() for rank in cell]
     if count < 2:
         return
     by_node = defaultdict(list)
     for rank in ranks:
         by_node[rank.node].append(rank.cpu)
-    nodes = [Usage(on[0].capacity, sum(u.fixed for u in on), sum(u.sharded for u in on)) for on in by_node.values()]
+    nodes = [
+        Usage(usages[0].capacity, sum(u.fixed for u in usages), sum(u.sharded for u in usages))
+        for usages in by_node.values()
+    ]
     kinds = [("of CPU memory per node", nodes, _CPU_LIMIT)]
     if gpus := [rank.gpu for rank in ranks if rank.gpu.capacity]:
         kinds.insert(0, ("per GPU", gpus, _GPU_LIMIT))

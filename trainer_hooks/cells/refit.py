@@ -1,4 +1,4 @@
-"""Refits: sending the trainer cells' weights to the rollout cells, either of which may die meanwhile."""
+"""Weight updates (refits) in the built-in trainer: trainer cells send weights to rollout cells, and either may die."""
 
 from __future__ import annotations
 
@@ -80,10 +80,10 @@ def _errors(calls: Calls, deadline: float, abort: Callable[[Member, str], None])
 
 @dataclass
 class WeightSync:
-    """Refits all pairs in parallel, within the train group's `timeouts.refit_s`.
+    """Sends new weights from the trainer cells to their rollout cells in parallel, within `timeouts.refit_s`.
 
-    A failed transfer kills no cell. It is aborted on every rank of the pair, and the next refit forms a new process
-    group.
+    A pair is one trainer cell and the rollout cells that it updates. A failed transfer kills no cell. It is aborted on
+    every rank of the pair, and the next update forms a new process group.
 
     Attributes:
         transport: See `refit.transports`. Colocated cells do not use it.
@@ -168,7 +168,10 @@ class WeightSync:
     def _end(
         self, cell: RolloutCell, trainer: int, seconds: float, error: Exception | None, version: int
     ) -> PairResult:
-        """Record the result. A cell takes requests only after a complete refit."""
+        """Record a rollout cell's weight update as finished or failed.
+
+        The cell takes requests only after a complete one.
+        """
         cause = "" if error is None else first_line(error)
         if error is None:
             self.generation.refitted(cell, version)

@@ -1,4 +1,4 @@
-"""Detect trainer cells that compute more slowly than the others, and size their share of a batch."""
+"""Detect trainer cells that compute more slowly than the others, and give them smaller shards of each batch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _SLOW, _RECOVERED = 0.75, 0.9
 _MIN_DELAY_S = 2.0
 #: Consecutive slow batches that make a straggler. A single one may be a pause or kernel compilation.
 _SLOW_BATCHES = 2
-#: A straggler keeps at least this fraction of a normal share, so that its speed can still be measured.
+#: A straggler keeps at least this fraction of a normal shard, so that its speed can still be measured.
 _MIN_WEIGHT = 0.1
 
 
@@ -42,7 +42,7 @@ class Stragglers[K: Hashable]:
         return new
 
     def weights(self, cells: Sequence[K]) -> list[float] | None:
-        """Return the relative size of each cell's share, or None if the shares should be equal."""
+        """Return the relative size of each cell's shard of the batch, or None if the shards should be equal."""
         if not self.speeds.keys() & set(cells):
             return None
         return [max(_MIN_WEIGHT, self.speeds.get(cell, 1.0)) for cell in cells]

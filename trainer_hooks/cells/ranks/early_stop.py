@@ -1,4 +1,4 @@
-"""Stop all ranks of a cell at the same micro-batch once the step is known to be lost."""
+"""Stop all ranks of a cell at the same micro-batch, as soon as another cell's failure means that the step is retried."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from torch.distributed import Store
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.threads import wait_until
 
-#: How long a rank waits for the others to hear of the failure. After that, the cell runs on to the vote.
+#: Seconds that a rank waits for the other ranks to hear of the failure. After that, the cell finishes the step and
+#: votes.
 _AGREE_S = 5.0
 _POLL_S = 0.01
 _NEVER = 0
@@ -28,7 +29,7 @@ _IRREGULAR_SCHEDULES = ("overlap_moe_expert_parallel_comm", "hybrid_context_para
 
 
 class EarlyStop:
-    """The agreement of one cell's ranks, during one attempt, on where to stop.
+    """Lets the ranks of one cell agree on the micro-batch at which they abandon a failed attempt at a step.
 
     A rank cannot stop alone, because the others may already be waiting for it in a collective. So each rank publishes how
     many stop points it had passed when it heard of the failure, and all stop one point after the furthest. Nothing is
@@ -49,7 +50,10 @@ class EarlyStop:
         self._last: int | None = None
 
     def propose(self) -> None:
-        """Report that the step is lost. Any thread may call this, even while the rank is inside a collective."""
+        """Publish that this rank wants to stop, and how many stop points it has passed.
+
+        Any thread may call this, even while the rank is inside a collective.
+        """
         with self._lock:
             if not self._proposed:
                 self._store().set(f"finished/{self._rank}", str(self._finished))
@@ -76,7 +80,9 @@ class EarlyStop:
 
 
 def count_stop_points(args: Any, micro_batches: Sequence[int]) -> int:
-    """Return about how many evenly spaced stop points a rollout has, or 0 if its passes cannot be interrupted.
+    """Return about how many times a cell can abandon a rollout's training, or 0 if its schedule cannot be interrupted.
+
+    These stop points are evenly spaced. See `stop_points`.
 
     Args:
         args: Megatron's options.

@@ -37,12 +37,13 @@ _GLOO_TIMEOUT = timedelta(days=7)
 class GroupError(RuntimeError):
     """A cross-cell operation failed. Its output is undefined, so recompute the input instead of reducing it again."""
 
-    #: That of this rank's own error. The text may quote the error of another cell.
+    #: What this rank's own backend error says about its GPU. The message is no guide, as it may quote another cell's
+    #: error.
     diagnosis = Diagnosis()
 
 
 class Link(ABC):
-    """A process group that ends for good at its first failure.
+    """A cross-cell process group that becomes permanently unusable at its first failure.
 
     `connect`, `all_reduce`, `send` and `receive` block. Pass them to `submit` instead of calling them directly.
     """
@@ -82,8 +83,10 @@ class Link(ABC):
             left = deadline - time.monotonic()
             done = operation in wait((operation, self._end), min(left, _CHECK_S), FIRST_COMPLETED).done
             if (cause := operation.exception() if done else self._backend_error()) is not None:
-                if (found := diagnose(cause)).proves_gpu_faulty or not found.may_be_gpu:  # A peer can cause the others.
-                    self._diagnosis = found
+                # A peer's failure can cause any other kind of error, so only these two kinds say something about this
+                # rank.
+                if (diagnosis := diagnose(cause)).proves_gpu_faulty or not diagnosis.may_be_gpu:
+                    self._diagnosis = diagnosis
                 self.end(f"{what} failed: {cause}")
             self.check()
             self._last_used = time.monotonic()
@@ -97,7 +100,10 @@ class Link(ABC):
             self.check()
 
     def end(self, reason: str) -> None:
-        """End the link from any thread, without blocking. The first reason is kept."""
+        """Abort the link, so that every pending and later operation raises GroupError with the first `reason` given.
+
+        Any thread may call this, and it does not block.
+        """
 
         def release() -> None:
             self._release()
@@ -108,7 +114,7 @@ class Link(ABC):
             threading.Thread(target=release, name=f"abort {self.name}", daemon=True).start()
 
     def leave(self, reason: str) -> None:
-        """End a link that is no longer needed."""
+        """Close a healthy link that is no longer needed."""
         self.end(reason)
 
     def connect(self, store_address: str, prefix: str, timeout_s: float) -> None:

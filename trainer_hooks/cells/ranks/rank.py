@@ -115,7 +115,8 @@ class CellRank(CellProcess):
     def watch_model(self, model: torch.nn.Module, *, alone: bool = False, lockstep: bool = False) -> None:
         """Count the model's forward and backward passes as progress, and include it in the weight fingerprint.
 
-        With either option, the cell abandons a lost step at the next micro-batch instead of at the vote.
+        With either option, the cell abandons a step that has failed elsewhere at the next micro-batch, instead of
+        finishing it and voting.
 
         Args:
             alone: This rank is its whole cell.
@@ -141,7 +142,10 @@ class CellRank(CellProcess):
         model.register_forward_hook(forward)
 
     def check_own_gradients(self, gradients: Iterable[torch.Tensor]) -> None:
-        """Report non-finite gradients in the next vote. Call this before a reduction spreads them to other ranks."""
+        """Check this rank's gradients for NaN and infinity, and report the result in the next vote.
+
+        Call this before a reduction spreads such values to other ranks.
+        """
         if sums := [gradient.sum().float() for gradient in gradients]:
             self._nonfinite |= not torch.stack(sums).isfinite().all()
 
@@ -168,7 +172,10 @@ class CellRank(CellProcess):
         self._error = self._error or error
 
     def point(self, name: str) -> None:
-        """Pass a fault injection point between the backward pass and the vote. An exception is reported in the vote."""
+        """Run the fault injection point `name`, between the backward pass and the vote.
+
+        An injected exception is not raised. It makes this rank vote against the step.
+        """
         if self._error is not None:
             return
         try:
@@ -221,7 +228,7 @@ class CellRank(CellProcess):
 
         def stop_if_lost(forward_only: bool) -> None:
             if forward_only and self.applied != applied_before:
-                return  # This pass may follow the last step. A failure there would cost the cell.
+                return  # This pass may follow the last committed step, where an exception would get the cell killed.
             self._propose_stop()
             if self._early_stop is not None and self._early_stop.should_stop():
                 self._group().check()
@@ -248,7 +255,10 @@ class CellRank(CellProcess):
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Mark this rank as working. See `limits_by_phase` for how long it may then stand still."""
+        """Mark this rank as working in phase `name` for the duration of the block.
+
+        `limits_by_phase` defines how long the rank may make no progress in each phase before it counts as hung.
+        """
         self._phases.append(str(name))
         self.moved()
         try:
@@ -291,7 +301,7 @@ class CellRank(CellProcess):
 
     @ray.method(concurrency_group="health")
     def remaining_votes(self, position: Position | None) -> CellVotes:
-        """Return further votes after `cell_votes` has returned early."""
+        """Return the votes that were still outstanding when `cell_votes` returned early at an objection or a death."""
         return self._relay.votes(position, self.timeouts.attempt_s)
 
     @ray.method(concurrency_group="health")
@@ -316,7 +326,10 @@ class CellRank(CellProcess):
         return any(map(is_compiling, sys._current_frames()))  # A backward pass has its own thread.
 
     def last_result(self) -> object:
-        """Return the result of the last attempt again, once all earlier work has ended."""
+        """Return the result of the last `attempt` again, for a driver whose call was interrupted.
+
+        It runs after earlier work.
+        """
         return self._last_result
 
     def configure(self, store: str, number: int, cell_rank: int, cells: int) -> None:
@@ -360,7 +373,10 @@ class CellRank(CellProcess):
         return self.heal(store, number, 1, receive)
 
     def probe_link(self, store: str, number: int, rank: int) -> None:
-        """Run a small all-reduce with one other cell, in the group of heals. Raises GroupError."""
+        """Test the connection to one other cell with a small all-reduce, and raise GroupError if it fails.
+
+        The test uses the process group for heals, so the quorum's group is not affected.
+        """
 
         def work() -> None:
             with closing(self._healing):
@@ -418,7 +434,10 @@ class CellRank(CellProcess):
         return self.cells
 
     def _ballot_of(self, number: int) -> Ballot:
-        """Return the attempt's ballot, which either the work or the driver's first question creates."""
+        """Return the ballot of attempt `number`.
+
+        The training thread or the driver's first request for a vote creates it.
+        """
         with self._ballot_lock:
             if number < self._attempt:
                 raise ValueError(f"cell {self.cell} is at attempt {self._attempt}, this is about {number}")

@@ -34,8 +34,9 @@ class Relay:
         the step. The next call continues with the rest.
         """
         deadline, objected = time.monotonic() + timeout_s, False
-        found: CellVotes = {}
-        pending = self._pending  # If the driver repeats its question, that call gets its own.
+        answers: CellVotes = {}
+        # If the driver repeats its request, that call gets a new dictionary and this loop ends.
+        pending = self._pending
         while pending is self._pending and pending and not objected and (left := deadline - time.monotonic()) > 0:
             for call in finished_calls(list(pending), left):
                 rank = pending.pop(call)
@@ -45,9 +46,9 @@ class Relay:
                     continue
                 if isinstance(answer, Exception):
                     answer = death_of(answer) or Vote(None, first_line(answer))
-                found[rank] = answer
+                answers[rank] = answer
                 objected |= isinstance(answer, DeathCause) or bool(answer.objection(position))
-        return found
+        return answers
 
     def abort(self, reason: str, number: int) -> None:
         """Abort cross-cell group `number` on every rank."""

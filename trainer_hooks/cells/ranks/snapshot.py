@@ -44,11 +44,11 @@ class Snapshot:
 def check_digest(path: Path, digest: str) -> None:
     """Raise `CheckpointDamaged` if the file is missing or differs from what was written."""
     try:
-        found = _digest(path)
+        actual = _digest(path)
     except OSError as cause:
         raise CheckpointDamaged(f"{path}: {cause.strerror}") from cause
-    if found != digest:
-        raise CheckpointDamaged(f"{path} is damaged: it has digest {found}, it was written with {digest}")
+    if actual != digest:
+        raise CheckpointDamaged(f"{path} is damaged: it has digest {actual}, it was written with {digest}")
 
 
 def read_state(path: Path, digest: str) -> Any:

@@ -27,10 +27,10 @@ def raw_tensor(tensor: Any) -> Raw:
 
 def load_raw_tensor(tensor: Tensor, saved: Raw) -> None:
     """Overwrite `tensor` with the `raw_tensor` of another rank."""
-    own = dict(named_tensors(raw_tensor(tensor)))
+    targets = dict(named_tensors(raw_tensor(tensor)))
     for name, value in named_tensors(saved):
-        if own[name].data_ptr() != value.data_ptr():  # Otherwise it was received in place.
-            own[name].copy_(value)
+        if targets[name].data_ptr() != value.data_ptr():  # Otherwise it was received in place.
+            targets[name].copy_(value)
 
 
 def named_tensors(state: Any, path: str = "") -> Iterator[tuple[str, Tensor]]:
@@ -66,15 +66,15 @@ def model_state(model: torch.nn.Module) -> dict[str, Raw | bytes]:
 
 def load_model_state(model: torch.nn.Module, state: Mapping[str, Raw | bytes]) -> None:
     """Restore the result of `model_state`."""
-    own = model.state_dict(keep_vars=True)
+    current = model.state_dict(keep_vars=True)
     for name, saved in state.items():
         if isinstance(saved, bytes):
             model.get_submodule(name).set_extra_state(torch.frombuffer(bytearray(saved), dtype=torch.uint8))
             continue
-        if isinstance(saved, Tensor) and saved.dtype != own[name].dtype and not own[name].requires_grad:
+        if isinstance(saved, Tensor) and saved.dtype != current[name].dtype and not current[name].requires_grad:
             # A MoE router raises its bias to float32 in its first forward pass, which a replacement has not run yet.
-            own[name].data = own[name].data.to(saved.dtype)
-        load_raw_tensor(own[name], saved)
+            current[name].data = current[name].data.to(saved.dtype)
+        load_raw_tensor(current[name], saved)
     if quantized := [parameter for parameter in model.parameters() if _is_quantized(parameter)]:
         from megatron.core.fp8_utils import post_all_gather_processing
 
@@ -92,18 +92,18 @@ def optimizer_state(optimizer: Any) -> list[dict[str, Any]]:
     """
     from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
 
-    found: list[dict[str, Any]] = []
+    states: list[dict[str, Any]] = []
     for part in optimizer_parts(optimizer):
         if isinstance(part, DistributedOptimizer):
             inner = part.optimizer.state_dict()
             inner["param_groups"] = [_settings(group) | {"params": group["params"]} for group in inner["param_groups"]]
-            found.append({"inner": inner, "masters": [master.detach() for master in parameters_of(part.optimizer)]})
+            states.append({"inner": inner, "masters": [master.detach() for master in parameters_of(part.optimizer)]})
             continue
         state = part.state_dict()
         if groups := state.get("fp32_from_fp16_params"):  # `detach` drops the attributes that mark tied embeddings.
             state["fp32_from_fp16_params"] = [[master.detach() for master in group] for group in groups]
-        found.append({"plain": state})
-    return found
+        states.append({"plain": state})
+    return states
 
 
 def live_optimizer_state(optimizer: Any) -> list[dict[str, Any]]:
@@ -112,12 +112,12 @@ def live_optimizer_state(optimizer: Any) -> list[dict[str, Any]]:
     This bypasses `state_dict` and `load_state_dict`. Transformer Engine's FusedAdam converts or reallocates every moment
     in those methods, and the CPU-offloaded optimizer rebuilds its master weights.
     """
-    found = []
+    states = []
     for part in optimizer_parts(optimizer):
         scaler = getattr(part, "grad_scaler", None)
         # The offloaded optimizer lists each parameter of its sub-optimizers again as "master_param".
         skipped = "master_param" if hasattr(part.optimizer, "sub_optimizers") else None
-        found.append(
+        states.append(
             {
                 "groups": [_settings(group) for group in part.optimizer.param_groups],
                 "shards": [raw_tensor(shard) for shard in parameters_of(part.optimizer)],
@@ -125,7 +125,7 @@ def live_optimizer_state(optimizer: Any) -> list[dict[str, Any]]:
                 "loss_scaler": None if scaler is None else scaler.state_dict(),
             }
         )
-    return found
+    return states
 
 
 def load_optimizer_state(optimizer: Any, state: list[Mapping[str, Any]]) -> None:

@@ -51,10 +51,10 @@ class _Pickler(pickle.Pickler):
         if not isinstance(value, TypedStorage):
             return None
         storage = value._untyped_storage
-        place = self._places.setdefault(storage._cdata, len(self.storages))
-        if place == len(self.storages):
+        index = self._places.setdefault(storage._cdata, len(self.storages))
+        if index == len(self.storages):
             self.storages.append(storage)
-        return place, value.dtype
+        return index, value.dtype
 
 
 class _Unpickler(pickle.Unpickler):
@@ -63,8 +63,8 @@ class _Unpickler(pickle.Unpickler):
         self._storages = storages
 
     def persistent_load(self, key: Any) -> Any:
-        place, dtype = key
-        return TypedStorage(wrap_storage=self._storages[place].untyped_storage(), dtype=dtype, _internal=True)
+        index, dtype = key
+        return TypedStorage(wrap_storage=self._storages[index].untyped_storage(), dtype=dtype, _internal=True)
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) not in _ALLOWED:
@@ -115,11 +115,11 @@ def receive_state(
         return data
 
     def buffer(size: int, on_gpu: int, layout: int) -> Tensor:
-        if layout in own:
-            return _as_bytes(own[layout])
+        if layout in existing:
+            return _as_bytes(existing[layout])
         return torch.empty(size, dtype=torch.uint8, device="cuda" if on_gpu else "cpu")
 
-    own = _storages_by_layout(into)
+    existing = _storages_by_layout(into)
     length, count, crc = receive(torch.empty(3, dtype=torch.int64)).tolist()
     manifest = receive(torch.empty(3 * count, dtype=torch.int64)).view(-1, 3).tolist()
     blob = receive(torch.empty(length, dtype=torch.uint8)).numpy().tobytes()
@@ -136,7 +136,9 @@ def receive_state(
 
 
 def round_trip(read: Callable[[], object], load: Callable[[Any], None]) -> None:
-    """Pass a rank's state through the steps of a heal and back to the same rank. Like a heal, this needs no second copy.
+    """Serialize a rank's state as a heal does and load it back into the same rank, to check that healing would work.
+
+    Like a heal, this needs no second copy of the tensors.
 
     Raises:
         GroupError: A tensor has changed. A state that cannot be sent raises the error of pickle or torch.
@@ -158,8 +160,8 @@ def _checksums(state: Any) -> dict[str, int]:
 
 
 def _verify(state: Any, expected: dict[str, int]) -> None:
-    found = _checksums(state)
-    if wrong := [path for path, checksum in expected.items() if found.get(path) != checksum]:
+    actual = _checksums(state)
+    if wrong := [path for path, checksum in expected.items() if actual.get(path) != checksum]:
         raise GroupError(
             f"the heal failed its checksum: {len(wrong)} of {len(expected)} tensors differ from the source, "
             f"including {', '.join(wrong[:3])}"
@@ -175,11 +177,11 @@ def _storages_by_layout(state: Any) -> dict[int, UntypedStorage]:
         views[storage._cdata].append(
             f"{path} {tensor.dtype} {tensor.storage_offset()} {tensor.shape} {tensor.stride()}"
         )
-    found = {}
+    by_layout = {}
     for key, storage in storages.items():
         layout = repr((storage.nbytes(), storage.device.type, sorted(views[key])))
-        found[int.from_bytes(hashlib.blake2b(layout.encode(), digest_size=8).digest(), signed=True)] = storage
-    return found
+        by_layout[int.from_bytes(hashlib.blake2b(layout.encode(), digest_size=8).digest(), signed=True)] = storage
+    return by_layout
 
 
 def _as_bytes(storage: UntypedStorage) -> Tensor:

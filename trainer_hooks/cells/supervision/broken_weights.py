@@ -1,4 +1,4 @@
-"""Tells weights that no server can generate with from servers that have broken, so that restarts do not go on for ever."""
+"""Detect weights that give NaN logits on every server, so that the run ends instead of restarting servers forever."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from collections.abc import Collection
 
 
 class BrokenWeights:
-    """Counts the servers that have ended because their logits were not finite.
+    """Counts the servers that exited because their logits were NaN or infinite, for the current weight version.
 
-    The weights are blamed when every server has failed with them, and so has a replacement, which got a new copy.
+    The weights are at fault when every server has failed with them, and so has a restarted server that got a fresh
+    copy.
 
     Args:
-        shared: Whether each server dies with its trainer cell, so that no copy is left when all have failed.
+        shared: Whether each server dies together with its trainer cell. No fresh copy is then left once all have
+            failed, so one failure of each server is enough.
     """
 
     def __init__(self, *, shared: bool = False) -> None:
@@ -21,7 +23,7 @@ class BrokenWeights:
         self._exits: Counter[int] = Counter()
 
     def note_exit(self, server: int, version: int | None, servers: Collection[int]) -> str:
-        """Record that a server with this weight version has ended. Return why the run must end, or "".
+        """Record that a server exited on non-finite logits. Return an error message if the weights are at fault, or "".
 
         Args:
             servers: All servers that generate or will be restarted.
@@ -31,7 +33,7 @@ class BrokenWeights:
             self._exits.clear()
         self._exits[server] += 1
         has_retried = self._exits[server] > 1
-        if not (has_retried or self._shared) or not all(self._exits[one] for one in servers):
+        if not (has_retried or self._shared) or not all(self._exits[index] for index in servers):
             return ""
         again = ", also after a restart" if has_retried else ""
         return (

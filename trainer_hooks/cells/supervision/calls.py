@@ -29,9 +29,10 @@ _GRACE_S = 10.0
 _FETCH_S = 60.0
 #: Seconds per pending call for which replies are batched, because each `ray.wait` takes time for every pending call.
 _BATCH_S = 1e-4
-#: Seconds before a call is repeated whose connection has broken. The heartbeats bound how long that goes on.
+#: Seconds to wait before repeating a call whose connection broke. The repeats end when heartbeats declare the cell
+#: dead.
 REPEAT_S = 0.5
-#: How often a wait wakes up within the margin of its limit.
+#: How many times a wait polls within the margin of its adaptive timeout.
 _POLLS = 24
 
 #: Starts a remote call, given (cell, actor of one of its ranks).
@@ -70,46 +71,54 @@ def collect(
     with Threads(max(1, len(cells))) as pool:  # It starts a thread only for a death.
         while waiting:
             now = time.monotonic()  # A reply that arrives while the driver is busy below is not overdue.
-            owners = {call: (one, rank) for one in waiting for rank, call in one.pending.items()}
-            for call in finished_calls(list(owners), min(one.until for one in waiting) - now):
-                one, rank = owners[call]
-                reply = outcome(one.pending.pop(rank))
-                if repeat and is_interrupted(reply) and now < one.until:
+            owners = {
+                call: (cell_replies, rank) for cell_replies in waiting for rank, call in cell_replies.pending.items()
+            }
+            for call in finished_calls(list(owners), min(cell_replies.until for cell_replies in waiting) - now):
+                cell_replies, rank = owners[call]
+                reply = outcome(cell_replies.pending.pop(rank))
+                if repeat and is_interrupted(reply) and now < cell_replies.until:
                     time.sleep(REPEAT_S)
-                    one.pending[rank] = request(one.cell)[rank]
+                    cell_replies.pending[rank] = request(cell_replies.cell)[rank]
                 else:
-                    one.receive(rank, reply)
-            for one in waiting:
-                if now >= one.until and not one.in_grace:
+                    cell_replies.receive(rank, reply)
+            for cell_replies in waiting:
+                if now >= cell_replies.until and not cell_replies.in_grace:
                     moves = [cell.heartbeat.moved_at for cell in cells if cell.heartbeat is not None]
-                    one.until = max(one.until, max(moves, default=-math.inf) + timeout_s)
-                if one.missing and not one.pending:
-                    one.pending.update(request_rest(one.cell))
-                elif one.missing and now >= one.until:
-                    one.expire()
-                if one.death is not None:
-                    kills.append(pool.submit(died, one.cell, one.death))
-            waiting = [one for one in waiting if one.missing]
+                    cell_replies.until = max(cell_replies.until, max(moves, default=-math.inf) + timeout_s)
+                if cell_replies.missing and not cell_replies.pending:
+                    cell_replies.pending.update(request_rest(cell_replies.cell))
+                elif cell_replies.missing and now >= cell_replies.until:
+                    cell_replies.expire()
+                if cell_replies.death is not None:
+                    kills.append(pool.submit(died, cell_replies.cell, cell_replies.death))
+            waiting = [cell_replies for cell_replies in waiting if cell_replies.missing]
     for kill in kills:
         kill.result()
-    return {one.cell: [one.answers[rank] for rank in sorted(one.answers)] for one in replies}
+    return {
+        cell_replies.cell: [cell_replies.answers[rank] for rank in sorted(cell_replies.answers)]
+        for cell_replies in replies
+    }
 
 
 def blame(kind: DeathKind, detail: str, answers: Mapping[int, Any]) -> DeathCause:
-    """Return a cause of death with the gravest diagnosis among a cell's votes or errors, which are given by rank."""
-    found = {rank: one.diagnosis for rank, one in answers.items() if isinstance(one, Vote)}
-    found |= {rank: diagnose(one) for rank, one in answers.items() if isinstance(one, Exception)}
+    """Return a cause of death that carries the most serious diagnosis among a cell's votes or errors, keyed by rank."""
+    diagnoses = {rank: answer.diagnosis for rank, answer in answers.items() if isinstance(answer, Vote)}
+    diagnoses |= {rank: diagnose(answer) for rank, answer in answers.items() if isinstance(answer, Exception)}
     # Once a rank has run out of memory, its peers may fail in any way.
-    gravity = {rank: (one.proves_gpu_faulty, not one.may_be_gpu, one.needs_new_process) for rank, one in found.items()}
-    rank = max(gravity, key=gravity.__getitem__, default=0)
-    if any(gravity.get(rank, ())):
-        return DeathCause(kind, detail, found[rank], rank, seen_in=rank)
-    failed = (rank for rank in found if isinstance(answers[rank], Exception) or answers[rank].cause)
+    severity = {
+        rank: (diagnosis.proves_gpu_faulty, not diagnosis.may_be_gpu, diagnosis.needs_new_process)
+        for rank, diagnosis in diagnoses.items()
+    }
+    rank = max(severity, key=severity.__getitem__, default=0)
+    if any(severity.get(rank, ())):
+        return DeathCause(kind, detail, diagnoses[rank], rank, seen_in=rank)
+    failed = (rank for rank in diagnoses if isinstance(answers[rank], Exception) or answers[rank].cause)
     return DeathCause(kind, detail, seen_in=next(failed, None))
 
 
 def finished_calls(calls: list[Any], timeout_s: float) -> list[Any]:
-    """Wait until one of the calls has finished, and return all that have. Return none at the timeout."""
+    """Wait until at least one of the Ray calls has finished, and return all finished ones. On timeout, return []."""
     done, pending = ray.wait(calls, num_returns=1, timeout=max(0.0, timeout_s))
     if done and pending:
         done += ray.wait(pending, num_returns=len(pending), timeout=_BATCH_S * len(pending))[0]
@@ -117,9 +126,10 @@ def finished_calls(calls: list[Any], timeout_s: float) -> list[Any]:
 
 
 def failed_calls[K](calls: Mapping[K, Any], limit: LearnedLimit) -> Iterator[tuple[K, Exception]]:
-    """Wait for one call to each of several servers, and yield the key and error of each that fails or is late.
+    """Wait for one call to each of several servers, and yield the key and error of each call that fails or times out.
 
-    While none of several has answered, they share their slowness and keep the long limit. `limit` learns from the answers.
+    `limit` is an adaptive timeout, which learns from the answers. Until the first of several servers answers, they may
+    all be slow for a common reason, so the longest timeout applies.
     """
     pending = {call: key for key, call in calls.items()}
     limit_s = limit.seconds() if len(calls) == 1 else limit.longest_s
@@ -149,7 +159,7 @@ def outcome(call: Any) -> Any:
 
 @dataclass
 class _Replies:
-    """One cell's pending calls and answers. A death answers for all ranks that are still missing."""
+    """One cell's pending calls and answers. If a rank dies, its error also becomes the answer of all missing ranks."""
 
     cell: Cell
     pending: dict[int | None, Any]
@@ -168,7 +178,7 @@ class _Replies:
     def receive(self, rank: int | None, reply: Any) -> None:
         if rank is not None:
             reply = {rank: reply}
-        elif isinstance(reply, Exception):  # The first rank has taken the call, so a death is its own.
+        elif isinstance(reply, Exception):  # Rank 0 relayed this call, so if it reports a death, rank 0 has died.
             reply = dict.fromkeys([0, *self.missing] if death_of(reply) else self.missing, reply)
         for number, answer in reply.items():
             self._record(number, answer)
@@ -182,7 +192,11 @@ class _Replies:
             self._record(self.missing[0], TimeoutError("it did not answer"))
 
     def _may_be_late(self) -> bool:
-        """A rank that is blocked still answers a ping. One that does not is left to the heartbeats."""
+        """Return whether the cell should get more time because its missing rank may be late instead of blocked.
+
+        A rank that is blocked in a collective still answers a ping. A rank that does not answer is left to the
+        heartbeats.
+        """
         if not self.cell.alive or self.cell.heartbeat is None:
             return False
         is_silent = not finished_calls([self.cell.actors[self.missing[0]].beat.remote()], REPEAT_S)

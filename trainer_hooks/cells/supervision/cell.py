@@ -36,14 +36,14 @@ class Cell:
         misses: Consecutive failed heals or refits.
         retry_at: When the next refit or, for a dead cell, the next incarnation is due.
         ready_at: When it received the run's state.
-        faulty_ranks: Ranks whose GPUs are known to be faulty. Such a cell is not restarted on the same hardware.
-        suspect: Whether other GPUs could help against its death.
-        remote: Its processes on other machines.
-        cost_s: How long the other cells have waited for it.
-        timed_out: Whether its start ran into a limit.
+        faulty_ranks: Ranks whose GPUs are confirmed faulty. Such a cell is not restarted on the same hardware.
+        suspect: Whether its GPUs may have caused its death, so that moving to other GPUs could help.
+        remote: Kills and waits for its processes on other machines.
+        cost_s: The seconds that the other cells have spent waiting for it.
+        timed_out: Whether its start timed out.
         failed_on: The GPUs on which it has died.
         died_at: When it has died.
-        down_since: When the first of its incarnations died that no useful work has followed.
+        down_since: When the cell's current outage began: the first death since any incarnation last did useful work.
         starter: The thread that starts a replacement. It outlives a suspension, and holds the GPUs until it ends.
     """
 
@@ -76,7 +76,10 @@ class Cell:
 
     @property
     def out(self) -> bool:
-        """Whether the cell is suspended or given up. With `wait`, a step may still wait for its retry."""
+        """Whether the cell is suspended or out of restarts.
+
+        With `--on-cell-failure wait`, a step may still wait for the cell's next retry.
+        """
         return self.state in (State.SUSPENDED, State.GIVEN_UP)
 
     @property

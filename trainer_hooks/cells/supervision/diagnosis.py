@@ -1,4 +1,4 @@
-"""What an exception says about the process and the GPU that have raised it."""
+"""Classify an exception: does the process that raised it need a restart, and may its GPU be faulty?"""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 
 class Diagnosis(NamedTuple):
-    """The default stands for an error that names no GPU.
+    """What an error says about its process and GPU. The default describes an error that says nothing about either.
 
     Attributes:
         needs_new_process: The CUDA context or a communicator is unusable from now on.
-        proves_gpu_faulty: Software cannot cause the error. It names a GPU only together with its rank.
-        may_be_gpu: Other GPUs could help. They do not against a lack of memory or a bad index.
+        proves_gpu_faulty: Only a hardware fault can cause the error. The rank is needed to tell which GPU it is.
+        may_be_gpu: Moving to other GPUs could help. This is false for out-of-memory errors and device-side assertions.
     """
 
     needs_new_process: bool = False
@@ -20,7 +20,8 @@ class Diagnosis(NamedTuple):
     may_be_gpu: bool = True
 
 
-#: The libraries have no type for each cause, so the message decides. Other types may only quote such a message.
+#: These exception types cover many causes, so their message is matched. Other types are not, as they may only quote
+#: one.
 _LIBRARY_ERRORS = "AcceleratorError", "DistBackendError", "RuntimeError", "NVMLError_GpuIsLost"
 #: The first pattern that matches decides. NCCL names the cause only in its last line.
 _MESSAGES = {

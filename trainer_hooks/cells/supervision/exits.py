@@ -13,7 +13,7 @@ from megatron_rollout.patches import require
 from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.nodes import run_on_node
 
-#: How a process has ended if Ray has only seen its connection close.
+#: The description of a process's exit when Ray has only seen its connection close.
 VANISHED = "has ended abruptly"
 #: How long another node gets to read a log. The cell's kill waits for this.
 _NODE_S = 3.0
@@ -21,7 +21,7 @@ _TAIL_BYTES = 1 << 16
 
 
 def how_it_ended(message: str) -> str:
-    """Return what the message of an `ActorDiedError` says about the end of the process, beginning with a verb."""
+    """Describe how a process exited, given the message of Ray's `ActorDiedError`, as in "has received SIGTERM"."""
     if "receives a SIGTERM" in message:
         return "has received SIGTERM"
     if status := re.search(r"exits with an exit code (\d+)", message):
@@ -32,7 +32,10 @@ def how_it_ended(message: str) -> str:
 
 
 def describe_exit(message: str) -> str:
-    """Return which process the message of an `ActorDiedError` is about and how it has ended, or "" if it names none."""
+    """Describe which process exited and how, given the message of Ray's `ActorDiedError`.
+
+    Return "" if it names none.
+    """
     named = re.search(r"^\tpid: (\d+)$.*^\tip: (\S+)$", message, re.M | re.S)
     return f"{describe_process(int(named[1]), named[2])} {how_it_ended(message)}" if named else ""
 
@@ -44,7 +47,7 @@ def describe_process(pid: int, node: str) -> str:
 
 
 def last_signal(identity: tuple[str, int], node_id: str) -> str:
-    """Return the signal with which a worker that has vanished has crashed, or "" if its log has none or cannot be read."""
+    """Return the name of the signal that crashed a Ray worker, from its log, or "" if the log has none or is unreadable."""
     if not (log := _log_of(identity[1])):
         return ""
     if ray_utils.local_pids([identity]):

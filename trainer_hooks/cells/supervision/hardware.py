@@ -31,7 +31,7 @@ _EXCLUDING = "exclude", "exclude_nodes", "readmit"
 
 @old_members("recovery:HardwareMembers", *_EXCLUDING)
 class Hardware:
-    """What a fleet needs to know about its hardware. Without a `table`, that hardware never changes."""
+    """Tells a fleet which nodes and GPUs its cells run on. Without a `table`, the hardware never changes."""
 
     #: The table in which cells can move to other GPUs, if there is one.
     table: SlotTable | None = None
@@ -51,11 +51,11 @@ class Hardware:
         return describe_gpus(slot for rank, slot in enumerate(slots) if not ranks or rank in ranks)
 
     def slots_of(self, cell: int) -> Sequence[Slot]:
-        """Return the places of the cell's ranks, or nothing if they are unknown."""
+        """Return the slots (node and GPU) of the cell's ranks, or an empty sequence if they are unknown."""
         return ()
 
     def known_faulty(self, cell: int) -> bool:
-        """Return whether the cell lies on a GPU that was proved faulty."""
+        """Return whether one of the cell's GPUs is confirmed faulty."""
         return self.table is not None and self.table.known_faulty(cell)
 
 
@@ -78,7 +78,7 @@ class SharedHardware(Hardware):
 
 @dataclass(frozen=True)
 class Slot:
-    """The place of one rank.
+    """Where one rank runs: its bundle in a Ray placement group, its node and its GPU.
 
     Attributes:
         group: Ray's placement group.
@@ -96,24 +96,24 @@ class Slot:
 
     @property
     def strategy(self) -> Any:
-        """Ray's scheduling strategy for this place."""
+        """Ray's scheduling strategy for starting an actor or task in this slot."""
         return ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(self.group, self.bundle)
 
 
 @old_members("recovery:TableMembers", *_EXCLUDING)
 class SlotTable(Hardware):
-    """The current place of every rank, kept in step with Ray. Thread-safe.
+    """Maps every rank to its current slot, and follows Ray's changes to the nodes. Thread-safe.
 
     Args:
-        slots: The places at the start of the run. Cell i owns `cell_size` consecutive slots from `i * cell_size`.
+        slots: The slots at the start of the run. Cell i owns `cell_size` consecutive slots from `i * cell_size`.
             Further slots may follow, for example those of rollout engines.
         cell_size: Ranks per cell.
-        faulty: The GPUs that were proved faulty. A set is not copied, so that its owner can keep it up to date.
+        faulty: The GPUs that are confirmed faulty. A set is not copied, so that its owner can keep it up to date.
         block_size: How many consecutive ranks must be in one placement group. By default, all ranks of a cell must.
 
     Attributes:
-        first_slots: The places at the start of the run, on which the framework starts its own actors.
-        idle: The places that cells have left.
+        first_slots: The slots at the start of the run, on which the framework starts its own actors.
+        idle: The sets of slots that cells have moved away from.
     """
 
     def __init__(
@@ -161,7 +161,11 @@ class SlotTable(Hardware):
         return range(cell * self._cell_size, (cell + 1) * self._cell_size)
 
     def suspect_part(self, span: range, ranks: Sequence[int]) -> Sequence[int]:
-        """Return the slots in `span` that must move with the nodes of `ranks` and of faulty GPUs, or else all."""
+        """Return the indices of the slots in `span` that should move to other GPUs after `ranks` have failed.
+
+        These are the blocks that touch a node of those ranks or a node with a faulty GPU. If there is no such node, all
+        of `span` moves.
+        """
         slots = dict(enumerate(self._slots[span.start : span.stop]))
         nodes = {slot.node for rank, slot in slots.items() if rank in ranks or place_of([slot]) & self._faulty}
         blocks = {rank // self._block_size for rank, slot in slots.items() if slot.node in nodes}
@@ -175,18 +179,24 @@ class SlotTable(Hardware):
         return [Slot(spare, list(specs).index((slot.group.id, slot.bundle)), gpu=slot.gpu) for slot in like]
 
     def has_new_node(self, slots: Sequence[Slot]) -> bool:
-        """Return whether Ray has placed one of these on a node that may replace another, whose loss is not known yet."""
+        """Return whether Ray has placed one of these slots on a node that joined the cluster very recently.
+
+        Such a node may be the replacement for a lost node whose loss Ray has not noticed yet.
+        """
         now = time.monotonic()
         return any(now < self._joined_at.get(slot.node, now) + _NEW_S for slot in _locate(slots, live_nodes()))
 
     def occupy(self, indices: Iterable[int], slots: Sequence[Slot]) -> None:
-        """Give the ranks at `indices` these GPUs from now on. `refresh` finds their nodes."""
+        """Assign `slots` to the ranks at `indices` from now on. `refresh` later looks up their nodes."""
         with self._lock:
             for index, slot in zip(indices, slots, strict=True):
                 self._slots[index] = slot
 
     def release(self, slots: list[Slot]) -> None:
-        """Withdraw a request for spares, or keep GPUs that the run has used in `idle`."""
+        """Give up a set of slots.
+
+        Those that the run has used are kept in `idle`, and an unused reservation is cancelled.
+        """
         if slots[0].address:
             self.idle.append(slots)
         else:
@@ -246,12 +256,12 @@ def live_nodes() -> dict[str, str]:
 
 
 def has_lost_node(slots: Sequence[Slot]) -> bool:
-    """Return whether Ray's node table lacks the node of one of these places."""
+    """Return whether one of these slots is on a node that Ray no longer lists as alive."""
     return bool(slots) and ray.is_initialized() and not {slot.node for slot in slots} <= live_nodes().keys()
 
 
 def is_placed(slots: Sequence[Slot]) -> bool:
-    """Return whether Ray has found a node for each of these places."""
+    """Return whether Ray has found a node for each of these slots."""
     return all(ray.util.placement_group_table(slot.group)["bundles_to_node_id"].get(slot.bundle) for slot in slots)
 
 
@@ -271,7 +281,7 @@ def describe_gpus(slots: Iterable[Slot]) -> str:
 
 
 def place_of(slots: Iterable[Slot]) -> Place:
-    """Return the GPUs of those slots that have a node."""
+    """Return the set of GPUs behind these slots, as the ledger identifies them. Slots without a node are left out."""
     return frozenset(
         (slot.node, f"{slot.group.id}/{slot.bundle}" if slot.gpu is None else slot.gpu) for slot in slots if slot.node
     )

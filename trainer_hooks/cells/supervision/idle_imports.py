@@ -24,7 +24,7 @@ _PLAIN_FIELDS = {"env_vars", "working_dir", "py_modules", "excludes", "config", 
 
 
 def launcher(runtime_env: Mapping[str, object]) -> str | None:
-    """Return the command that starts workers like this one in the background, or None if that is not possible."""
+    """Return the command that starts Ray workers like this one at idle CPU priority, or None if that is not possible."""
     if {name for name, value in runtime_env.items() if value} - _PLAIN_FIELDS:
         return None
     with ThreadPoolExecutor(1) as pool:  # This thread may be left with the lower priority.
@@ -32,7 +32,7 @@ def launcher(runtime_env: Mapping[str, object]) -> str | None:
 
 
 def _can_return() -> bool:
-    """Return whether a thread may leave the background again. That needs CAP_SYS_NICE or a high RLIMIT_NICE."""
+    """Return whether a thread may raise its priority again from idle. That needs CAP_SYS_NICE or a high RLIMIT_NICE."""
     try:
         if os.sched_getscheduler(0) != os.SCHED_OTHER:
             return False
@@ -44,7 +44,7 @@ def _can_return() -> bool:
 
 
 def leave(*, children: bool = True) -> None:
-    """Give the threads of this process their usual priority back, and by default those of the processes it started."""
+    """Restore normal CPU priority for all threads of this process and, with `children`, of the processes it started."""
     changed = True
     while changed:  # A thread may start another one in the meantime.
         changed = False
@@ -57,17 +57,17 @@ def leave(*, children: bool = True) -> None:
 
 def _family() -> set[int]:
     """Return this process, the members of the process group that it leads, and their descendants."""
-    found = {os.getpid()}
+    family = {os.getpid()}
     parents = {}
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with contextlib.suppress(OSError):
             _, parent, group, *_ = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
             parents[pid] = int(parent)
             if int(group) == os.getpid():
-                found.add(pid)
-    while more := {pid for pid, parent in parents.items() if parent in found} - found:
-        found |= more
-    return found
+                family.add(pid)
+    while more := {pid for pid, parent in parents.items() if parent in family} - family:
+        family |= more
+    return family
 
 
 def _threads(pids: set[int]) -> Iterator[int]:
@@ -77,7 +77,7 @@ def _threads(pids: set[int]) -> Iterator[int]:
 
 
 def _run(seconds: str, script: str, *arguments: str) -> None:
-    """Run a script in the background for at most `seconds`, so that it also gets ready on a node without idle time."""
+    """Run a script at idle CPU priority for at most `seconds`, so that a spare also gets ready on a fully busy node."""
     lowered = threading.Event()
 
     def limit() -> None:

@@ -1,4 +1,4 @@
-"""Run a function on one Ray node, beside the processes that it concerns."""
+"""Run a function as a Ray task on a given node, for example to inspect or kill processes there."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ if TYPE_CHECKING:
 
 
 def run_on_node[T](node: str, function: Callable[[T], object], argument: T) -> ObjectRef:
-    """Start a task that needs no free CPU, and that fails if the node is lost."""
-    place = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=False)
-    return ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=place)(function).remote(argument)
+    """Start `function(argument)` as a task on a Ray node. The task needs no free CPU, and fails if the node is lost."""
+    strategy = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=False)
+    return ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=strategy)(function).remote(argument)

@@ -1,4 +1,4 @@
-"""Shorten a trainer cell's limit by how long the run's micro-batches, offloads and weight buckets have taken."""
+"""Adapt a trainer cell's hang timeout to how long the run's micro-batches, offloads and weight buckets have taken."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from trainer_hooks.cells.supervision.cell import Cell
 from trainer_hooks.cells.supervision.health import CellTimeouts, Phase, Pulse, limits_by_phase
 from trainer_hooks.cells.supervision.limits import MEMORY
 
-#: The phases whose limits follow their stalls in the last `MEMORY` batches.
+#: The phases whose timeouts adapt to their longest stalls in the last `MEMORY` batches.
 _IN_EVERY_ROLLOUT = Phase.TRAIN, Phase.OFFLOAD, Phase.REFIT
 
 
 @dataclass
 class _Stall:
-    """A time in which a cell works without progress.
+    """A period in which a cell is working but its progress counter does not advance.
 
     Attributes:
-        alarms: The limits that had run out in this batch when it began.
-        interrupted_at: Its length when the cell's weight update was aborted.
-        has_failed: Whether it has ended with the failure of that update.
+        alarms: How many timeouts had already expired in this batch when the stall began.
+        interrupted_at: The length of the stall when the cell's weight update was aborted.
+        has_failed: Whether the stall ended because that weight update failed.
     """
 
     phase: str
@@ -35,13 +35,13 @@ class _Stall:
 
 
 class Pace:
-    """Learns how long the cells of one role go without progress, and sets the `patience_s` of their heartbeats.
+    """Learns how long one role's cells normally go without progress, and sets their hang timeouts (`patience_s`).
 
-    A false alarm may cost a retry, but no more. So a cell keeps the long limit until it has trained a batch, and while no
-    other cell is in good health. The latter covers the last cell, and a slowness that all cells share.
+    A false alarm may cost a retry, but no more. So a cell keeps the long, fixed timeout until it has trained a batch,
+    and whenever no other cell is healthy. The second rule protects the last cell, and covers a slowdown of all cells.
 
-    Attributes:
-        heals: Bounds the stalls in a heal by the durations of whole heals, which the caller reports.
+    heals: The adaptive timeout for a stall during a heal. The caller reports the durations of whole heals to it.
+        interrupt_update: Makes a cell stop waiting for its servers. Without it, weight updates keep the long timeout.
         interrupt_update: Makes a cell stop waiting for its servers. Without it, weight updates keep the long limit.
     """
 
@@ -52,7 +52,8 @@ class Pace:
         self._margin_s = timeouts.progress_margin_s
         self._lock = threading.Lock()
         self._stalls: dict[Cell, _Stall] = {}
-        #: Each cell's longest stall in the weight updates since the last batch, which counts unless one has failed.
+        #: Each cell's longest stall in the weight updates since the last batch. It is dropped if one of the updates
+        #: failed.
         self._update_stalls: dict[Cell, float] = {}
         self._has_trained: WeakSet[Cell] = WeakSet()
         self._longest_samples: deque[int] = deque(maxlen=MEMORY - 1)
@@ -61,7 +62,10 @@ class Pace:
         self._alarms = 0
 
     def begin_batch(self, longest_sample: int) -> None:
-        """Allow for a sample with more tokens than the measured ones had. Attention's time grows with their square."""
+        """Start a batch, and lengthen the training timeout if its longest sample is longer than those of recent batches.
+
+        The timeout grows with the square of the length, as the time of attention does.
+        """
         with self._lock:
             self._longest_sample = longest_sample
             measured = max(self._longest_samples, default=longest_sample)
@@ -81,19 +85,19 @@ class Pace:
                 self._limits[phase].age()
 
     def note_failed_update(self, cell: Cell) -> None:
-        """Learn nothing from the cell's weight update, which may have waited for a connection's timeout."""
+        """Ignore the stalls of a cell's failed weight update, which may include the wait for a connection to time out."""
         with self._lock:
             self._update_stalls.pop(cell, None)
             if stall := self._stalls.get(cell):
                 stall.has_failed = stall.phase == Phase.REFIT
 
     def note_alarm(self, cell: Cell) -> None:
-        """Double the limits for the rest of the batch, because the cell that has run into one may only have been slow."""
+        """Record that a cell timed out, and double the timeouts for the rest of the batch in case it was only slow."""
         if stall := self._stalls.get(cell):
             self._alarms = max(self._alarms, stall.alarms + 1)
 
     def update(self, live: Sequence[Cell]) -> None:
-        """Set the limits of the cells that hold the run's state. Call this after each round of heartbeats."""
+        """Set the hang timeout of each cell that holds the training state. Call this after each round of heartbeats."""
         heartbeats = {cell: cell.heartbeat for cell in live if cell.heartbeat is not None}
         with self._lock:
             self._stalls = {cell: self._follow(cell, heartbeat.pulse) for cell, heartbeat in heartbeats.items()}
@@ -117,13 +121,13 @@ class Pace:
             self._limits[stall.phase].observe(stall.seconds)
 
     def _patience_s(self, cell: Cell, round_s: float) -> float:
-        """Return the learned limit for the cell's current stall, or infinity if it keeps the long one."""
+        """Return the adaptive timeout for the cell's current stall, or infinity if the long, fixed timeout applies."""
         stall = self._stalls[cell]
         if stall.seconds < self._margin_s / 2 or stall.phase not in self._limits or cell not in self._has_trained:
             return math.inf
         growth = self._growth if stall.phase == Phase.TRAIN else 1.0
         limit_s = self._limits[stall.phase].seconds(timeouts=stall.alarms, growth=growth) + round_s
-        if not any(self._is_healthy(other, limit_s) for other in self._stalls if other is not cell):
+        if not any(self._is_healthy(other_cell, limit_s) for other_cell in self._stalls if other_cell is not cell):
             return math.inf
         if stall.phase != Phase.REFIT:
             return limit_s

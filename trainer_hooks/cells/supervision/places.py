@@ -1,7 +1,8 @@
-"""The GPUs under the cells of one fleet: what a death says about them, and whether a cell has got others.
+"""Record what each cell's death says about its GPUs, and move cells that keep failing to other GPUs.
 
-Two things prove a GPU faulty, and keep cells off it even if there is no spare: an error of the GPU's driver together
-with its rank, and non-finite gradients that stay with a cell. Every other failure only enters the ledger.
+Two things confirm that a GPU is faulty, and keep cells off it even if there is no spare: a GPU driver error whose rank
+is known, and non-finite gradients that stay with a cell when its samples change. Every other failure is only recorded
+in the ledger.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from trainer_hooks.cells.supervision.relocation import Named, Relocation
 
 
 class Places:
-    """Connects a fleet's cells with the run's `Relocation`.
+    """Answers a fleet's questions about its cells' GPUs, and reports their failures to the run's `Relocation`.
 
     Args:
         named: Returns the fields that name a cell in the event log.
@@ -34,11 +35,11 @@ class Places:
         return (self._hardware.table or self._hardware).slots_of(cell.index)
 
     def is_avoided(self, cell: Cell) -> bool:
-        """Return whether a restarted run should load its state elsewhere."""
+        """Return whether a restarted run should avoid the cell's GPUs, because they are faulty or were unreachable."""
         return self._relocation.avoids(self.next_slots(cell))
 
     def describe(self, cell: Cell, ranks: Sequence[int] = ()) -> str:
-        """See `Fleet.describe`."""
+        """Name the GPUs of some ranks of a cell (default: all) for an operator, or their hosts if the GPUs are unknown."""
         if named := self._hardware.describe(cell.index, ranks):
             return named
         hosts = sorted({host for rank, (host, _) in enumerate(cell.identities) if not ranks or rank in ranks})
@@ -46,7 +47,10 @@ class Places:
         return f"the devices of {owner}" + (f" on {', '.join(hosts)}" if hosts else "")
 
     def locate(self, cell: Cell, cause: DeathCause) -> DeathCause:
-        """Add to a cause its rank, process, node and log, and the signal of a crash. Without a rank, add the cell's GPUs."""
+        """Return `cause` with details for an operator: the rank, process, node and log file, and the signal of a crash.
+
+        If the rank is unknown, the details name all GPUs of the cell.
+        """
         rank = 0 if len(cell.identities) == 1 else cause.seen_in
         if rank is None:
             return replace(cause, detail=f"{cause.detail} [{self.describe(cell)}]".lstrip())
@@ -62,7 +66,10 @@ class Places:
         return replace(cause, detail=f"{detail} [rank {rank}, {process}]".lstrip())
 
     def note_end(self, cell: Cell, cause: DeathCause | None) -> None:
-        """Record what a death says about the cell's GPUs, in the cell and in the ledger. A suspension has no cause."""
+        """Record in the cell and in the ledger whether the cell's GPUs may have caused its death.
+
+        `cause` is None if an operator suspended the cell.
+        """
         cell.failed_on = self._hardware.slots_of(cell.index)
         # The heartbeats may have noticed a lost node before Ray did.
         cell.suspect = cause is not None and _may_be_place(cell, cause) and not has_lost_node(cell.failed_on)
@@ -70,7 +77,7 @@ class Places:
             outcome = "cut_off"
         elif cell.suspect:
             outcome = "failed"
-        else:  # This end says nothing about the GPUs.
+        else:  # This kind of death says nothing about the GPUs.
             outcome = "stopped"
         self._relocation.note(self._named(cell), cell.failed_on, outcome)
         if cause is not None:
@@ -87,12 +94,12 @@ class Places:
             self._relocation.exclude(self._named(cell), gpus, self.describe(cell, cell.faulty_ranks), str(cause))
 
     def replace_lost(self, cell: Cell) -> None:
-        """See `Relocation.replace_lost`."""
+        """Look for spare GPUs if the cell has lost a node. See `Relocation.replace_lost`."""
         if (table := self._hardware.table) is not None:
             self._relocation.replace_lost(self._named(cell), table, table.span(cell.index))
 
     def has_moved(self, cell: Cell) -> bool:
-        """Look for other GPUs for a cell that is given up, and return whether it has them."""
+        """Try to move a cell that is out of restarts to other GPUs, and return whether it now has GPUs to start on."""
         table = self._hardware.table
         if table is None:
             return False
@@ -110,9 +117,9 @@ class Places:
 
 
 def _may_be_place(cell: Cell, cause: DeathCause) -> bool:
-    """Return whether other GPUs could help against a death."""
+    """Return whether the cell's GPUs may have caused its death, so that moving to other GPUs could help."""
     if cause.may_be_gpu:
         return True
-    # No leak explains a lack of memory in processes that have not worked yet. A stray process may hold it.
+    # New processes that have done no work cannot run out of memory through a leak. A stray process may hold the memory.
     has_not_worked = cell.down_since < cell.died_at
     return has_not_worked and cause.kind in (DeathKind.EXCEPTION, DeathKind.NEVER_STARTED)

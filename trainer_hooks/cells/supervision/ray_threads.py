@@ -8,18 +8,18 @@ from collections.abc import Callable
 
 
 class RayThreads:
-    """Daemon threads for which their owner waits before the process ends."""
+    """Starts daemon threads that call Ray, and lets their owner wait for them before Ray shuts down."""
 
     def __init__(self) -> None:
         self._threads: list[threading.Thread] = []
         self._lock = threading.Lock()
 
     def start[*Ts](self, name: str, work: Callable[[*Ts], object], *arguments: *Ts) -> threading.Thread:
-        """Run `work` in a new thread, and return that."""
+        """Run `work(*arguments)` in a new daemon thread, and return the thread."""
         thread = threading.Thread(target=work, args=arguments, name=name, daemon=True)
         with self._lock:
             thread.start()
-            self._threads = [*(one for one in self._threads if one.is_alive()), thread]
+            self._threads = [*(running for running in self._threads if running.is_alive()), thread]
         return thread
 
     def join(self, timeout_s: float) -> None:

@@ -25,7 +25,7 @@ _IDENTITY_S = 2.0
 
 
 class RemoteExits:
-    """The processes of one cell outside the driver's machine. A task on each node kills them and waits for them.
+    """Kills a cell's processes on machines other than the driver's, and waits for their exit, with one task per node.
 
     Args:
         identities: The host name and process ID of each rank.
@@ -50,7 +50,7 @@ class RemoteExits:
         for node in [node for node, task in self._tasks.items() if task in done]:
             try:
                 gone = ray.get(self._tasks.pop(node))
-            except ray.exceptions.RayError:  # The node is lost, or cannot run the task. Ray's own kill has to do.
+            except ray.exceptions.RayError:  # The node is lost or cannot run the task, so rely on Ray's own kill.
                 gone = True
             if gone:
                 del self._pids[node]
@@ -59,18 +59,21 @@ class RemoteExits:
 
 
 class StartingRanks:
-    """The actors of a start that may fail. They are asked for their processes early, because a dead one cannot answer."""
+    """The actors of a cell that is starting, so that their processes can be inspected and killed if the start fails.
+
+    Each actor is asked for its process ID early, because a dead actor cannot answer.
+    """
 
     def __init__(self) -> None:
         self.actors: list[ActorHandle] = []
         self._identities: list[ObjectRef] = []
 
     def identify(self) -> None:
-        """Ask the actors that were added since the last call."""
+        """Request the host name and process ID of each actor that was added since the last call."""
         self._identities += [actor.identity.remote() for actor in self.actors[len(self._identities) :]]
 
     def stacks(self, nodes: Sequence[str]) -> str:
-        """Return the stacks of the processes that are known. `nodes` are by rank."""
+        """Return the Python stacks of the ranks whose processes are known. `nodes` holds the Ray node of each rank."""
         known = self._known()
         ranks = range(len(self.actors))
         nodes = [nodes[rank] if nodes and rank in known else "" for rank in ranks]
@@ -87,7 +90,10 @@ class StartingRanks:
         return known
 
     def kill(self, nodes: Sequence[str], timeout_s: float) -> None:
-        """Kill the actors, and wait up to `timeout_s` seconds for the processes that are known. `nodes` are by rank."""
+        """Kill the actors, and wait up to `timeout_s` seconds for their known processes to exit.
+
+        `nodes` holds the Ray node of each rank.
+        """
         known = self._known()
         identities = list(known.values())
         remote = RemoteExits(identities, [nodes[rank] for rank in known] if nodes else [])

@@ -1,4 +1,4 @@
-"""When a dead cell or server is restarted, given up or retried. `relocation.py` decides where."""
+"""Decide when a dead cell or server is restarted, and when it is out of restarts. `relocation.py` decides where."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from megatron_rollout.compat._adapters import old_members
 from trainer_hooks.cells.supervision.limits import SLOWEST as SLOWEST
 from trainer_hooks.cells.supervision.limits import LearnedLimit
 
-#: Stalls without useful work in between, after which a cell cannot start, link or work on its place.
+#: After this many hangs or timeouts without useful work in between, a cell is out of restarts on its current GPUs.
 _STALLS = 2
 
 
@@ -21,15 +21,16 @@ class RestartPolicy:
 
     Attributes:
         max_restarts: The restarts allowed within the window (`--max-cell-restarts`). After one more failure, the cell
-            is given up. 0 disables restarts.
+            is out of restarts ("given up" in the event log). 0 disables restarts.
         window_steps: The length of that window in rollouts.
         backoff_s: The delay of the second restart without useful work. The first is immediate, and each later one waits
             twice as long as the previous one.
         backoff_max_s: The longest delay.
-        retry_s: The shortest delay after which a cell that was given up is tried again.
+        retry_s: The shortest delay after which a cell that is out of restarts is tried again.
         retry_max_s: Only the deprecated `retry_delay_s` reads it.
-        stall_s: A start or a heal that fails is a stall if the others have waited this long for it.
-        lost_share: The next try of a cell that was given up is due after the cost of the last one divided by this.
+        stall_s: A failed start or heal counts as a hang if the other cells have waited this long for it.
+        lost_share: The fraction of the run's time that retrying a cell that is out of restarts may waste. The next
+            retry is due after the time lost to the last one, divided by this fraction.
     """
 
     max_restarts: int = 5
@@ -48,13 +49,13 @@ class RestartPolicy:
 
 @dataclass
 class RestartBudget:
-    """The restarts of one cell or server on its current place.
+    """Counts the restarts of one cell or server on its current GPUs, and decides whether it gets another.
 
     Attributes:
-        at_steps: The rollouts at which it was restarted, within the window.
-        failures: Its restarts since its last useful work.
-        retries: How often it was given up since then.
-        stalls: How many of those failures were hangs, timeouts or broken links.
+        at_steps: The rollouts at which it was restarted, within the policy's window.
+        failures: How often it was restarted since its last useful work.
+        retries: How often it ran out of restarts since its last useful work.
+        stalls: How many of its failures since then were hangs, timeouts or broken connections.
     """
 
     policy: RestartPolicy = RestartPolicy()  # noqa: RUF009
@@ -66,18 +67,19 @@ class RestartBudget:
 
     @property
     def has_failed(self) -> bool:
-        """Whether it has failed since its last useful work, or has no restart left."""
+        """Whether the cell has failed since its last useful work, or has no restart left."""
         return bool(self.failures or self.retries) or len(self.at_steps) >= self.policy.max_restarts
 
     def note_failure(self, step: int, *, cost_s: float, stalled: bool) -> tuple[bool, float]:
-        """Return whether the cell is given up after this failure, and the seconds until its next start.
+        """Record a failure, and return (whether the cell is out of restarts, the seconds until its next start).
 
         Args:
-            cost_s: How long the others have waited for it in vain. That is the cost of a try only if it has never worked.
+            cost_s: How long the other cells waited for this one in vain. It delays the next retry only if the cell has
+                done no useful work since its previous failure.
         """
         policy = self.policy
         cost_s = cost_s if self.failures or self.retries else 0.0
-        self.at_steps = [at for at in self.at_steps if at > step - policy.window_steps]
+        self.at_steps = [restart_step for restart_step in self.at_steps if restart_step > step - policy.window_steps]
         self.stalls += stalled
         if len(self.at_steps) < policy.max_restarts and self.stalls < _STALLS:
             self.at_steps.append(step)
@@ -87,18 +89,23 @@ class RestartBudget:
         return True, max(policy.retry_s, cost_s / policy.lost_share) if policy.max_restarts else math.inf
 
     def note_useful_work(self, step: int) -> None:
-        """End the backoff. A cell that was given up gets back the restarts that it has spent in a row, as in an outage."""
+        """Reset the backoff, because the cell has done useful work.
+
+        A cell that was out of restarts also gets back the restarts that it spent in a row, as it does during an outage.
+        """
         kept = self.at_steps[: max(0, len(self.at_steps) - self.failures)] if self.retries else self.at_steps
-        self.at_steps = [at for at in kept if at > step - self.policy.window_steps]
+        self.at_steps = [restart_step for restart_step in kept if restart_step > step - self.policy.window_steps]
         self.failures = self.retries = self.stalls = 0
 
 
 class StartLimit:
-    """Bounds a start by what earlier ones took. A cell's limit doubles after each timeout, as storage may be slow.
+    """An adaptive timeout for starting a cell or server, based on how long earlier starts took.
+
+    A cell's timeout doubles each time it expires, because storage may just be slow.
 
     Args:
-        margin_s: Seconds that every start gets on top.
-        longest_s: The highest limit, which also applies until a start has succeeded.
+        margin_s: Seconds that are added to the timeout.
+        longest_s: The maximum timeout, which also applies until a start has succeeded.
     """
 
     def __init__(self, margin_s: float, longest_s: float) -> None:
@@ -106,12 +113,12 @@ class StartLimit:
         self._timeouts: Counter[int] = Counter()
 
     def observe(self, seconds: float) -> None:
-        """Record a start that has succeeded."""
+        """Record the duration of a start that succeeded."""
         self._limit.observe(seconds)
         self._timeouts.clear()
 
     def check(self, cell: int, seconds: float) -> str:
-        """Return why a start that has taken `seconds` so far must be abandoned, or ""."""
+        """Return an error message if a start that has taken `seconds` so far has timed out, or else ""."""
         limit = self._limit
         if seconds > limit.longest_s:
             return f"it did not start within {limit.longest_s:g} s (--cell-start-timeout)"

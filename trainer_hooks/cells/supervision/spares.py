@@ -40,9 +40,9 @@ logger = logging.getLogger(__name__)
 _PING_S = 5.0
 #: Seconds between two checks of an idle spare.
 _CHECK_S = 60.0
-#: A node gets no more spares after they were lost this many times in a row.
+#: A node gets no more spares after its spares were lost this many times in a row.
 _LOSSES = 3
-#: Spares exit if less of a node's memory is available. Ray starts to kill workers at 5 %.
+#: Spares exit if less than this fraction of a node's memory is available. Ray starts to kill workers at 5 %.
 _FREE_MEMORY = 0.1
 _KEEP_DEVICES = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"
 
@@ -67,11 +67,11 @@ class ActorRequest:
 
 @dataclass(frozen=True)
 class _Assignment:
-    """What Ray gave to an actor.
+    """The node, GPUs and resources that Ray assigned to an actor.
 
     Attributes:
         visible: Its CUDA_VISIBLE_DEVICES if Ray has set that.
-        launcher: The command that starts a worker in the background on its node, if there is one.
+        launcher: The command that starts a worker at idle CPU priority on its node, if there is one.
     """
 
     node: str
@@ -92,7 +92,7 @@ class _Rank:
 
     @functools.cached_property
     def kind(self) -> Hashable:
-        """Ranks of the same kind can use the same spares."""
+        """A key that is equal for ranks that can use the same spares: same class, environment, node and visible GPUs."""
         return self.request.cls, repr(self.request.runtime_env), self.assignment.node, self.assignment.visible
 
 
@@ -137,22 +137,31 @@ class WarmSpares:
             timeout_s: How long to wait for the constructors of spares whose methods may run out of order.
         """
         if not self._enabled:
-            return [_declare(one.cls, one).options(**one.options).remote(*one.args, **one.kwargs) for one in requests]
-        places = [one.options["scheduling_strategy"] for one in requests]
+            return [
+                _declare(request.cls, request).options(**request.options).remote(*request.args, **request.kwargs)
+                for request in requests
+            ]
+        strategies = [request.options["scheduling_strategy"] for request in requests]
         keys = [
-            (one.cls, repr(one.runtime_env), place.placement_group.id, place.placement_group_bundle_index, index)
-            for index, (one, place) in enumerate(zip(requests, places, strict=True))
+            (
+                request.cls,
+                repr(request.runtime_env),
+                strategy.placement_group.id,
+                strategy.placement_group_bundle_index,
+                index,
+            )
+            for index, (request, strategy) in enumerate(zip(requests, strategies, strict=True))
         ]
         with self._lock:
             self._fill_at = time.monotonic() + self._delay_s
             if not (actors := self._take([self._ranks.get(key) for key in keys])):
-                for key, one in zip(keys, requests, strict=True):
-                    actors.append(self._actor_class(one).remote(*one.args, **one.kwargs))
-                    self._ranks[key] = _Rank(one, cell_size, actors[-1].ray_assignment.remote())
+                for key, request in zip(keys, requests, strict=True):
+                    actors.append(self._actor_class(request).remote(*request.args, **request.kwargs))
+                    self._ranks[key] = _Rank(request, cell_size, actors[-1].ray_assignment.remote())
                 return actors
             calls = [
-                actor.take_over.remote(self._ranks[key].assignment, *one.args, **one.kwargs)
-                for actor, key, one in zip(actors, keys, requests, strict=True)
+                actor.take_over.remote(self._ranks[key].assignment, *request.args, **request.kwargs)
+                for actor, key, request in zip(actors, keys, requests, strict=True)
             ]
         if requests[0].declared.get("max_concurrency", 1) > 1:
             ray.wait(calls, num_returns=len(calls), timeout=timeout_s)
@@ -173,7 +182,7 @@ class WarmSpares:
                     ray.kill(spares.pop().actor)
 
     def _take(self, ranks: Sequence[_Rank | None]) -> list[Any]:
-        """Remove and return a spare for each rank, or return [] if one is missing."""
+        """Remove a spare for each rank from the idle ones and return them, or return [] if any rank has none."""
         kinds = [rank.kind for rank in ranks if rank is not None and rank.assignment is not None]
         if len(kinds) < len(ranks):
             return []
@@ -215,7 +224,10 @@ class WarmSpares:
                 self._fill_at = time.monotonic() + self._delay_s
 
     def _read_checks(self, kind: Hashable, silent: Sequence[Any] = ()) -> None:
-        """Remove the spares that are dead, unsafe or whose check is in `silent`, and start the checks that are due."""
+        """Kill the spares that failed their health check or did not answer it, and start the checks that are due.
+
+        `silent` holds the check calls that have timed out.
+        """
         problems = {}
         for spare in self._idle[kind]:
             if spare.check is None:

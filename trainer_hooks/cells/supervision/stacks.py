@@ -48,7 +48,10 @@ def stacks_of(identities: Sequence[Identity], nodes: Sequence[str] = (), label: 
 
 
 def summarize(dumps: Mapping[int, str], label: str) -> str:
-    """List each different stack once, with the actors that have it. The deepest come first, as idle threads are shallow."""
+    """Merge stack dumps into one text that lists each distinct stack once, with the actors that have it.
+
+    The deepest stacks come first, because idle threads have shallow ones.
+    """
     owners: dict[str, set[int]] = defaultdict(set)
     for number, dump in dumps.items():
         for stack in _THREAD.split(dump):
@@ -68,7 +71,7 @@ def _dump_here(pids: Mapping[int, int]) -> dict[int, str]:
     for number, actor in pids.items():
         for pid in _with_descendants(actor):
             state = (ray_utils.process_stat(pid) or ("",))[0]
-            if state in ("T", "t"):  # It must not run again, because the others have gone on without it.
+            if state in ("T", "t"):  # Do not resume it, because the run has continued without it.
                 dumps[number] += f"Thread 0x0\n  Process {pid} is stopped by a signal or a debugger.\n"
             elif file := _stack_file(pid):
                 files[file] = number
@@ -79,14 +82,17 @@ def _dump_here(pids: Mapping[int, int]) -> dict[int, str]:
 
 
 def _with_descendants(pid: int) -> list[int]:
-    """Forked children are left out, because they share their parent's file and its command line."""
-    found = [pid]
+    """Return a process and its descendants, except for forked children, which share their parent's stack file.
+
+    Forked children are recognized by having their parent's command line.
+    """
+    family = [pid]
     parents = {int(name): _parent(int(name)) for name in os.listdir("/proc") if name.isdigit()}
-    for parent in found:
+    for parent in family:
         command = ray_utils.proc_file(parent, "cmdline")
         children = [child for child in parents if parents[child] == parent]
-        found += [child for child in children if ray_utils.proc_file(child, "cmdline") != command]
-    return found
+        family += [child for child in children if ray_utils.proc_file(child, "cmdline") != command]
+    return family
 
 
 def _parent(pid: int) -> int:
@@ -95,7 +101,10 @@ def _parent(pid: int) -> int:
 
 
 def _stack_file(pid: int) -> StackFile | None:
-    """Return the file of a process that offers its stacks. The signal would end any other process."""
+    """Return the file to which a process dumps its stacks on a signal, or None if it has set up no such handler.
+
+    The signal would kill a process without the handler.
+    """
     with contextlib.suppress(OSError):
         for descriptor in os.listdir(f"/proc/{pid}/fd"):
             with contextlib.suppress(OSError):
