@@ -1,1 +1,4 @@
-"""The adapters for slime and Miles. Each folder names the process that runs it, and several run the loose files."""
+"""The adapters for slime and Miles.
+
+Each folder's docstring names the process that runs its code. The modules at this level are used by several processes.
+"""

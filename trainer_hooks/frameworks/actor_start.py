@@ -1,4 +1,4 @@
-"""Make a framework create its actors from warm spares, and its train actors with a start that can be abandoned."""
+"""Make a framework create its actors from warm spares, and let the driver abort the start of its train actors."""
 
 from __future__ import annotations
 
@@ -57,7 +57,8 @@ def starting(
         check: Called before, during and after the start. It raises to abandon the start.
         spares: Provides the actors. By default, Ray starts them.
         size: The number of ranks in the cell.
-        slots: The place of each rank. They may be in several placement groups, whereas the frameworks know only one.
+        slots: The slot of each rank. The slots may be in several placement groups, whereas the frameworks know only
+            one.
     """
     _thread.start = _Start(actors, check, spares, size, slots)
     try:
@@ -97,7 +98,7 @@ class RayWithThreads:
 
 
 def _note_faulty_rank(error: Exception, calls: ObjectRef | list[ObjectRef]) -> None:
-    """If a call to each rank of a starting cell has failed for a faulty GPU, record which rank has reported that."""
+    """If the calls to a starting cell's ranks failed because of a faulty GPU, store on `error` which rank reported it."""
     if not (isinstance(calls, list) and len(calls) == _current_start().size and diagnose(error).proves_gpu_faulty):
         return
     for call in finished_calls(calls, 0.0):
@@ -108,7 +109,7 @@ def _note_faulty_rank(error: Exception, calls: ObjectRef | list[ObjectRef]) -> N
 
 
 def require_rendezvous_port(framework: str) -> None:
-    """Check the method of the framework's train actor that `FrameworkRank` overrides."""
+    """Check that the framework's train actor still has the port search method that `FrameworkRank` overrides."""
     actor = f"{framework}.ray.train_actor.TrainRayActor"
     require(actor, "_get_current_node_ip_and_free_port", params=("start_port",), reason="Each cell reserves its port.")
 
@@ -117,8 +118,8 @@ def _create_rank(request: ActorRequest) -> ActorHandle:
     start = _current_start()
     spares = start.spares or WarmSpares(enabled=False)
     if start.slots:
-        place = start.slots[len(start.actors)].strategy
-        request = replace(request, options={**request.options, "scheduling_strategy": place})
+        strategy = start.slots[len(start.actors)].strategy
+        request = replace(request, options={**request.options, "scheduling_strategy": strategy})
     (actor,) = spares.create([request], start.size)
     start.actors.append(actor)
     return actor

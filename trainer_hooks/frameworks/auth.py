@@ -21,7 +21,10 @@ _DIRECT_ROUTES = ("/abort_request", "/v1/loads", "/get_load", "/flush_cache")
 
 
 def choose_token(args: Namespace) -> None:
-    """Resolve `args.rollout_http_token`. External servers use the token in the environment unless one is given."""
+    """Replace "auto" in `args.rollout_http_token` with a random token.
+
+    External servers use the token in the environment instead, unless the user gave one.
+    """
     if option(args, "rollout_external") and args.rollout_http_token in ("auto", NO_TOKEN):
         args.rollout_http_token = os.environ.get(TOKEN_VARIABLE) or NO_TOKEN
     elif args.rollout_http_token == "auto":
@@ -48,7 +51,7 @@ def with_token(token: str, method: str, url: str, options: Mapping[str, Any]) ->
 
 
 def authorize_engine_actor(args: Namespace) -> None:
-    """Send the token from an engine actor, which calls only its own server and the router."""
+    """Make this engine actor send the token with all its HTTP requests, which go only to its own server and the router."""
     if (token := token_of(args)) is None:
         return
 
@@ -59,7 +62,7 @@ def authorize_engine_actor(args: Namespace) -> None:
 
 
 def authorize_rollout_functions(args: Namespace | None) -> None:
-    """Send the token with the requests of this process that bypass the router."""
+    """Make this process send the token with the requests that rollout functions send to a server without the router."""
     if (token := token_of(args)) is None:
         return
 

@@ -1,4 +1,4 @@
-"""What the driver hands to the ranks of a trainer cell: its settings, and its share of each rollout."""
+"""What the driver sends to the ranks of a trainer cell: the cell's settings, and its shard of each rollout."""
 
 from __future__ import annotations
 
@@ -33,9 +33,10 @@ class Skipped:
     """The samples that --skip-zero-advantages leaves out of a rollout. It is the same for all cells.
 
     Attributes:
-        rows: Their rows in each step.
-        weights: What they count in each step's loss: tokens with --calculate-per-token-loss, and otherwise episodes.
-        trained_shares: The share of each step's count that the other samples have.
+        rows: The skipped samples' rows in each step.
+        weights: How much they count in each step's loss: their tokens with --calculate-per-token-loss, and otherwise
+            their episodes.
+        trained_shares: For each step, the fraction of its tokens or episodes that is not skipped.
         episodes: The number of episodes in all steps, of which `trained_episodes` are not skipped.
         statistics: The rewards and lengths of all samples, by the names under which the framework logs them.
     """
@@ -48,36 +49,38 @@ class Skipped:
     statistics: Mapping[str, float]
 
     def correct(self, log: Mapping[str, Metric], has_samples: bool = True) -> dict[str, Metric]:
-        """Correct a rank's part of the framework's `rollout/` or `multi_turn/` metrics.
+        """Correct one rank's part of the framework's `rollout/` or `multi_turn/` metrics for the skipped samples.
 
-        Rewards and lengths cover all samples. The means over tokens cover the trained ones, and are left out if there are
-        none. A rank that has only padding gives `has_samples` as False.
+        Rewards and lengths cover all samples. Means over tokens cover only the trained samples, and are left out if
+        there are none. A rank that has only padding passes `has_samples=False`.
         """
-        found: dict[str, Metric] = {}
+        corrected: dict[str, Metric] = {}
         for name, value in log.items():
             if name in self.statistics:
-                found[name] = self.statistics[name]
-            elif isinstance(value, tuple) and isinstance(value[1], float):  # It counts the rank's part of all episodes.
+                corrected[name] = self.statistics[name]
+            elif isinstance(value, tuple) and isinstance(value[1], float):
+                # The count is this rank's part of all episodes.
                 if self.trained_episodes:
-                    found[name] = value[0], value[1] * self.trained_episodes / self.episodes
+                    corrected[name] = value[0], value[1] * self.trained_episodes / self.episodes
             elif isinstance(value, tuple) and name in _UNMASKED_MEANS:
                 if self.trained_episodes:
-                    found[name] = value if has_samples else (0.0, 0)
+                    corrected[name] = value if has_samples else (0.0, 0)
             else:
-                found[name] = value
-        return found
+                corrected[name] = value
+        return corrected
 
 
 @dataclass(frozen=True)
 class CellData:
-    """One cell's share of a rollout.
+    """One cell's shard of a rollout, split further by data-parallel rank and micro-batch.
 
     Attributes:
         boxes: One `stored_batch.Shard` per data-parallel rank, which the framework's `train` receives.
         counts: The number of micro-batches per rank in each step.
-        fillers: The number of padding samples, by step and data-parallel rank. They are its last micro-batches.
-        parts: For each step, the cell's micro-batches over the mean number of real ones in a cell. This weights auxiliary
-            losses, which are averaged over micro-batches.
+        fillers: The number of padding samples, by step and data-parallel rank. They are in the rank's last
+            micro-batches.
+        parts: For each step, the cell's number of micro-batches, divided by the mean number of non-padding
+            micro-batches per cell. This weights auxiliary losses, which are averaged over micro-batches.
         micro_batches: The rows of each micro-batch by data-parallel rank, if `boxes` does not contain them.
         skipped: The samples that no cell trains, if there are any.
     """

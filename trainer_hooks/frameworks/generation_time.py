@@ -11,7 +11,10 @@ from trainer_hooks.frameworks.settings import option
 
 
 class GenerationTimer:
-    """Runs from its creation, and gives the fields of the events `generation_began` and `generation_ended`."""
+    """Times one rollout or evaluation, and builds the fields of the events `generation_began` and `generation_ended`.
+
+    The time counts from the timer's creation.
+    """
 
     def __init__(self, args: Namespace, rollout_id: int, evaluation: bool = False) -> None:
         self._args = args
@@ -22,7 +25,10 @@ class GenerationTimer:
         return {**self._named, "servers": servers}
 
     def ended(self, samples: Iterable[object] | None = None) -> dict[str, object]:
-        """Stop, and count the generated tokens of a rollout's `samples`. Call this before any of them is masked."""
+        """Return the fields of `generation_ended`, with the duration and the generated tokens of a rollout's `samples`.
+
+        Call this before any of the samples is masked.
+        """
         fields: dict[str, object] = {**self._named, "seconds": time.monotonic() - self._began, "at": time.time()}
         if samples is not None:
             flat = list(flattened(samples))
@@ -39,6 +45,9 @@ class GenerationTimer:
 
 
 def _generates_within_its_call(args: Namespace) -> bool:
-    """Another rollout function may take its samples from a queue, as the fully asynchronous ones do."""
+    """Return whether the rollout function is known to generate its samples during its own call.
+
+    Other rollout functions may take their samples from a queue, as the fully asynchronous ones do.
+    """
     is_known = option(args, "rollout_function_path") in OWN_ROLLOUTS or option(args, "max_rollouts_ahead")
     return bool(is_known) and not option(args, "load_debug_rollout_data")

@@ -15,15 +15,15 @@ def add_init_hook(framework: str, args: Namespace, path: str) -> None:
     Call this in the driver. The hooks run in the order of these calls, so the patches of the last one are outermost.
     """
     settings = Settings(args)
-    if (given := option(args, "custom_megatron_init_path")) != _RUN:
-        settings.given_megatron_init_path = given
+    if (script_path := option(args, "custom_megatron_init_path")) != _RUN:
+        settings.given_megatron_init_path = script_path
         args.custom_megatron_init_path = _RUN
     settings.framework = framework
     settings.init_hooks = tuple(dict.fromkeys((*settings.init_hooks, path)))
 
 
 def run_init_hooks(args: Namespace) -> None:
-    """Run the script's own function, and then ours."""
+    """Run the script's own `--custom-megatron-init-path` function, and then the hooks that `add_init_hook` registered."""
     settings = Settings(args)
     for path in filter(None, (settings.given_megatron_init_path, *settings.init_hooks)):
         load_function(path)(args)

@@ -1,4 +1,4 @@
-"""Time the parts of a step in slime or Miles for the event `phase`, from which the dashboard derives their shares."""
+"""Time the parts of a training step for the `phase` event, from which the dashboard shows where the time goes."""
 
 from __future__ import annotations
 

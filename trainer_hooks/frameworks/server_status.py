@@ -10,7 +10,7 @@ _STATES = {"cell_dead": "dead", "cell_restarted": "ready", "cell_given_up": "giv
 
 
 class ServerStatus:
-    """Follows the events of one driver. It is not thread-safe.
+    """Tracks each server's state and weight version from one driver's events. It is not thread-safe.
 
     Attributes:
         tokens_per_s: The speed of the latest rollout, or None before the first and if generation goes on in the background.
@@ -21,7 +21,7 @@ class ServerStatus:
         self._servers: dict[int, dict[str, Any]] = {}
 
     def see(self, event: Event) -> None:
-        """Account for the next event."""
+        """Update the status with the next event."""
         if event.kind == "generation_began":
             for number in range(event["servers"]):  # An update through the disk logs no refit.
                 self._server(number)
@@ -38,7 +38,7 @@ class ServerStatus:
 
     def fields(self) -> dict[str, Any]:
         """Return the entries `tokens_per_s` and `rollout` of /status."""
-        return {"tokens_per_s": self.tokens_per_s, "rollout": [dict(one) for one in self._servers.values()]}
+        return {"tokens_per_s": self.tokens_per_s, "rollout": [dict(server) for server in self._servers.values()]}
 
     def _server(self, number: int) -> dict[str, Any]:
         first = {"cell": number, "state": "ready", "incarnation": 0, "cause": "", "version": None, "pair": None}

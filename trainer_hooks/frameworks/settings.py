@@ -18,7 +18,10 @@ _LOADERS = ("slime.utils.misc", "miles.utils.function_registry", "miles.utils.mi
 
 
 def option(args: object, name: str) -> Any:
-    """Return an option that a framework or a version may lack, or None. A test finds each name in their parsers."""
+    """Return the value of an option, or None if this framework or version lacks it.
+
+    A test checks that every name that is passed here exists in some framework's parser.
+    """
     return getattr(args, name, None)
 
 
@@ -54,7 +57,7 @@ def roles_in(args: object, rollout: int) -> tuple[str, ...]:
 
 
 class Settings:
-    """A view of the values that travel with `args` to other processes.
+    """The plugin's own settings, stored inside the framework's `args` so that they reach its other processes.
 
     They are one plain dictionary, so a checkpoint, which holds `args`, opens without the plugin. An assignment replaces that
     dictionary, and therefore does not change earlier copies of `args`.
@@ -72,7 +75,7 @@ class Settings:
     given_tis_function_path = ""
     #: With LoRA in cells, the options with which every rank loads the frozen model, also after a restart.
     base_model_options: dict[str, object] | None = None
-    #: A random name of the driver. Its checkpoints hold `args`, and so carry it.
+    #: A random ID of the driver. The driver's checkpoints hold `args`, and so carry this ID.
     checkpoint_identity = ""
     dashboard_samples_dir = ""
     #: The identities of the run's earlier drivers, by which `checkpoints/retention.py` knows its checkpoints.

@@ -1,4 +1,4 @@
-"""Ask slime or Miles which optimizer steps it would take on a batch. The cells only divide each step among themselves.
+"""Ask slime or Miles which samples belong to each optimizer step of a batch. The cells then only divide each step.
 
 The framework plans for the data-parallel ranks of all cells together, as it would without cells. If it could not fill that
 many ranks, it plans for one, because the cells add padding where they need it.
@@ -29,7 +29,7 @@ class StepPlan(NamedTuple):
 
 
 def plan_of(args: Namespace, stored: Batch) -> StepPlan:
-    """Return the plan of a stored batch.
+    """Return the optimizer steps of a stored batch: the framework's own plan if it made one, or else ours.
 
     Raises:
         ValueError: The batch fills no step, and no option asks for a smaller one.
@@ -42,12 +42,12 @@ def plan_of(args: Namespace, stored: Batch) -> StepPlan:
 
 
 def whole_trainer(args: Namespace, config: dict[str, int]) -> dict[str, int]:
-    """Return the parallel sizes of all cells together, given one cell's. Miles rounds a dynamic step size to them."""
+    """Return the parallel sizes of all cells together, given one cell's. Miles rounds its dynamic batch size to them."""
     return config | {"dp_size": args.data_parallel_size}
 
 
 def scheduled_steps(build: BuildDpSchedule, args: Namespace, batch: Batch) -> StepPlan | None:
-    """Return the steps of the framework's `build_dp_schedule`, or None if it has none."""
+    """Return the optimizer steps that the framework's `build_dp_schedule` makes of a batch, or None if it makes none."""
     lengths = [len(tokens) for tokens in batch["tokens"]]
     options = copy.copy(args)  # Each cell packs its own micro-batches, so this call packs in the quickest way.
     vars(options).update(
@@ -62,8 +62,8 @@ def scheduled_steps(build: BuildDpSchedule, args: Namespace, batch: Batch) -> St
         )
         step_of = [step for step, count in enumerate(counts) for _ in range(count)]
         steps: list[list[int]] = [[] for _ in counts]
-        for rows, own in zip(partitions, micro_batches, strict=True):
-            for step, positions in zip(step_of, own, strict=True):
+        for rows, rank_batches in zip(partitions, micro_batches, strict=True):
+            for step, positions in zip(step_of, rank_batches, strict=True):
                 steps[step] += (rows[position] for position in positions)
         return StepPlan(list(map(sorted, steps)), list(sizes))
 
@@ -71,19 +71,20 @@ def scheduled_steps(build: BuildDpSchedule, args: Namespace, batch: Batch) -> St
 
 
 def dealt_steps(deal: Callable[[int], Sequence[Sequence[int]]], args: Namespace, batch: Batch) -> StepPlan | None:
-    """Return the steps that Miles takes without a schedule, or None if it takes none.
+    """Return the optimizer steps that Miles takes when it does not use its scheduler, or None if it takes none.
 
-    `deal(ranks)` returns the rows that Miles gives each rank. In each step, a rank trains its share of the next ones.
+    `deal(ranks)` returns the rows that Miles gives each rank. In each step, every rank trains an equal number of its
+    next rows.
     """
     size = _step_size(args, batch)
 
     def plan(ranks: int) -> StepPlan | None:
-        share, rest = divmod(size, ranks)
+        per_rank, rest = divmod(size, ranks)
         if rest:
             return None
         partitions = deal(ranks)
-        starts = range(0, min(map(len, partitions)) - share + 1, share)
-        steps = [sorted(row for rows in partitions for row in rows[at : at + share]) for at in starts]
+        starts = range(0, min(map(len, partitions)) - per_rank + 1, per_rank)
+        steps = [sorted(row for rows in partitions for row in rows[at : at + per_rank]) for at in starts]
         return StepPlan(steps, [size] * len(steps)) if steps else None
 
     return _for_all_ranks(plan, args)
@@ -96,6 +97,6 @@ def _step_size(args: Namespace, batch: Batch) -> int:
 def _for_all_ranks(plan: Callable[[int], StepPlan | None], args: Namespace) -> StepPlan | None:
     for ranks in dict.fromkeys((option(args, "data_parallel_size") or 1, 1)):
         with contextlib.suppress(AssertionError):  # This is how the frameworks say that the samples do not suffice.
-            if found := plan(ranks):
-                return found
+            if step_plan := plan(ranks):
+                return step_plan
     return None

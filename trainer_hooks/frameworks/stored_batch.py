@@ -81,10 +81,10 @@ class StoredSamples:
         return Shard([self.samples[row] for row in rows], self.batch_wide, {"partition": list(rows), **schedule})
 
     def copied(self, timeout_s: float) -> StoredSamples:
-        """Return the samples as new objects, which only this process's node holds.
+        """Return copies of the stored samples that only this process's node holds, so that ranks fetch them from there.
 
-        Ray fetches an object from any node that has it, and doubles its wait each time that this node does not answer.
-        The copies only save that time, so this returns the originals if the object store has no room for them.
+        Ray fetches an object from any node that has it, and doubles its wait each time that such a node does not
+        answer. The copies only save that time, so this returns the originals if the object store has no room for them.
         """
         originals = self.batch_wide, *self.samples
         try:
@@ -145,8 +145,8 @@ def store_batch(
 
 def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[object]:
     """Return a context in which the framework's `module` passes its shards to `put` instead of `ray.put`."""
-    others = Overlay(vars(module).get("ray"), put=put)  # Other threads may be starting engines through it.
-    return patched(module, "ray", others, reason="Store each sample as a separate object.")
+    ray_with_put = Overlay(vars(module).get("ray"), put=put)  # Other threads may be starting engines through it.
+    return patched(module, "ray", ray_with_put, reason="Store each sample as a separate object.")
 
 
 def read_shards(rank: ShardReader, module: ModuleType | str) -> None:
@@ -155,14 +155,14 @@ def read_shards(rank: ShardReader, module: ModuleType | str) -> None:
     @wrapper_of(module, "process_rollout_data", params=("rollout_data_ref", "dp_rank"))
     def process_shard(original: Original, *args: object, **kwargs: object) -> Any:
         """Let each rank fetch its own samples from the object store."""
-        given = inspect.signature(original).bind(*args, **kwargs).arguments
-        shard = given["rollout_data_ref"][given["dp_rank"]]
+        bound = inspect.signature(original).bind(*args, **kwargs).arguments
+        shard = bound["rollout_data_ref"][bound["dp_rank"]]
         columns: Batch = {}
         if isinstance(shard, Shard):
             rank.rows = shard.schedule["partition"]
             header, columns = shard.load(rank.timeouts.progress_s)
-            given["rollout_data_ref"] = [SimpleNamespace(inner=ray.put(header))] * len(given["rollout_data_ref"])
-        return original(**given) | columns
+            bound["rollout_data_ref"] = [SimpleNamespace(inner=ray.put(header))] * len(bound["rollout_data_ref"])
+        return original(**bound) | columns
 
 
 def with_filler(batch: Batch, lengths: Sequence[int] | None = None) -> tuple[Batch, int]:
@@ -210,8 +210,8 @@ def publish_values(
 ) -> list[ObjectRef]:
     """Merge the critic's {row: value} across cells, and return one reference per rank.
 
-    The padding sample `filler` always gets a value, because the actor may need it even if the critic did not. It is a
-    copy of the row `copied`.
+    The padding sample in row `filler` always gets a value, because the actor may need it even if the critic did not.
+    That value is a copy of the one in row `copied`.
     """
     references = []
     for of_same_rank in zip(*results.values(), strict=True):

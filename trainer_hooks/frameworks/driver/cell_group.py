@@ -60,16 +60,16 @@ live_groups: dict[str, FrameworkCells] = {}
 @renamed_method(old="start_host", new="start_actors")
 @renamed_method(old="cut", new="build_micro_batches")
 class FrameworkCells:
-    """The base class of the frameworks' cell groups. A subclass starts the actors and builds the micro-batches.
+    """Presents trainer cells to the training script as one train group. Each framework has a subclass.
 
-    It takes the arguments of the framework's own train group.
+    A subclass starts the actors and builds the micro-batches. The arguments are those of the framework's train group.
     """
 
     #: Whether a critic runs on the actor's GPUs.
     shares_gpus = True
     servers_outlive_manager = False
     _slots: SlotTable | None = None
-    #: Whether a node that other cells cannot reach may hold samples of the batch.
+    #: Whether a node may be unreachable, so that the batch's samples must be copied before the next split.
     _suspects_a_node = False
 
     def __init__(self, args: Namespace, num_nodes: int, num_gpus_per_node: int, pg: Placement, **options: Any) -> None:
@@ -138,17 +138,17 @@ class FrameworkCells:
         return starts
 
     def _check_state(self) -> None:
-        """If a dead cell is to be healed, end the run now unless that can succeed."""
+        """Check that the ranks' state can be sent in a heal, so that a run that relies on heals fails now and not later."""
         if self.args.num_trainer_cells > 1 and self.args.max_cell_restarts > 0:
             self._all("check_state")
 
     def _skip_problems(self) -> list[str]:
-        """Ask the ranks, because a role's own options and the model's configuration can differ from the command line."""
+        """Return the reasons why --skip-zero-advantages cannot be used, as seen by the ranks with their role's options."""
         with self.run.trainers:
             return list(dict.fromkeys(chain(*self._one("skip_problems"))))
 
     def _note_down(self, cell: Cell) -> None:
-        """Note a node that may be unreachable, and start no more replacements once no cell is left to heal them."""
+        """Handle a cell's death: note if its node may be unreachable, and stop replacing cells if none has the state."""
         if cell.cause is not None and cell.cause.kind in (DeathKind.CUT_OFF, DeathKind.HANG):
             self._suspects_a_node = True
         if self._is_state_lost():
@@ -213,7 +213,7 @@ class FrameworkCells:
         return ranks.actors
 
     def _options_of_cell(self, index: int, is_replacement: bool) -> Namespace:
-        """Return the options with which the framework takes the cell for the whole trainer."""
+        """Return a copy of the options in which the framework sees this cell as the whole trainer."""
         args = copy.deepcopy(self.args)
         args.trainer_cell = CellPlace(index, self.timeouts, args.distributed_backend == "nccl", is_replacement)
         args.actor_num_nodes = 1
@@ -227,7 +227,7 @@ class FrameworkCells:
         return args
 
     def _place(self, index: int) -> Placement:
-        """Return the cell's current GPUs, and remember that it starts on them."""
+        """Return the cell's current placement group, bundles and GPUs, and record that it starts on them."""
         if self._slots is None:
             group, bundles, gpus = self._pg
             ranks = slice(index * self.size, (index + 1) * self.size)
@@ -295,11 +295,11 @@ class FrameworkCells:
         return batch
 
     def store(self, batch: Batch) -> Batch:
-        """Return the batch as `build_micro_batches` reads it. The subclasses use `stored_batch.store_batch`."""
+        """Return the batch in the form that `build_micro_batches` reads. Subclasses use `stored_batch.store_batch`."""
         return batch
 
     def _give_gpus_back(self) -> None:
-        """Finish starting replacements before colocated engines or the other role take over the GPU memory."""
+        """Wait for replacement cells to finish starting, before colocated servers or the other role take the GPU memory."""
         args = self.args
         shared = option(args, "colocate") or (option(args, "use_critic") and args.offload_train)
         while shared and self.run.may_start[self.role].is_set():
@@ -322,7 +322,7 @@ class FrameworkCells:
         self.run.accepted.update((rollout_id, role) for role in roles)
 
     def split(self, data: tuple[int, Batch], cells: int, weights: Sequence[float] | None = None) -> list[Share]:
-        """Split a rollout among cells by token count, equally or in proportion to `weights`."""
+        """Split a rollout's batch into one shard per cell by token count, equally or in proportion to `weights`."""
         rollout_id, batch = data
         batch = self.store(batch)
         if self._suspects_a_node and STORED in batch:
@@ -366,7 +366,7 @@ class FrameworkCells:
         return schedule_cell(build, self.args, self._config, batch[STORED], steps, **{sizes: list(global_batch_sizes)})
 
     def _scheduler(self) -> tuple[BuildDpSchedule, str]:
-        """Return the framework's `build_dp_schedule`, and the entry of its shards for the global batch sizes."""
+        """Return the framework's `build_dp_schedule`, and the key under which its shards hold the global batch sizes."""
         raise NotImplementedError
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
@@ -383,7 +383,7 @@ class FrameworkCells:
             self.run.makes_up_after[rollout] = self.run.makes_up_after.get(rollout) or self.saver.has_lost_script_save
 
     def _save_for_recovery(self, rollout_id: int) -> None:
-        """Save after a rollout if that is due and the script will not. The role still has its GPUs."""
+        """Save a recovery checkpoint after a rollout, if one is due and the training script does not save this rollout."""
         makes_up = rollout_id in self.run.makes_up_after
         is_due = (makes_up or is_recovery_due(self.args, rollout_id)) and not script_saves_after(self.args, rollout_id)
         if is_due and self.run.allows_recovery_save(self.args, rollout_id):
@@ -392,15 +392,15 @@ class FrameworkCells:
 
     @property
     def is_within_rollout(self) -> bool:
-        """Whether the cells have committed steps since the end of `trained`."""
+        """Whether the cells are partway through a rollout: they have committed steps since finishing rollout `trained`."""
         return self.run.arbiter.committed.get(self.role) != self._last_step
 
     def has_finite_weights(self) -> bool:
-        """Ask a live cell. One that is still busy gets no more time than it would in a step."""
+        """Ask one live cell whether its weights are free of NaN and infinity. The timeout is that of a training step."""
         return all(self.cells.on_one(_remote_call("has_finite_weights"), self.timeouts.progress_s)[1])
 
     def take_gpus_from_servers(self) -> bool:
-        """If the servers hold the trainer's GPU memory, end them with their manager. Return whether it is free."""
+        """Kill colocated servers and their rollout manager to free the trainer's GPU memory. Return whether it is free."""
         if self._manager is None or not option(self.args, "colocate") or option(self.args, "debug_train_only"):
             return True
         if self.servers_outlive_manager:
@@ -476,7 +476,7 @@ def _remote_call(name: str, *arguments: object, **options: object) -> Callable[[
 
 
 def _with_loss_weights(shares: Sequence[Share]) -> list[Share]:
-    """Set each cell's `CellData.parts` from its micro-batches and the real ones of all cells in each step, if any."""
+    """Set each cell's loss weights (`CellData.parts`) from its micro-batch count relative to all cells' non-padding ones."""
     totals = [
         sum(share.data.counts[step] - fmean(share.data.fillers[step]) for share in shares) or 1.0
         for step in range(len(shares[0].data.counts))

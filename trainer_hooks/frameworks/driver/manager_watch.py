@@ -22,16 +22,18 @@ from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 
-#: How often the watch wakes up within its limit, and the part of the limit after which it warns.
+#: How many times the watchdog polls within its timeout, and the fraction of the timeout after which it warns.
 _POLLS = 100
 _WARNS_AFTER = 0.2
 _KILL_S = 30.0
 
 
 class ManagerWatch:
-    """Times the driver's questions to the manager. A thread of the manager answers them, also during a rollout.
+    """A watchdog that kills the rollout manager if it does not answer the driver's status calls in time.
 
-    A false alarm would restart the whole run, so the limit is fixed and generous.
+    A thread of the manager answers those calls, even during a rollout.
+
+    A false alarm would restart the whole run, so the timeout is fixed and generous.
     """
 
     def __init__(self, args: Namespace, manager: ActorHandle, log: EventLog) -> None:
@@ -42,7 +44,7 @@ class ManagerWatch:
 
     @contextlib.contextmanager
     def asking(self) -> Iterator[None]:
-        """Wrap a call that a healthy manager answers at once. Only one thread may do so at a time."""
+        """Time the enclosed call, which a healthy manager answers at once. Only one thread may use this at a time."""
         self._question = object()
         try:
             yield
@@ -85,7 +87,7 @@ class ManagerWatch:
 
 
 def _process_of(actor: ActorHandle) -> tuple[Identity, str]:
-    """Return an actor's process and its node. The host is left out, so the process is always reached through Ray."""
+    """Return an actor's process identity and Ray node. The host name is empty, so the process is reached through Ray."""
     actors = require("ray._private.state", "actors", reason="Only Ray's tables know the process of a silent actor.")
-    found = actors(actor._actor_id.hex())
-    return ("", found["Pid"]), found["Address"]["NodeID"]
+    info = actors(actor._actor_id.hex())
+    return ("", info["Pid"]), info["Address"]["NodeID"]

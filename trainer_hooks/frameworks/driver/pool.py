@@ -1,4 +1,4 @@
-"""The driver's side of the server supervisor: it writes the log, says where the GPUs are, and calls the servers."""
+"""The driver's side of server supervision: it logs the supervisor's events, assigns GPUs and calls the servers."""
 
 from __future__ import annotations
 
@@ -34,17 +34,19 @@ _POLL_S = 0.25
 
 
 class ServerPool:
-    """The servers that receive the policy's weights.
+    """The driver's handle on the rollout servers that receive the policy's weights.
 
     Args:
-        manager: The rollout manager. Its `server_control` is called once, so it must not be generating then.
+        manager: The rollout manager. Its `server_control` is called once, and the manager must not be generating at
+            that time.
         slots: The run's GPUs, or None if the framework decides where servers restart.
         relocation: Keeps the run's ledger, and moves servers.
 
     Attributes:
         given_up: The numbers of the servers that have used up their restarts.
-        on_outage: Called at every poll of `watch` at which a server is out of service.
-        threads: Those of `watch`. They end after `close`, once a rescue has finished or its cells are gone.
+        on_outage: Called at every poll of `watch` that finds a server out of service.
+        threads: The threads that `watch` starts. They end after `close`, once a running emergency weight update has
+            finished or its cells are gone.
     """
 
     def __init__(
@@ -88,15 +90,16 @@ class ServerPool:
         return self.control.roster()
 
     def watch(self, rescue: Callable[[], None], is_trainer_lost: Callable[[], bool] = lambda: False) -> None:
-        """Follow the supervisor in the background until `close`, and call `rescue` when only a trainer has the weights.
+        """Poll the server supervisor in background threads until `close`, and log its events.
 
-        If no trainer has them either, requests stop waiting for a server, so that the run can restart.
+        `rescue` is called to send an emergency weight update when no server has the weights. If no trainer cell has
+        them either (`is_trainer_lost`), requests stop waiting for a server, so that the run can restart.
         """
         self.threads.start("server-pool", self._watch, rescue, is_trainer_lost)
         self.threads.start("manager-watch", self.manager_watch.run, self._closed)
 
     def close(self) -> None:
-        """Write nothing more to the log."""
+        """Stop watching the servers, and write nothing more to the event log."""
         with self._logging:
             self._closed.set()
 
@@ -120,8 +123,8 @@ class ServerPool:
                 rescuer = self.threads.start("server-rescue", rescue)
 
     def log_events(self) -> ServerReport:
-        """Write the supervisor's news to the log."""
-        with self._fetching:  # The supervisor forgets what was received, so a request must not overtake another.
+        """Fetch the server supervisor's report, write its new events to the event log, and return the report."""
+        with self._fetching:  # The supervisor drops the events that were acknowledged, so requests must stay in order.
             control = self.control
             with self.manager_watch.asking():
                 report = control.report(self._received)
@@ -157,7 +160,10 @@ class ServerPool:
         self._relocation.note(named, slots, outcome)
 
     def _span_to_move(self, number: int) -> range:
-        """Return a server's slots. A colocated server can move only with its trainer cell."""
+        """Return the indices of the slots that move when a server moves.
+
+        For a colocated server, that is its trainer cell.
+        """
         args = self._args
         first, count = self._gpu_spans[number]
         if args.colocate and first < (trainers := args.actor_num_nodes * args.actor_num_gpus_per_node):
@@ -166,7 +172,7 @@ class ServerPool:
         return range(first, first + count)
 
     def end_update(self, version: int) -> None:
-        """See `ServerControl.end_update`."""
+        """Report that all servers in service hold weight `version`, which counts as useful work for each of them."""
         self.control.end_update(version)
         for server in self.engines() if self._places else ():
             if server.handle is not None:
@@ -211,7 +217,10 @@ class ServerPool:
         return [(self._first_slot + server.gpu_offset, server.gpu_count) for server in self.engines()]
 
     def repair(self, rollout_id: int, paused: bool = False, wait_for_all: bool = False) -> None:
-        """See `ServerControl.prepare_update`. The options may also ask to wait for all replacements."""
+        """Prepare the servers for a weight update: remove dead ones and add ready replacements.
+
+        See `ServerControl.prepare_update`. `--on-cell-failure wait` implies `wait_for_all`.
+        """
         wait_for_all = wait_for_all or self._args.on_cell_failure == "wait"
         self._follow_hardware(force=True)
         self.log_events()
@@ -222,7 +231,7 @@ class ServerPool:
         self._deaths_before_try = self._deaths
 
     def await_death(self) -> bool:
-        """After a failed update, wait briefly for a server to exit. Return whether one has since `repair`."""
+        """After a failed weight update, wait briefly for a server to exit. Return whether any has died since `repair`."""
 
         def has_died() -> bool:
             self.control.find_deaths()
@@ -246,8 +255,10 @@ class ServerPool:
         return self._drop_all(failures(calls, timeout_s))
 
     def command(self, engines: Iterable[RolloutServer], name: str) -> Exception | None:
-        """Like `call` for a method without arguments, within a limit that follows the earlier calls of that method."""
-        calls = {one.number: getattr(one.handle, name).remote() for one in engines if one.handle is not None}
+        """Call the method `name` on the live `engines`, as `call` does, with a timeout adapted to its earlier calls."""
+        calls = {
+            engine.number: getattr(engine.handle, name).remote() for engine in engines if engine.handle is not None
+        }
         return self._drop_all(failed_calls(calls, self._limits[name]))
 
     def _drop_all(self, failed: Iterable[tuple[int, Exception]]) -> Exception | None:

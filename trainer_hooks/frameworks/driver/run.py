@@ -35,7 +35,10 @@ logger = logging.getLogger(__name__)
 
 
 class Run(RunBase[TrainGroup]):
-    """Also holds the GPUs and the servers. An existing event log is continued."""
+    """The driver's state for a slime or Miles run: the event log, the train groups, the GPUs and the servers.
+
+    An existing event log is continued.
+    """
 
     def __init__(self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str]) -> None:
         path = Path(directory) / "events.jsonl"
@@ -46,8 +49,8 @@ class Run(RunBase[TrainGroup]):
         super().__init__(log, self.history.ledger, faults, resumed=self.history.first is not None, **started)
         self.pruner = Pruner()
         self.savers: list[RoleSaver] = []
-        #: The rollouts after which all roles save in the foreground, to make up for a background write that has failed.
-        #: The value says whether that write was of a script checkpoint, so that its substitute must stay.
+        #: The rollouts after which all roles save synchronously, to make up for a failed background save. The value is
+        #: true if the training script had requested the failed checkpoint, so that its substitute must be kept.
         self.makes_up_after: dict[int, bool] = {}
         self._recovery_problems: dict[int, str] = {}
         self.advisor = Advisor()
@@ -57,7 +60,8 @@ class Run(RunBase[TrainGroup]):
         self.may_start: dict[str, threading.Event] = defaultdict(threading.Event)
         #: The servers, once they have been sent weights.
         self.pool: ServerPool | None = None
-        #: Held while the trainers work for the script or for a rescue. The actor and the critic share it with their GPUs.
+        #: Held while the trainers work for the training script or send an emergency weight update. The actor and the
+        #: critic share this lock, as they share their GPUs.
         self.trainers = threading.RLock()
         self._growth: GpuRequest | None = None
         self._grows_after: int | None = None
@@ -68,7 +72,10 @@ class Run(RunBase[TrainGroup]):
             self._growth = GpuRequest(gpus)
 
     def allows_recovery_save(self, args: Namespace, rollout_id: int) -> bool:
-        """Return whether the roles may save a rollout that the script does not. All roles get the first one's answer."""
+        """Return whether a recovery checkpoint may be saved after this rollout, and warn the first time that it may not.
+
+        The answer is computed once per rollout, so that all roles get the same one.
+        """
         problems = self._recovery_problems
         if rollout_id not in problems:
             has_warned = any(problems.values())
@@ -83,12 +90,14 @@ class Run(RunBase[TrainGroup]):
 
     @contextlib.contextmanager
     def saving(self, args: Namespace, role: str, rollout_id: int, *, for_recovery: bool = False) -> Iterator[bool]:
-        """Wrap a role's checkpoint. Yield whether the run will restart from it, so that it must be synchronous.
+        """Wrap a role's save. Yield True if the run will restart from this checkpoint, so the save must be synchronous.
 
-        The script saves the actor first. For recovery, each role saves after its training, and so the critic does.
+        The training script saves the actor first. For a recovery checkpoint, each role saves right after its training,
+        so the critic is first.
 
         Raises:
-            MoreGpus: All roles have saved, and the requested GPUs have arrived or a cell that is cut off must move.
+            MoreGpus: All roles have saved, and the run should restart, because the requested GPUs have arrived or
+                because the live cells are unreachable and must move.
         """
         order = ["actor"]
         if "critic" in self.groups:
@@ -104,7 +113,7 @@ class Run(RunBase[TrainGroup]):
             raise MoreGpus(f"the run can resume on more GPUs after rollout {rollout_id}")
 
     def roll_back(self, next_rollout: int) -> None:
-        """In a resumed run, log that the steps from `next_rollout` on are void and will be taken again."""
+        """In a resumed run, log that the steps from `next_rollout` on are rolled back and will be trained again."""
         history = self.history
         if history.first is None:
             return
@@ -118,7 +127,7 @@ class Run(RunBase[TrainGroup]):
         self.arbiter.restore(checkpoint, steps, history.version, lost)
 
     def timed(self, phase: str) -> contextlib.AbstractContextManager[None]:
-        """Log the block as a part of the step."""
+        """Return a context manager that logs the duration of its block as a `phase` event."""
         return timed(phase, lambda fields: self.log.append("phase", **fields))
 
     def log_refits(self, version: int, engines_by_cell: Mapping[int, Sequence[int]]) -> None:
@@ -132,7 +141,7 @@ class Run(RunBase[TrainGroup]):
         return [server.handle for server in self.pool.engines()] if self.pool else []
 
     def begin(self, rollout_id: int) -> None:
-        """Start a rollout, and arm its faults."""
+        """Record that a rollout begins, and arm the faults that are to be injected in it."""
         self.rollout_id = rollout_id
         if not self.faults.faults:
             return

@@ -23,12 +23,14 @@ class Schedule:
 
     def add_step(self, by_rank: Sequence[Sequence[Sequence[int]]], filler: int) -> None:
         """Append a step, given the rows of each rank's micro-batches. Those with the padding sample come last."""
-        for rows, micro_batches, own in zip(self.partitions, self.micro_batches, by_rank, strict=True):
-            for one in sorted(own, key=lambda one: filler in one):
-                micro_batches.append(list(range(len(rows), len(rows) + len(one))))
-                rows.extend(one)
+        for rows, micro_batches, rank_batches in zip(self.partitions, self.micro_batches, by_rank, strict=True):
+            for micro_batch in sorted(rank_batches, key=lambda one: filler in one):
+                micro_batches.append(list(range(len(rows), len(rows) + len(micro_batch))))
+                rows.extend(micro_batch)
         self.counts.append(len(by_rank[0]))
-        self.fillers.append([sum(one.count(filler) for one in own) for own in by_rank])
+        self.fillers.append(
+            [sum(micro_batch.count(filler) for micro_batch in rank_batches) for rank_batches in by_rank]
+        )
 
 
 def schedule_cell(
@@ -48,12 +50,12 @@ def schedule_cell(
         **entries: Further entries of each rank's shard.
     """
     filler = len(stored.samples) - 1
-    found = _schedule(build, args, config, stored.lengths, stored.rollout_ids, steps, filler)
+    schedule = _schedule(build, args, config, stored.lengths, stored.rollout_ids, steps, filler)
     shards = [
-        stored.shard(rows, num_microbatches=found.counts, micro_batch_indices=micro_batches, **entries)
-        for rows, micro_batches in zip(found.partitions, found.micro_batches, strict=True)
+        stored.shard(rows, num_microbatches=schedule.counts, micro_batch_indices=micro_batches, **entries)
+        for rows, micro_batches in zip(schedule.partitions, schedule.micro_batches, strict=True)
     ]
-    return CellData(shards, found.counts, found.fillers)
+    return CellData(shards, schedule.counts, schedule.fillers)
 
 
 def _schedule(
@@ -76,29 +78,36 @@ def _schedule(
         return build(options, config, lengths, global_batch_size=len(set(ids)), rollout_indices=ids)
 
     ranks = range(config["dp_size"])
-    found = Schedule(len(ranks))
+    schedule = Schedule(len(ranks))
     for rows in steps:
         try:
             partitions, micro_batches, *_ = build_step(rows)
         except AssertionError:
-            # The framework splits micro-batches until the ranks have equally many, and may run out of samples. It
-            # cannot with a multiple of the alignment. Padding costs compute, so it is added only now.
+            # The framework splits micro-batches until all ranks have equally many, and may run out of samples to split.
+            # That cannot happen if the sample count is a multiple of the alignment. Padding costs compute, so it is
+            # added only now.
             missing = pad_length(len(rows), _alignment(config)) - len(rows)
             rows = [*rows, *[filler] * missing]
             partitions, micro_batches, *_ = build_step(rows)
-        by_rank = [[[rows[partitions[rank][i]] for i in one] for one in micro_batches[rank]] for rank in ranks]
-        found.add_step(by_rank, filler)
-    return found
+        by_rank = [
+            [[rows[partitions[rank][i]] for i in micro_batch] for micro_batch in micro_batches[rank]] for rank in ranks
+        ]
+        schedule.add_step(by_rank, filler)
+    return schedule
 
 
 def _alignment(config: Mapping[str, int]) -> int:
-    """Return the number that must divide a step's micro-batches."""
+    """Return the number of which a step's micro-batch count must be a multiple."""
     interleaved = (config["vpp_size"] or 1) > 1
     return config["dp_size"] * (config["microbatch_group_size_per_vp_stage"] if interleaved else 1)
 
 
 def _packing(args: Namespace, config: Mapping[str, int], samples: int) -> Namespace:
-    """Return `args`, or dynamic batching options that emulate a --micro-batch-size that does not divide `samples`."""
+    """Return the options for packing `samples` samples into micro-batches.
+
+    These are `args`, unless a fixed --micro-batch-size does not divide the samples evenly. Dynamic batching then
+    emulates that size.
+    """
     if args.use_dynamic_batch_size or samples % (args.micro_batch_size * _alignment(config)) == 0:
         return args
     options = copy.copy(args)

@@ -1,4 +1,4 @@
-"""Find the samples of a stored batch whose advantage is zero, and describe what the ranks miss without them."""
+"""Find the samples with zero advantage for `--skip-zero-advantages`, and compute what the ranks need to skip them."""
 
 from __future__ import annotations
 
@@ -25,15 +25,17 @@ _EPSILON = 1e-6
 
 
 def zero_advantage_rows(args: Namespace, batch: Batch) -> frozenset[int]:
-    """Return the rows of the episodes that have no advantage in any of their rows."""
+    """Return the batch's rows that belong to episodes whose advantages are all zero."""
     advantages, episodes = batch.get("rewards", ()), batch["rollout_ids"]
     has_advantages = option(args, "loss_type") == "policy_loss" and len(advantages) == len(episodes)
     if not has_advantages or option(args, "advantage_estimator") not in GROUP_ESTIMATORS:
         return frozenset()
     # A custom reward need not be a number, and a custom conversion need not keep it.
-    rewards = {row: float(one) for row, one in enumerate(batch.get("raw_reward", ())) if isinstance(one, Real)}
+    rewards = {row: float(reward) for row, reward in enumerate(batch.get("raw_reward", ())) if isinstance(reward, Real)}
     size = args.n_samples_per_prompt
-    zeros = {one: _rounded_zeros(one, size) for one, count in Counter(rewards.values()).items() if count >= size > 1}
+    zeros = {
+        reward: _rounded_zeros(reward, size) for reward, count in Counter(rewards.values()).items() if count >= size > 1
+    }
     with_signal = {
         episodes[row]
         for row, advantage in enumerate(advantages)
@@ -57,12 +59,15 @@ def _rounded_zeros(reward: float, group_size: int) -> tuple[float, ...]:
 
 
 def token_share(batch: Batch, rows: Set[int]) -> float:
-    """Return the share of the batch's tokens that are in `rows`. Prompts count, because the trainer computes them too."""
+    """Return the fraction of the batch's tokens that are in `rows`.
+
+    Prompt tokens count, as the trainer computes them too.
+    """
     return sum(len(batch["tokens"][row]) for row in rows) / max(1, sum(map(len, batch["tokens"])))
 
 
 def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows: Set[int], timeout_s: float) -> Batch:
-    """Return the stored `batch`, whose optimizer steps are `steps`, with `rows` marked as skipped."""
+    """Return the stored `batch` with `rows` marked as skipped. `steps` holds the rows of each optimizer step."""
     planned = [row for step in steps for row in step]
     if rows.isdisjoint(planned):
         return batch
@@ -75,10 +80,12 @@ def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows:
         return sum(tokens[row] for row in some) if args.calculate_per_token_loss else episodes(some)
 
     skipped = [[row for row in step if row in rows] for step in steps]
-    found = Skipped(
+    summary = Skipped(
         rows=skipped,
         weights=list(map(weight, skipped)),
-        trained_shares=[1 - weight(own) / weight(step) for own, step in zip(skipped, steps, strict=True)],
+        trained_shares=[
+            1 - weight(skipped_rows) / weight(step) for skipped_rows, step in zip(skipped, steps, strict=True)
+        ],
         episodes=episodes(planned),
         trained_episodes=episodes([row for row in planned if row not in rows]),
         statistics=_statistics(args, batch, planned),
@@ -87,26 +94,26 @@ def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows:
     stored = batch[STORED]
     wide = ray.get(stored.batch_wide, timeout=timeout_s)
     lengths = [0 if row in rows else length for row, length in enumerate(wide["total_lengths"])]
-    return batch | {SKIPPED: found, STORED: replace(stored, batch_wide=ray.put(wide | {"total_lengths": lengths}))}
+    return batch | {SKIPPED: summary, STORED: replace(stored, batch_wide=ray.put(wide | {"total_lengths": lengths}))}
 
 
 def _statistics(args: Namespace, batch: Batch, rows: Sequence[int]) -> dict[str, float]:
-    """Return what the frameworks' trainers log about the rewards and lengths of their samples, under their names."""
-    given = batch | {"total_lengths": [len(tokens) for tokens in batch["tokens"]]}
+    """Return the reward and length statistics of `rows`, under the metric names that the frameworks' trainers use."""
+    full_batch = batch | {"total_lengths": [len(tokens) for tokens in batch["tokens"]]}
     columns = {
-        name: [given[name][row] for row in rows]
+        name: [full_batch[name][row] for row in rows]
         for name in ("rewards", "truncated", "response_lengths", "total_lengths", "round_number", MASK_SUMS)
-        if name in given
+        if name in full_batch
     }
-    found = {name: fmean(column) for name, column in columns.items()}
+    metrics = {name: fmean(column) for name, column in columns.items()}
     for prefix, name in (
         ("raw_response_length/response_length", "response_lengths"),
         ("wo_obs_response_length/response_length", MASK_SUMS),
         ("multi_turn_metric/round_number", "round_number"),
     ):
         if column := columns.get(name):
-            found |= {f"{prefix}_mean": fmean(column), f"{prefix}_max": max(column), f"{prefix}_min": min(column)}
+            metrics |= {f"{prefix}_mean": fmean(column), f"{prefix}_max": max(column), f"{prefix}_min": min(column)}
     if limit := option(args, "rollout_max_response_len"):
         clipped = [length >= limit for length in columns["response_lengths"]]
-        found["raw_response_length/response_length_clip_ratio"] = fmean(clipped)
-    return found
+        metrics["raw_response_length/response_length_clip_ratio"] = fmean(clipped)
+    return metrics

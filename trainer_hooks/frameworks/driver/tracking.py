@@ -28,7 +28,7 @@ _FINISH_S = 30.0
 
 
 class RunTracker:
-    """Follows the event log in the driver, and writes one line of `metrics.jsonl` per rollout next to it."""
+    """Computes the run's health from the event log, and appends one line per rollout to `metrics.jsonl` beside the log."""
 
     def __init__(self, log: EventLog) -> None:
         self._log = log
@@ -48,7 +48,10 @@ class RunTracker:
             file.truncate(file.read().rfind(b"\n") + 1)
 
     def compare_servers(self, live: Mapping[int, Hashable]) -> None:
-        """Count rollout cells whose deaths are not in the event log. `live` maps each live one to its incarnation."""
+        """Count the server deaths and restarts that the event log lacks, by comparing `live` with that of the last call.
+
+        `live` maps the index of each live server to its incarnation.
+        """
         changes = [("cell_dead", cell) for cell, known in self._servers.items() if live.get(cell) != known]
         for kind, cell in changes + [("cell_restarted", cell) for cell in live]:
             self._see(Event(-1, time.time(), kind, {"side": "rollout", "cell": cell}))
@@ -82,9 +85,9 @@ class RunTracker:
                 logger.warning("Could not write the metrics of rollout %d to %s: %s", rollout_id, self._path, error)
 
     def step_times(self) -> StepTimes:
-        """Return the times of the last reported rollout by the framework's own timers. What it has not logged is 0."""
-        step_s, reference_s, *others = (self._times.get(name, 0.0) for name in TRAINER_TIMES)
-        return StepTimes(step_s, self._generation_s, reference_s + sum(others), reference_s)
+        """Return the durations of the last reported rollout's parts, from the framework's timers. Missing ones are 0."""
+        step_s, reference_s, *other_s = (self._times.get(name, 0.0) for name in TRAINER_TIMES)
+        return StepTimes(step_s, self._generation_s, reference_s + sum(other_s), reference_s)
 
     def rollout_status(self) -> dict[str, Any]:
         """Return the servers' part of the control API's status. It is safe to call from any thread."""
@@ -92,7 +95,7 @@ class RunTracker:
             return self._status.fields()
 
     def report_exclusions(self) -> None:
-        """Say at the end of the run which hardware needs attention."""
+        """Warn at the end of the run about the GPUs that were excluded or had failures."""
         self._health.report_exclusions()
 
     def _see(self, event: Event) -> None:
@@ -108,7 +111,7 @@ class RunTracker:
 
 
 def finish_wandb_on_ranks(group: TrainGroup, timeout_s: float = _FINISH_S) -> None:
-    """Let the live ranks write out their W&B runs before they are killed. A failure only gives a warning."""
+    """Let the live ranks flush their W&B runs before they are killed. A failure only gives a warning."""
     calls = [actor.finish_wandb.remote() for cell in group.live for actor in cell.actors]
     if errors := dict(failures(dict(enumerate(calls)), timeout_s)):
         logger.warning("W&B may lack the last metrics of the %s: %s", group.role, errors[min(errors)])

@@ -1,4 +1,4 @@
-"""Trainer cells that send weights to supervised servers: when the training script asks, and when all servers are new."""
+"""Trainer cells that send weights to supervised servers, at the training script's request or after all servers died."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 
 class UpdatingCells(FrameworkCells):
-    """A subclass provides `_sender`."""
+    """Trainer cells with weight updates. A subclass provides the framework's way of sending weights in `_sender`."""
 
     _update_class = WeightUpdate
     #: Whether the weights have changed since the last update.
@@ -48,7 +48,10 @@ class UpdatingCells(FrameworkCells):
             self.run.begin(self.next_rollout)
 
     def _rescue(self) -> None:
-        """Give weights to new servers in the middle of a rollout, whose requests wait meanwhile."""
+        """Send an emergency weight update to restarted servers during a rollout, because no server has the weights.
+
+        The rollout's requests wait meanwhile.
+        """
         control = self._pool.control
         with self.run.trainers, contextlib.suppress(NoLiveEngines):  # The script notices a dead manager itself.
             if not control.begin_rescue():
@@ -66,7 +69,7 @@ class UpdatingCells(FrameworkCells):
     def async_train(self, *arguments: Any, **options: Any) -> list[Any]:
         with self.run.trainers:
             if self.run.pool:
-                self.run.pool.log_events()  # The check of a rollout's weight versions comes before its samples.
+                self.run.pool.log_events()  # The log must list a rollout's weight versions before its samples.
             self._has_trained = True
             return super().async_train(*arguments, **options)
 

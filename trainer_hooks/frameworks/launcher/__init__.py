@@ -1,1 +1,1 @@
-"""The launcher's process, before the training script goes on: it adds our options, checks all, and installs the adapters."""
+"""The launcher's code, which adds our options to the training script, validates all options and installs the adapters."""

@@ -29,7 +29,7 @@ def _problems(args: Namespace) -> Iterator[str]:
 
 
 def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None:
-    """Select the functions of `ahead`. Raise ConfigError for what cannot run ahead."""
+    """Make the framework use the rollout function of `--max-rollouts-ahead`. Raise ConfigError for unsupported options."""
     if is_tested:
         problems = list(_problems(args))
     else:  # Such a version may lack the options that the other checks read.

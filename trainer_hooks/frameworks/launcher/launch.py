@@ -99,13 +99,14 @@ class Framework:
     read: Callable[[Callable[[], Any]], tuple[Any, Any]] = lambda parse: (args := parse(), args)
     #: Further tested commits or versions.
     also_tested: tuple[str, ...] = ()
-    #: Returns whether the framework's GPUs stay reserved when its driver restarts.
+    #: Returns whether the framework keeps its GPUs reserved when its driver restarts.
     keeps_gpus: Callable[[], bool] = lambda: False
-    #: Returns the module for the installed version, if the fields above do not serve it. Its `adapt` replaces them.
+    #: Returns the name of the adapter module for the installed version, or None if the fields above apply to it. That
+    #: module's `adapt` function replaces the fields.
     other_version: Callable[[], str | None] = lambda: None
 
     def for_installed_version(self) -> Framework:
-        """Choose the adapters for the version that Python finds. Everything after this choice serves one version."""
+        """Return the `Framework` for the version that is installed, so that later code deals with only one version."""
         if (module := self.other_version()) is None:
             return self
         chosen: Framework = importlib.import_module(module).adapt(self)
@@ -159,8 +160,8 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
 
 
 def _note_full_disk(args: argparse.Namespace, error: Exception) -> None:
-    """Add to `error` that a disk of the checkpoints is full, if one is. torch reports only an error of its stream."""
-    directories = [option(own, "save") for own in (args, *options_by_role(args).values())]
+    """Add a note to `error` if the disk of a --save directory is full, because torch reports only a stream error."""
+    directories = [option(role_args, "save") for role_args in (args, *options_by_role(args).values())]
     if full := next(filter(is_full, dict.fromkeys(filter(None, directories))), None):
         error.add_note(
             f"error: The disk of --save {full} is full. Free space there, or pass a --save on another disk. The same "
@@ -169,7 +170,7 @@ def _note_full_disk(args: argparse.Namespace, error: Exception) -> None:
 
 
 def _is_command(framework: Framework) -> bool:
-    """Return whether this process is the launcher's own command, which can be run again."""
+    """Return whether this process was started as `python -m trainer_hooks.<framework>`, so that it can be run again."""
     return ("-m", f"trainer_hooks.{framework.name}") in itertools.pairwise(sys.orig_argv)
 
 
@@ -224,11 +225,11 @@ def install(framework: Framework) -> None:
             logger.warning("--recovery-save-interval has no effect, because this run has no trainer cells.")
         if is_tested:
             keep_open_samples(args)
-        found = framework_version(framework)
-        if not any(tested[:12] in found for tested in (framework.tested, *framework.also_tested)):
-            logger.warning("this is %s; whole runs are tested with commit %s only", found, framework.tested)
+        version = framework_version(framework)
+        if not any(tested[:12] in version for tested in (framework.tested, *framework.also_tested)):
+            logger.warning("this is %s; whole runs are tested with commit %s only", version, framework.tested)
         if args.scratch_dir:
-            write_run_facts(args, found)
+            write_run_facts(args, version)
         return parsed
 
 
@@ -239,8 +240,8 @@ def refuse_unknown(
     """Raise a ConfigError for options that the framework would silently ignore, such as misspelled ones."""
     known = {option for parser in parsers for option in parser._option_string_actions}
     known |= {"--" + name.replace("_", "-") for name in vars(args)}
-    given = [text.partition("=")[0] for text in argv if text.startswith("--") and len(text) > 2]
-    unknown = [option for option in given if not any(name.startswith(option.replace("_", "-")) for name in known)]
+    flags = [text.partition("=")[0] for text in argv if text.startswith("--") and len(text) > 2]
+    unknown = [option for option in flags if not any(name.startswith(option.replace("_", "-")) for name in known)]
     if unknown:
         problem = f"{framework} does not know {', '.join(unknown)} and would ignore it"
         raise ConfigError([problem + suggestion(unknown, known)])
@@ -282,7 +283,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
 
 @contextlib.contextmanager
 def _explained(framework: Framework) -> Iterator[None]:
-    """Report a name that is missing from the framework as a version mismatch."""
+    """Turn an error about a name that the framework lacks into a ConfigError that reports a version mismatch."""
     try:
         yield
     except (AttributeError, ImportError, PatchError) as error:
@@ -299,9 +300,9 @@ def framework_version(framework: Framework) -> str:
     words = [framework.name]
     for distribution in (framework.name, f"{framework.name}-rl"):
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            found = importlib.metadata.distribution(distribution)
-            if distribution == framework.name or os.path.exists(str(found.locate_file(framework.name))):
-                words.append(found.version)
+            installed = importlib.metadata.distribution(distribution)
+            if distribution == framework.name or os.path.exists(str(installed.locate_file(framework.name))):
+                words.append(installed.version)
     for package in list(getattr(sys.modules.get(framework.name), "__path__", ()))[:1]:
         git = ["git", "--git-dir", f"{package}/../.git", "rev-parse", "--short=12", "HEAD"]
         with contextlib.suppress(OSError, subprocess.SubprocessError):
@@ -310,7 +311,10 @@ def framework_version(framework: Framework) -> str:
 
 
 def submit_by_shell(command_utils: ModuleType, name: str, framework: str, options: str) -> None:
-    """Make the function `name`, through which a launch script runs `ray job submit`, submit our launcher with `options`."""
+    """Patch the function `name` that a launch script uses for `ray job submit`, so that the job runs our launcher.
+
+    `options` are appended to the job's command line.
+    """
 
     @wrapper_of(command_utils, name)
     def exec_command(original: Original, command: str, *given: object, **named: object) -> Any:
@@ -333,10 +337,13 @@ def derive_actor(module: str, name: str, derive: Callable[[type], type]) -> None
 
 
 def tie_to_driver(manager: Any) -> None:
-    """Start the rollout manager near the driver, and end it with the driver. A kept one would skip prompts."""
+    """Make the rollout manager start on the driver's node and exit with the driver.
+
+    A manager that outlived a restart of the driver would skip prompts.
+    """
 
     @wrapper_of(manager, "options")
     def tied(original: Original, **given: object) -> object:
         """End the manager with the driver, and not with a worker node."""
-        own = {name: given[name] for name in given.keys() - {"lifetime", "name", "namespace", "get_if_exists"}}
-        return original(**{"scheduling_strategy": near_driver(), **own})
+        options = {name: given[name] for name in given.keys() - {"lifetime", "name", "namespace", "get_if_exists"}}
+        return original(**{"scheduling_strategy": near_driver(), **options})

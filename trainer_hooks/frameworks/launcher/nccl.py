@@ -25,13 +25,16 @@ BACKEND_REMEDY = (
 
 
 def backend_mismatch(trainer: str | None, servers: str | None) -> str:
-    """Say why these NCCL backends of torch would wait for each other forever, or return "" if they would not."""
+    """Return an error message if torch's NCCL backends in the trainer and the servers differ, or else "".
+
+    Different backends would wait for each other forever.
+    """
     text = f"the trainer's torch has the NCCL backend {trainer} and the servers' has {servers}"
     return f"{text}, so weights cannot be broadcast" if trainer and servers and trainer != servers else ""
 
 
 def dotted(version: int) -> str:
-    """Return 22809 as 2.28.9."""
+    """Format an NCCL version number with dots: 22809 becomes "2.28.9"."""
     return f"{version // 10000}.{version // 100 % 100}.{version % 100}"
 
 
@@ -51,13 +54,13 @@ def check_nccl(args: Namespace) -> None:
         return
     from megatron_rollout.device import nccl_backend, nccl_version  # The framework must import torch first.
 
-    if not (ours := nccl_version()):
+    if not (trainer_version := nccl_version()):
         return
-    match ask_python(python, _PROBE, dotted(ours), nccl_backend())[-3:]:
+    match ask_python(python, _PROBE, dotted(trainer_version), nccl_backend())[-3:]:
         case [theirs, _, backend] if theirs.isdecimal() and (problem := backend_mismatch(nccl_backend(), backend)):
             raise ConfigError([f"{problem}. {BACKEND_REMEDY}"])
-        case [theirs, cuda, _] if theirs.isdecimal() and int(theirs) != ours:
-            package = f"nvidia-nccl-cu{cuda.partition('.')[0]}=={dotted(ours)}"
-            problem = f"the trainer has NCCL {dotted(ours)} and --rollout-python has {dotted(int(theirs))}"
+        case [theirs, cuda, _] if theirs.isdecimal() and int(theirs) != trainer_version:
+            package = f"nvidia-nccl-cu{cuda.partition('.')[0]}=={dotted(trainer_version)}"
+            problem = f"the trainer has NCCL {dotted(trainer_version)} and --rollout-python has {dotted(int(theirs))}"
             remedy = f"run install.py again, or: uv pip install --no-config --python {python} {package}"
             raise ConfigError([f"{problem}, so weights cannot be broadcast; on every node, {remedy}"])

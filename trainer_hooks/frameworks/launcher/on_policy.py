@@ -46,7 +46,7 @@ def _problems(args: Namespace) -> Iterator[str]:
 
 
 def use_exact_training(framework: str, args: Namespace) -> None:
-    """Make each train actor call `rank.on_policy.patch_actor`. Raise ConfigError for what the option does not cover."""
+    """Enable --true-on-policy in each train actor (`rank.on_policy.patch_actor`). Raise ConfigError if unsupported."""
     raise_if(dict.fromkeys(_problems(args)))
     add_init_hook(framework, args, "trainer_hooks.frameworks.rank.on_policy.patch_actor")
     lags = args.max_rollouts_ahead or option(args, "keep_old_actor") or script_is_asynchronous()
@@ -54,13 +54,19 @@ def use_exact_training(framework: str, args: Namespace) -> None:
 
 
 def warn_about_rope(args: Namespace) -> None:
-    """Warn if, without the option, the framework's own model will lack the checkpoint's scaling of RoPE."""
+    """Warn if the trainer will ignore the checkpoint's RoPE scaling, as it can without --true-on-policy."""
     if "hf_checkpoint" not in args:  # A custom `Framework` may name its model otherwise.
         return
-    a = read_architecture(args.hf_checkpoint)
-    rope = dict(a.rope_scaling)
+    architecture = read_architecture(args.hf_checkpoint)
+    rope = dict(architecture.rope_scaling)
     reads_config = option(args, "megatron_to_hf_mode") == "bridge" or option(args, "train_backend") == "fsdp"
-    if not rope or a.latent or a.attention_layers or reads_config or option(args, "custom_model_provider_path"):
+    if (
+        not rope
+        or architecture.latent
+        or architecture.attention_layers
+        or reads_config
+        or option(args, "custom_model_provider_path")
+    ):
         return
     if not (option(args, "use_rope_scaling") and _LLAMA_3_1.items() <= rope.items()):
         logger.warning(

@@ -15,8 +15,8 @@ _WRITTEN_UNDER_OWN_NAME = """
     tensorboard_dir update_weight_disk_dir update_weight_local_checkpoint_dir wandb_save_dir
 """
 
-#: Where each output goes in the scratch directory. `*` stands for the given path's fields, such as {rollout_id}. The dumps
-#: are laid out as --dump-details does it, so they are in one place with that option and without.
+#: Where each output goes in the scratch directory. `*` stands for the given path's fields, such as {rollout_id}. The
+#: dumps use the layout of --dump-details, so their paths are the same with and without that option.
 WRITTEN = {name: name for name in _WRITTEN_UNDER_OWN_NAME.split()} | {
     "ci_save_grad_norm": "ci_save_grad_norm_*.pt",
     "dump_details": ".",
@@ -32,8 +32,8 @@ WRITTEN = {name: name for name in _WRITTEN_UNDER_OWN_NAME.split()} | {
 #: YAML files that set further options for a role or for a group of servers.
 OVERRIDE_FILES = ("megatron_config_path", "sglang_config")
 
-#: Switches for outputs that no option can move, and for the deletion of an input. The trackers' places come from each
-#: process's environment.
+#: Options that a scratch run turns off: outputs that no option can move, and the deletion of an input. The trackers
+#: read their directories from each process's environment.
 TURNED_OFF = ("use_tensorboard", "use_mlflow", "delete_ckpt_after_loading")
 
 _FILES = """

@@ -16,7 +16,7 @@ ON_POLICY = "--true-on-policy"
 AHEAD = "--max-rollouts-ahead"
 TOKEN = "--rollout-http-token"
 LOW_MEMORY = "--low-memory-logprobs"
-#: The framework of the rules that hold in both.
+#: The value of `framework` for rules that apply to both slime and Miles.
 BOTH = ""
 #: The estimators that give every token its sample's reward, relative to its group, as the advantage.
 GROUP_ESTIMATORS = ("grpo", "gspo", "cispo")
@@ -25,12 +25,12 @@ _NO_TOKEN = f"its requests would lack {TOKEN}; leave one of them out"
 
 
 class Rule(NamedTuple):
-    """An option that must be off.
+    """A framework option that one of our features rejects unless it is off or has an allowed value.
 
     Attributes:
-        flag: Its name, followed by a value if only that one is rejected.
-        allowed: Further values that it may have.
-        when: Whether the rule applies to a run. The remedy names that condition.
+        flag: The option's name, followed by a value if only that value is rejected.
+        allowed: The values that are accepted, besides being off.
+        when: Returns whether the rule applies to a run. The text in `remedy` should name that condition.
     """
 
     flag: str
@@ -64,7 +64,10 @@ def _sends_adapter(args: Namespace) -> bool:
 
 
 def _trains_mtp_layers(args: Namespace) -> bool:
-    """Return whether MTP layers have a loss. Only the frameworks' patch of Megatron makes that depend on an option."""
+    """Return whether the MTP layers have a training loss.
+
+    They always do in plain Megatron. With the frameworks' patch of Megatron, it depends on --enable-mtp-training.
+    """
     from megatron.core.models.gpt import GPTModel
 
     is_patched = "mtp_kwargs" in inspect.signature(GPTModel._postprocess).parameters

@@ -1,7 +1,8 @@
 """--scratch-dir: run a script from its beginning, with its real inputs and with all its outputs in one directory.
 
-The options move twice. The framework's validation decides from --load whether the run resumes, so that must be settled
-before it. It then derives further outputs and applies --custom-config-path, so they move again after it.
+The output options are redirected twice. The framework's validation decides from --load whether the run resumes, so they
+must be settled before it. The validation then derives further outputs and applies --custom-config-path, so they are
+redirected again after it.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ type _Options = dict[str, Any]
 
 def parse_into_scratch[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
     """Call `parse`, which is the `parse_args` of the module `arguments`, and apply --scratch-dir if it is given."""
-    given = [text.partition("=")[0] for text in sys.argv[1:]]
-    if not any(len(text) > len("--s") and FLAG.startswith(text) for text in given):  # argparse accepts a prefix.
+    flags = [text.partition("=")[0] for text in sys.argv[1:]]
+    if not any(len(text) > len("--s") and FLAG.startswith(text) for text in flags):  # argparse accepts a prefix.
         return parse()
 
     def validate(original: Original, args: Namespace, *more: object, **named: object) -> object:
@@ -66,7 +67,10 @@ def parse_into_scratch[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
 
 
 def _check_custom_config(args: Namespace) -> None:
-    """Refuse the options that must be settled before the validation, if only the validation would set them."""
+    """Raise ConfigError if --custom-config-path sets a load option or an override file.
+
+    The framework applies that file during its validation, which is too late for --scratch-dir to redirect them.
+    """
     import yaml
 
     path = option(args, "custom_config_path")
@@ -77,15 +81,15 @@ def _check_custom_config(args: Namespace) -> None:
 
 
 def _claim(directory: str) -> Path:
-    """Create the scratch directory. One with other files may be a real run's, so it is refused."""
+    """Create the scratch directory and return its path. Reject a directory with other files, which may be a real run's."""
     scratch = Path(os.path.abspath(directory))  # Ray's actors may start elsewhere.
     if not directory or re.search("[{}]", str(scratch)):
         raise ConfigError([f"{FLAG} {directory!r}: name a directory without braces, which the frameworks fill in"])
     try:
         with needed_directory(FLAG, scratch):
             scratch.mkdir(parents=True, exist_ok=True)
-            if not (scratch / _MARK).exists() and (found := sorted(os.listdir(scratch))):
-                raise ConfigError([f"{FLAG} {directory} has other files, such as {found[0]}; choose a new directory"])
+            if not (scratch / _MARK).exists() and (names := sorted(os.listdir(scratch))):
+                raise ConfigError([f"{FLAG} {directory} has other files, such as {names[0]}; choose a new directory"])
             (scratch / _MARK).touch()
     except OSError as error:
         raise ConfigError([str(error)]) from None
@@ -93,13 +97,13 @@ def _claim(directory: str) -> Path:
 
 
 def _start_over(args: Namespace, scratch: Path) -> None:
-    """Leave out the real run's own checkpoints, and move the outputs that YAML files give to roles and servers."""
+    """Keep the run from resuming its real checkpoints, and redirect the outputs that its YAML files set."""
     import yaml
 
     files = {name: yaml.safe_load(_text_of(path)) for name in OVERRIDE_FILES if (path := option(args, name))}
     groups = {name: list(_overrides_in(content)) for name, content in files.items()}
-    everyone = [vars(args), *(overrides for found in groups.values() for _, overrides in found)]
-    saves = [own[name] for own in everyone for name in ("save", "critic_save") if own.get(name)]
+    all_options = [vars(args), *(overrides for group in groups.values() for _, overrides in group)]
+    saves = [options[name] for options in all_options for name in ("save", "critic_save") if options.get(name)]
     saves += [f"{path.rstrip('/')}_critic" for path in saves]  # Miles' default for the critic.
     can_start_over = bool(args.ref_load) or option(args, "megatron_to_hf_mode") == "bridge"
     if can_start_over:
@@ -120,7 +124,7 @@ def _text_of(path: str) -> str:
 
 
 def _overrides_in(node: object) -> Iterator[tuple[str, _Options]]:
-    """Yield each set of overrides in a YAML file, after the name of its folder in the scratch directory."""
+    """Yield (folder in the scratch directory, overrides) for each set of option overrides in a parsed YAML file."""
     if isinstance(node, dict):
         for key in ("overrides", "args"):
             if isinstance(node.get(key), dict):
@@ -153,17 +157,17 @@ def _move_outputs(args: Namespace, scratch: Path) -> None:
 
 
 def _move(options: _Options, scratch: Path) -> None:
-    """Point the outputs among `options` into `scratch`. Doing so again changes nothing."""
+    """Redirect the output paths among `options` into `scratch`. This is idempotent."""
     for key, value in options.items():
         name = listed_name(key.replace("-", "_"))
         if not value:
             continue
         if name in WRITTEN and isinstance(value, list):  # SGLang's request log has several targets.
-            options[key] = [one if one == "stdout" else _moved(name, one, scratch) for one in value]
+            options[key] = [target if target == "stdout" else _moved(name, target, scratch) for target in value]
         elif name in WRITTEN:
             options[key] = _moved(name, str(value), scratch)
         elif name in _DUMPER_SETTINGS:
-            options[key] = [one for one in value if not one.startswith("dir=")]
+            options[key] = [setting for setting in value if not setting.startswith("dir=")]
         elif name in TURNED_OFF:
             logger.warning("%s turns off --%s.", FLAG, key.replace("_", "-"))
             options[key] = False
@@ -175,7 +179,7 @@ def _moved(name: str, path: str, scratch: Path) -> str:
 
 
 def _check_the_rest(args: Namespace) -> None:
-    """Refuse, or warn about, what the run may still change outside the scratch directory."""
+    """Raise ConfigError or warn for options with which the run may still change things outside the scratch directory."""
     if option(args, "multi_lora"):
         raise ConfigError([f"{FLAG} cannot move the `save` of each adapter with multi-LoRA; try a single adapter"])
     if (option(args, "rollout_external") or option(args, "sglang_router_ip")) and not option(args, "debug_train_only"):

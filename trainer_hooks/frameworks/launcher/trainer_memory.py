@@ -10,13 +10,17 @@ from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY, rule_problems
 
 
 def low_memory_problems(framework: str, args: Namespace) -> list[str]:
-    """Return one message for each option that needs the logits, or is not known to do without them."""
-    own = rule_problems(args, LOW_MEMORY, "slime") if framework == "slime" else rule_problems(args, LOW_MEMORY, "miles")
-    return rule_problems(args, LOW_MEMORY) + own
+    """Return one error message for each option that needs the full logits, or is not known to work without them."""
+    of_framework = (
+        rule_problems(args, LOW_MEMORY, "slime") if framework == "slime" else rule_problems(args, LOW_MEMORY, "miles")
+    )
+    return rule_problems(args, LOW_MEMORY) + of_framework
 
 
 def use_memory_hooks(framework: str, args: Namespace, is_tested: bool) -> None:
-    """Prepare the train actors. Call this before `use_exact_training`, whose logprobs must replace ours.
+    """Add the train actors' hooks for --low-memory-logprobs and for advice after an out-of-memory error.
+
+    Call this before `use_exact_training`, whose logprobs must replace those of --low-memory-logprobs.
 
     Raises:
         ConfigError: The run cannot use --low-memory-logprobs.

@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 @functools.cache  # A node has many servers.
 def compare_version(place: str, version: str) -> None:
-    """Warn if `place` has another version than this process."""
+    """Warn if the environment or server that `place` names has another version of the plugin than this process."""
     if version != __version__:
         remedy = "If a server refuses a flag or a request, this is the likely cause. Run install.py again on every node"
         logger.warning("The launcher has megatron-rollout %s, but %s has %s. %s.", __version__, place, version, remedy)
@@ -35,7 +35,7 @@ def ask_python(python: str, code: str, *arguments: str) -> list[str]:
 
 
 def interpreter_problems(python: str | None) -> list[str]:
-    """Return a message if this value of --rollout-python cannot be right on any node."""
+    """Return an error message if --rollout-python names a directory, which cannot be right on any node."""
     if python and os.path.isdir(python):
         return [f"--rollout-python {python} is a directory; give its interpreter, {os.path.join(python, 'bin/python')}"]
     return []

@@ -1,6 +1,7 @@
-"""Decide whether samples whose advantage is zero have no effect on a run of slime or Miles.
+"""Check whether `--skip-zero-advantages` is safe: samples with zero advantage must have no effect on the run.
 
-Estimators, losses and hooks are accepted only if they are known to be safe, so those that a later release adds are not.
+Estimators, losses and hooks are accepted only if they are known to be safe, so those that a later release of the
+framework adds are rejected.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from trainer_hooks.frameworks.launcher.rules import CELLS, SKIP, rule_problems
 from trainer_hooks.frameworks.settings import Settings, option
 
 _HOOK = re.compile(r"custom_\w+_path|rollout_data_postprocess_path")
-#: These do not run in the trainer's step. The rewards that they give are the advantages that we judge.
+#: Hooks that do not run in the trainer's step. Any rewards that they compute are already in the advantages that we
+#: test.
 _SAFE_HOOKS = frozenset(
     f"custom_{name}_path"
     for name in (
@@ -28,7 +30,7 @@ _LOSS_COEFFICIENT = re.compile(r"\w+_loss_coeff?")
 
 
 def skip_problems(args: Namespace) -> list[str]:
-    """Return one message for each option that would give those samples a gradient or an effect."""
+    """Return one error message for each option under which samples with zero advantage would still affect training."""
     if option(args, "num_trainer_cells") is None:
         return [f"it needs {CELLS}; 1 is enough"]
     named = rule_problems(args, SKIP) + rule_problems(args, SKIP, "slime")
@@ -36,11 +38,11 @@ def skip_problems(args: Namespace) -> list[str]:
 
 
 def model_skip_problems(args: Namespace, config: object) -> list[str]:
-    """Return the `skip_problems` of a model with Megatron's `config`, which need not follow the options."""
+    """Return `skip_problems` for the options combined with the model's Megatron `config`, which can override them."""
     of_options = skip_problems(args)
     remedy = f"the model's bridge or provider sets this, whatever the options say, so leave out {SKIP}"
-    found = skip_problems(Namespace(**vars(args) | vars(config)))
-    return [one if one in of_options else f"{one.rpartition('; ')[0]}; {remedy}" for one in found]
+    problems = skip_problems(Namespace(**vars(args) | vars(config)))
+    return [problem if problem in of_options else f"{problem.rpartition('; ')[0]}; {remedy}" for problem in problems]
 
 
 def has_idle_reference(args: Namespace) -> bool:
@@ -51,7 +53,7 @@ def has_idle_reference(args: Namespace) -> bool:
 
 def _hook_problems(args: Namespace) -> Iterator[str]:
     settings = Settings(args)
-    # Where the launcher has put a function of ours, the script's own one counts.
+    # Where the launcher has replaced the script's function with one of ours, check the script's function.
     replaced = {
         "custom_megatron_init_path": settings.given_megatron_init_path,
         "custom_tis_function_path": settings.given_tis_function_path,

@@ -84,7 +84,7 @@ def _pair(value: Metric, cells: int) -> tuple[float, float]:
     if not isinstance(value, tuple):
         return value / cells, 1 / cells
     total, count = value
-    # An int counts this cell's samples. A float is the rank's share of all rollouts, which is equal in every cell.
+    # An int counts this cell's samples. A float is the rank's fraction of all rollouts, which is equal in every cell.
     return total, count / cells if isinstance(count, float) else count
 
 

@@ -1,4 +1,4 @@
-"""Which LoRA runs of Miles can work, and where their ranks find the base model and the adapter."""
+"""Validate the LoRA options of a Miles run, and tell its ranks where to find the base model and the adapter."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ _BASE_OPTIONS = ("load", "ckpt_step", "finetune", "no_load_optim", "no_load_rng"
 
 
 def separate_base_model(args: Namespace, given_load: str | None) -> None:
-    """Keep the options that load the base model, and let --load name the adapter checkpoints of an earlier run in cells.
+    """Store the options that load the base model, so that --load can name an earlier run's adapter checkpoints.
 
-    Call this after Miles' validation. It replaces a `given_load` that has no whole model by --ref-load or --hf-checkpoint.
+    Call this after Miles' validation, which replaces a --load (`given_load`) that holds no whole model with --ref-load
+    or --hf-checkpoint.
     """
     base = {name: getattr(args, name) for name in _BASE_OPTIONS}
     if tracks_adapters(given_load) and not (args.finetune and option(args, "lora_adapter_path")):
@@ -46,11 +47,11 @@ def rollout_problems(args: Namespace) -> list[str]:
     """Return one message for each reason why Miles could not send an adapter to Megatron servers."""
     if option(args, "multi_lora") or option(args, "lora_train_only"):  # The former has its own rule.
         return []
-    found = [*_path_problems(args), *_update_problems(args)]
+    problems = [*_path_problems(args), *_update_problems(args)]
     sends_nothing = option(args, "debug_rollout_only") or option(args, "debug_skip_weight_update")
     if option(args, "lora_adapter_path") and sends_nothing:
-        found.append("--lora-adapter-path: servers get it only in a weight update, which a --debug option turns off")
-    return found
+        problems.append("--lora-adapter-path: servers get it only in a weight update, which a --debug option turns off")
+    return problems
 
 
 def cell_problems(args: Namespace) -> list[str]:
@@ -67,32 +68,34 @@ def cell_problems(args: Namespace) -> list[str]:
         ]
     if args.megatron_to_hf_mode != "bridge":
         return ["--lora-rank: Miles adds its adapters through megatron-bridge; add --megatron-to-hf-mode bridge"]
-    found = [*_path_problems(args), *_checkpoint_problems(args)]
+    problems = [*_path_problems(args), *_checkpoint_problems(args)]
     sends = not (args.debug_train_only or option(args, "lora_train_only"))
     if sends:
-        found += _update_problems(args)
+        problems += _update_problems(args)
         if not (has_rollout_manager() or wants_megatron(args)):
-            found.append(
+            problems.append(
                 "--lora-rank: in this Miles, only one cell could update SGLang; use --rollout-backend megatron"
             )
-    may_have_stages = args.colocate or not sends  # Otherwise a rule of the update has rejected them.
+    may_have_stages = args.colocate or not sends  # Otherwise `_update_problems` has already rejected pipeline stages.
     if may_have_stages and args.num_trainer_cells > 1 and args.pipeline_model_parallel_size > 1:
-        found.append(
+        problems.append(
             "--pipeline-model-parallel-size: Miles names an adapter's files by rank, and cells number their stages "
             "differently; use 1, or --num-trainer-cells 1"
         )
     base = Settings(args).base_model_options or {}
     if args.ref_update_interval and args.ref_load and base.get("load") != args.ref_load:
-        found.append(
+        problems.append(
             "--ref-update-interval: heals copy only the adapter, so --ref-load must be the base model in --load"
         )
     if args.save and Path(args.save, TRACKER).exists():
-        found.append(f"--save {args.save} holds checkpoints of a whole model; give the adapter's their own directory")
-    return found
+        problems.append(
+            f"--save {args.save} holds checkpoints of a whole model; give the adapter's their own directory"
+        )
+    return problems
 
 
 def warn_about_per_token_loss(args: Namespace) -> None:
-    """Say where the loss of cells differs from that of Miles alone."""
+    """Warn that trainer cells apply --calculate-per-token-loss to a LoRA model, whereas Miles alone ignores it."""
     if option(args, "lora_rank") and args.calculate_per_token_loss:
         logger.warning(
             "Miles alone ignores --calculate-per-token-loss for a LoRA model, and averages over micro-batches. Trainer "
@@ -101,7 +104,7 @@ def warn_about_per_token_loss(args: Namespace) -> None:
 
 
 def _path_problems(args: Namespace) -> Iterator[str]:
-    """Miles would only warn about an adapter that it cannot load, and train a new one."""
+    """Yield the problems with --lora-adapter-path. Miles would only warn about them, and train a new adapter."""
     path = option(args, "lora_adapter_path")
     if not path:
         return
@@ -141,7 +144,7 @@ def _checkpoint_problems(args: Namespace) -> Iterator[str]:
     except (OSError, ValueError) as error:
         yield f"{checkpoint} cannot be loaded ({error}); restore it, or use an earlier one. {choices(args.load)}"
         return
-    own = adapters.layout_of(args, args.actor_num_nodes * args.actor_num_gpus_per_node // args.num_trainer_cells)
-    if changed := [f"{name} {saved[name]}, not {own[name]}" for name in saved if saved[name] != own[name]]:
+    current = adapters.layout_of(args, args.actor_num_nodes * args.actor_num_gpus_per_node // args.num_trainer_cells)
+    if changed := [f"{name} {saved[name]}, not {current[name]}" for name in saved if saved[name] != current[name]]:
         trained = f"the adapter in {checkpoint} was trained with {'; '.join(changed)}"
         yield f"{trained}; resume with the same. {choices(args.load)}"

@@ -1,7 +1,7 @@
-"""What LoRA changes in a rank of Miles' trainer cells.
+"""Heals and checkpoints for LoRA training in a rank of Miles' trainer cells.
 
-Every rank starts as it would in a new run, and so loads the frozen base model and the reference model itself. A heal or a
-checkpoint then brings the same state: everything but the frozen weights.
+Every rank starts as it would in a new run, and so loads the frozen base model and the reference model itself. A heal
+and a checkpoint then hold the same state: everything except the frozen weights.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _RANK_FILES = ("adapter_megatron_rank{}.pt", "training_state_rank{}.pt")
 
 
 class LoraRank(PushingRank):
-    """Without --lora-rank, this class changes nothing."""
+    """A rank of Miles whose heals and checkpoints leave out LoRA's frozen weights. Without --lora-rank, it does nothing."""
 
     def init(self, args: Namespace, role: str, **options: Any) -> int:
         if not args.lora_rank:
@@ -67,10 +67,10 @@ class LoraRank(PushingRank):
             return state
         from miles.backends.megatron_utils.update_weight.common import named_params_and_buffers
 
-        for chunk, own in zip(self.model, state["model"], strict=True):
+        for chunk, chunk_state in zip(self.model, state["model"], strict=True):
             for name, value in chunk.state_dict(keep_vars=True).items():
                 if _is_frozen(value):
-                    del own[name]
+                    del chunk_state[name]
         for name, weight in named_params_and_buffers(self.args, self.model, convert_to_global_name=False):
             if _is_frozen(weight):
                 for backup in state["backups"].values():
@@ -103,19 +103,23 @@ class LoraRank(PushingRank):
             track(self.args.save, rollout)
 
     def _copy_for_other_cells(self, directory: Path) -> None:
-        """On all the run's GPUs, Miles alone wants a file for every rank. It would later write through a link."""
+        """Copy this rank's adapter files to the names of the same rank in the other cells.
+
+        Miles without cells, on all the run's GPUs, needs a file for every rank. These are copies and not links, because
+        Miles would later write through a link.
+        """
         rank = dist.get_rank()
         for name in _RANK_FILES:
             for cell in range(1, self.args.num_trainer_cells):
-                other = rank + cell * dist.get_world_size()
-                shutil.copyfile(directory / name.format(rank), directory / name.format(other))
+                other_rank = rank + cell * dist.get_world_size()
+                shutil.copyfile(directory / name.format(rank), directory / name.format(other_rank))
                 self.moved()
 
     def _load_checkpoint(self, checkpoint: Path) -> None:
         file = adapters.state_file(checkpoint, dist.get_rank())
         check_digest(file, adapters.read_manifest(checkpoint)["digests"][dist.get_rank()])
         state = torch.load(file, map_location=_on_own_device, weights_only=True)
-        del state["sleeps"]  # It tells how a heal ends.
+        del state["sleeps"]  # This entry matters only at the end of a heal.
         self.load_state(state)
 
 
@@ -129,10 +133,13 @@ def _pass_on_per_token_loss(args: Namespace) -> None:
 
 
 def _is_frozen(value: object) -> bool:
-    """Buffers are not frozen, because training moves an MoE router's bias."""
+    """Return whether `value` is a frozen parameter. Buffers never are, because training changes an MoE router's bias."""
     return isinstance(value, torch.nn.Parameter) and not value.requires_grad
 
 
 def _on_own_device(storage: UntypedStorage, saved_on: str) -> Any:
-    """The optimizer keeps the tensors that it is given, and another cell's rank has saved them from its own GPU."""
+    """A `map_location` for `torch.load` that puts GPU tensors on this rank's GPU, and not on the one that saved them.
+
+    This matters because the optimizer keeps the tensors that it is given.
+    """
     return storage if saved_on == "cpu" else storage.cuda()

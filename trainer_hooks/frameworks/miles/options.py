@@ -46,7 +46,10 @@ def read_with[T](
     prepare: Callable[[argparse.Namespace], None],
     keep: Callable[[argparse.Namespace], argparse.Namespace],
 ) -> tuple[argparse.Namespace, T]:
-    """Call `prepare` before Miles' checks. After them, `keep` returns the namespace that the launcher reads."""
+    """Call Miles' `parse` with hooks around its validation, and return (flat options, what `parse` returned).
+
+    `prepare` is called before the validation. After it, `keep` returns the flat namespace that the launcher reads.
+    """
     module = importlib.import_module("miles.utils.arguments")
     given = argparse.Namespace()
     flat = argparse.Namespace()
@@ -57,9 +60,10 @@ def read_with[T](
         given = copy.copy(args)
         if wants_megatron(args) and args.deterministic:  # Miles sends seeds only with SGLang's flag.
             args.sglang_enable_deterministic_inference = True
-        # Miles' own mode would round the logprobs to bfloat16. It is kept where our rule has a better error than Miles.
-        own_mode = option(args, "true_on_policy_mode")
-        if wants_megatron(args) and own_mode and not option(args, "recompute_logprobs_via_prefill"):
+        # Translate Miles' --true-on-policy-mode, which would round the logprobs to bfloat16, into our option. It is
+        # kept where our rule gives a better error than Miles would.
+        miles_mode = option(args, "true_on_policy_mode")
+        if wants_megatron(args) and miles_mode and not option(args, "recompute_logprobs_via_prefill"):
             args.true_on_policy = True
             args.true_on_policy_mode = False
         prepare(args)
@@ -99,7 +103,7 @@ def problems(args: argparse.Namespace) -> list[str]:
 
 
 def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> list[str]:
-    found = common_problems(args) + rule_problems(args, ROLLOUTS, "miles")
+    messages = common_problems(args) + rule_problems(args, ROLLOUTS, "miles")
     masks = hasattr(args, "rollout_sampling_logprobs_mode") and (args.rollout_top_p < 1 or args.rollout_top_k > 0)
     if (masks or option(args, "rollout_top_logprobs_num")) and not uses_miles_router(args):
         logger.warning(
@@ -108,14 +112,14 @@ def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> lis
     shares_outer = option(args, "experts_shared_outer_loras") and not option(args, "lora_train_only")
     if shares_outer and (model := model_of(args)) and model.family == FAMILIES["qwen3_5_moe"]:
         hint = "Miles' bridge sends this model's experts one after the other under the same name; leave it out"
-        found.append(f"--experts-shared-outer-loras: {hint}")
+        messages.append(f"--experts-shared-outer-loras: {hint}")
     if (option(args, "sglang_pp_size") or 1) > 1 and not _counts_stages():
-        found.append("--sglang-pp-size: this Miles gives an engine GPUs for one stage; leave it out")
+        messages.append("--sglang-pp-size: this Miles gives an engine GPUs for one stage; leave it out")
     derived = setting_problems(Settings(args).derived_sglang_options or {}, warn=False)
-    found += [f"another option lets Miles set --sglang-{line}" for line in derived]
+    messages += [f"another option lets Miles set --sglang-{line}" for line in derived]
     if option(args, "sglang_config") or option(args, "eval_num_gpus"):
-        found += _group_problems(args, served_models)
-    return list(dict.fromkeys(found))
+        messages += _group_problems(args, served_models)
+    return list(dict.fromkeys(messages))
 
 
 def check_trainer_cells(args: argparse.Namespace) -> None:
@@ -171,6 +175,6 @@ def engine_command(launch_command: Callable[..., str], command: Sequence[str], *
         at = words.index("--lora-paths")
         del words[at : at + 2]
     names = [word[2:].partition("=")[0] for word in words if word.startswith("--")]
-    if found := option_problems(dict.fromkeys(names), warn=False):
-        raise ValueError(f"--rollout-backend megatron: Miles starts its engines with --{'; --'.join(found)}")
+    if unsupported := option_problems(dict.fromkeys(names), warn=False):
+        raise ValueError(f"--rollout-backend megatron: Miles starts its engines with --{'; --'.join(unsupported)}")
     return shlex.join(words)

@@ -20,7 +20,7 @@ class PushingRank(FrameworkRank):
     """A trainer rank that sends its weights to the engines through Miles' weight updater."""
 
     def wake_up(self, *arguments: object) -> None:
-        """Also restore the weights. Miles does so only when it trains, but a heal needs them earlier."""
+        """Wake up and restore the weights. Miles restores them only when it trains, but a heal needs them earlier."""
         slept = not self.offloading.awake
         super().wake_up(*arguments)
         if slept and self.role == "actor":  # An offload keeps a critic's weights.
@@ -63,7 +63,9 @@ class PushingRank(FrameworkRank):
 
     @contextmanager
     def _guarded(self, engines: Any) -> Iterator[Any]:
-        """Provide the `Engines` for an update that all ranks complete and that leaves the engines paused.
+        """Wrap the `Engines` of a weight update, so that all ranks complete it even if an engine fails.
+
+        The update leaves the engines paused.
 
         Raises:
             EngineLost: An engine failed.

@@ -16,7 +16,7 @@ from miles.router import router
 
 from megatron_rollout.patches import patch, require
 
-#: Seconds for which a server that has failed a request gets only those that no other one can take.
+#: Seconds for which a server that has failed a request gets only requests that no other server can take.
 _AVOIDED_S = 5.0
 _run_router = router.run_router
 _chosen: ContextVar[str] = ContextVar("chosen")
@@ -24,7 +24,10 @@ require(router.MilesRouter, "do_proxy", uses=("_use_url", "_finish_url"), reason
 
 
 class RetryingRouter(router.MilesRouter):
-    """Miles would keep choosing a dead server, as the least busy one, until three health checks have failed."""
+    """A Miles router that retries a failed request on the other servers.
+
+    Miles' own would keep choosing a dead server, as the least busy one, until three health checks have failed.
+    """
 
     def _setup_routes(self) -> None:
         self._busy: collections.Counter[str] = collections.Counter()
@@ -68,7 +71,7 @@ class RetryingRouter(router.MilesRouter):
 
 
 def run_router(options: Namespace) -> None:
-    """Take the place of Miles' function of this name."""
+    """Replace Miles' `run_router`: run it with `RetryingRouter`."""
     patch(router, "MilesRouter", RetryingRouter, reason="A server's death must not fail the requests of agents.")
     _run_router(options)
 

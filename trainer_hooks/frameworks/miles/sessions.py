@@ -1,7 +1,7 @@
 """Miles' session server, changed to repeat a turn that the servers have failed. It can be run as a module.
 
-Miles swallows an agent's exception and trains on the earlier turns. So a session with a turn that never got its reply is
-reported as empty here, which makes Miles abort the sample.
+Miles swallows an agent's exception and trains on the earlier turns. To prevent that, a session with a turn that never
+got its reply is reported as empty, which makes Miles abort the sample.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class RetryingSessionServer(upstream.SessionServer):
         self.app.add_middleware(self._emptying_failed_sessions)
 
     async def do_proxy(self, request: Any, path: str, **named: Any) -> Any:
-        """Forward a turn until it is answered, its session has ended, or the time is up."""
+        """Forward one turn of a session to the router, and retry it until it succeeds, the session ends or it times out."""
         session = request.path_params["session_id"] if is_package() else named["headers"]["X-SMG-Routing-Key"]
         result = await super().do_proxy(request, path, **named)
         if result["status_code"] < 500:
@@ -52,20 +52,20 @@ class RetryingSessionServer(upstream.SessionServer):
 
     def _emptying_failed_sessions(self, app: ASGIApp) -> ASGIApp:
         async def handle(scope: Scope, receive: Receive, send: Send) -> None:
-            found = re.fullmatch("/sessions/([^/]+)(/samples|)", scope.get("path", ""))
-            if found and scope["method"] == "DELETE":
-                self._failed_turns.pop(found[1], None)
-            elif found and self._failed_turns.get(found[1]):
+            match = re.fullmatch("/sessions/([^/]+)(/samples|)", scope.get("path", ""))
+            if match and scope["method"] == "DELETE":
+                self._failed_turns.pop(match[1], None)
+            elif match and self._failed_turns.get(match[1]):
                 async with httpx.AsyncClient(transport=httpx.ASGITransport(self.app)) as client:
                     empty = (await client.post("http://localhost/sessions")).json()["session_id"]
-                scope = {**scope, "path": f"/sessions/{empty}{found[2]}"}
+                scope = {**scope, "path": f"/sessions/{empty}{match[2]}"}
             await app(scope, receive, send)
 
         return handle
 
 
 def run_session_server(*options: object) -> None:
-    """Take the place of Miles' function of this name."""
+    """Replace Miles' `run_session_server`: run it with `RetryingSessionServer`."""
     patch(upstream, "SessionServer", RetryingSessionServer, reason="A server's death must not end an agent's episode.")
     _run_session_server(*options)
 

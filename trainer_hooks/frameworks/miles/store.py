@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def store(args: Namespace, batch: Batch) -> Batch:
-    """Store the samples of `batch` with the columns that Miles' own split selects."""
+    """Put each sample of `batch` into Ray's object store, with the columns that Miles' own split selects."""
     package_shards = require(
         train_data_conversion,
         "_package_shards",
@@ -54,7 +54,10 @@ def _lengths(batch: Batch) -> list[int]:
 
 
 def _plan(args: Namespace, batch: Batch) -> StepPlan | None:
-    """Return Miles' steps. It has no schedule for images, or for fewer episodes than --global-batch-size."""
+    """Return the rows of each optimizer step, as Miles would choose them.
+
+    Miles' scheduler does not handle images, or fewer episodes than --global-batch-size. Its plain split is used then.
+    """
     if train_data_conversion.can_schedule_on_rollout_side(args, batch, ONE_RANK):
         return scheduled_steps(train_data_conversion.build_dp_schedule, args, batch)
 
@@ -66,7 +69,10 @@ def _plan(args: Namespace, batch: Batch) -> StepPlan | None:
 
 
 def store_samples_separately(args: Namespace) -> None:
-    """Patch the process that builds batches. Mooncake cannot hold Ray's references, so there the driver calls `store`."""
+    """Make this process store each sample of a batch as a separate Ray object. Call this where batches are built.
+
+    Mooncake's object store cannot hold Ray's references, so with Mooncake the driver calls `store` instead.
+    """
 
     @wrapper_of(object_store.RayObjectStore, "put", params=("value", "value_spec"))
     def put_stored(original: Original, backend: object, value: object, value_spec: object = None) -> object:
@@ -77,7 +83,7 @@ def store_samples_separately(args: Namespace) -> None:
 
 
 def with_stored_samples(manager: Any) -> type:
-    """Derive the rollout manager class of Miles v0.1.0."""
+    """Derive a class from the rollout manager of Miles v0.1.0 that stores each sample as a separate object."""
 
     class Manager(manager):
         def __init__(self, args: Namespace, *rest: object, **options: object) -> None:

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 def adapt(tested: Framework) -> Framework:
-    """Return the adapters for this version, given those for the tested ones."""
+    """Return the `Framework` for Miles 0.2.0, given the one for the tested versions."""
     return replace(tested, use_servers=lambda args: use_command(server_command(args)), problems=_problems, read=_read)
 
 
@@ -48,32 +48,32 @@ def _take_our_options(args: Namespace) -> Namespace:
 def _refuse_fault_tolerance(args: Namespace) -> None:
     """Reject fault tolerance in Miles 0.2.0, before its own checks recommend an unsupported weight transport."""
     components = set(args.ft_components or ["rollout"]) if args.use_fault_tolerance else set()
-    found = []
+    problems = []
     if args.num_trainer_cells is not None:
-        found.append("--num-trainer-cells: trainer cells do not support this version; see docs/miles.md")
+        problems.append("--num-trainer-cells: trainer cells do not support this version; see docs/miles.md")
     if wants_megatron(args) and components - {"train"}:
-        found.append(
+        problems.append(
             "--use-fault-tolerance: it replaces only engines that take weights by p2p, which rollout cells do not; "
             "leave it out, or give --ft-components train"
         )
-    raise_if(found, "Miles 0.2.0 or later")
+    raise_if(problems, "Miles 0.2.0 or later")
     if "train" in components:
         logger.warning("--ft-components train: from Miles 0.2.0 on these are its own trainer cells")
 
 
 def _problems(args: Namespace) -> list[str]:
-    found = problems_with(args, lambda args: args.sglang.models)
+    problems = problems_with(args, lambda args: args.sglang.models)
     if option(args, "opd_topk_per_position") and not uses_miles_router(args):  # Its router is not probed.
         logger.warning("--opd-topk-per-position: sglang-router 0.3.2 drops its request field; add --use-miles-router")
     if args.true_on_policy:
-        found.append("--true-on-policy: Miles 0.2.0 cannot pass it to its trainer; use Miles v0.1.0 or leave it out")
+        problems.append("--true-on-policy: Miles 0.2.0 cannot pass it to its trainer; use Miles v0.1.0 or leave it out")
     if token_of(args):
-        found.append("--rollout-http-token: Miles 0.2.0 cannot send it; use Miles v0.1.0 or leave it out")
-    return found
+        problems.append("--rollout-http-token: Miles 0.2.0 cannot send it; use Miles v0.1.0 or leave it out")
+    return problems
 
 
 class MegatronEngineSpec(InferenceEngineSpec):
-    """`server_command` replaces the part of the command line before SGLang's flags."""
+    """Miles' engine specification, with `server_command` in place of the command line before SGLang's flags."""
 
     server_command: list[str]
 

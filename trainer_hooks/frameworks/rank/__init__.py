@@ -1,1 +1,1 @@
-"""A train actor's process, one per GPU: it extends the framework's trainer across cells, and sends the weights."""
+"""Code that runs in each train actor (one per GPU): it extends the framework's trainer across cells and sends weights."""

@@ -88,13 +88,19 @@ def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
 
 
 def _losses(rank: FrameworkRank, model: ModuleType) -> None:
-    """Correct the loss scales, which the frameworks derive from one cell's ranks and micro-batches. Padding gets 0."""
+    """Rescale the losses for all cells, since the frameworks count only one cell's ranks.
+
+    Padding samples get a loss of 0.
+    """
     from megatron.core.transformer.moe.moe_utils import MoEAuxLossAutoScaler
     from megatron.core.transformer.multi_token_prediction import MTPLossAutoScaler
     from megatron.core.utils import get_model_config
 
     def divides_by_all_tokens() -> bool:
-        """miles-rl does not tell a bridge model about --calculate-per-token-loss, so Megatron averages micro-batches."""
+        """Return whether Megatron divides the loss by all tokens, instead of averaging over micro-batches.
+
+        This can differ from --calculate-per-token-loss, which miles-rl does not pass to a bridge model.
+        """
         return bool(get_model_config(rank.model[0]).calculate_per_token_loss)
 
     @wrapper_of(model, "loss_function")
@@ -110,7 +116,8 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
         if rank.padding.is_running:  # The logged values begin with the number of samples or tokens.
             value, log = value * 0, log | {"values": torch.zeros_like(log["values"])}
         data = rank.data
-        if data and data.skipped:  # Each micro-batch counts a part of them, so that no rank divides by 0.
+        # Each micro-batch counts a part of the skipped samples, so that no rank divides by 0.
+        if data and data.skipped:
             step = rank.step[1]
             log["values"][0] += data.skipped.weights[step] / (data.counts[step] * len(data.boxes) * rank.num_cells)
         return value, normalizer, log
@@ -120,9 +127,9 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
         @wrapper_of(scaler, "backward")
         def backward_over_cells(original: Original, context: object, gradient: Tensor) -> tuple[Tensor, Tensor]:
             """Average auxiliary losses over the real micro-batches of all cells."""
-            passed_on, own = original(context, gradient)
+            passed_on, aux_gradient = original(context, gradient)
             weight = 1.0 if divides_by_all_tokens() else rank.part
-            return passed_on, own * (0.0 if rank.padding.is_running else weight)
+            return passed_on, aux_gradient * (0.0 if rank.padding.is_running else weight)
 
 
 def _steps(rank: FrameworkRank, model: ModuleType) -> None:
@@ -137,7 +144,7 @@ def _steps(rank: FrameworkRank, model: ModuleType) -> None:
 
 
 def _values(rank: FrameworkRank, model: ModuleType) -> None:
-    """Let a critic repeat its values in a retry, and give the actor those of its samples from whichever cell has them."""
+    """Make the critic reproduce its values in a retry, and the actor fetch them from whichever cell has them."""
     actor = importlib.import_module(f"{model.__package__}.actor")
 
     @wrapper_of(actor, "forward_only")
@@ -156,7 +163,8 @@ def _values(rank: FrameworkRank, model: ModuleType) -> None:
     def weights() -> object:
         return actor.named_params_and_buffers(rank.args, rank.model)
 
-    backups = actor.TensorBackuper  # The frameworks make none for a critic, and replace this one in an actor.
+    # The frameworks create no weight backups for a critic. In an actor, they replace the one that is created here.
+    backups = actor.TensorBackuper
     rank.weights_backuper = backups.create(weights, None) if hasattr(backups, "create") else backups(weights)
 
 
@@ -178,8 +186,9 @@ def _checkpoints(rank: FrameworkRank, model: ModuleType) -> None:
 
 
 def log_once(rank: FrameworkRank, trackers: ModuleType) -> None:
-    """Let only the first cell call `trackers.log`, and not for skipped steps."""
-    # Cells join the W&B run at once. If two chose the same folder, one would save nothing of an offline run.
+    """Let only the first cell log to the trackers, and nothing for the steps that an earlier attempt has committed."""
+    # All cells join the W&B run at the same time. If two chose the same folder, one would save nothing of an offline
+    # run.
     os.environ["WANDB_X_SYNC_DIR_SUFFIX"] = secrets.token_hex(4)
     rank.tracker = RankTracker(trackers.log)
 
@@ -194,9 +203,10 @@ def log_once(rank: FrameworkRank, trackers: ModuleType) -> None:
 
 
 class OverCells:
-    """A stand-in for `torch.distributed` that extends a framework module's data-parallel all-reduce across cells.
+    """Replaces `torch.distributed` in a framework's module, to extend its data-parallel all-reduce across cells.
 
-    With `metrics`, a failed all-reduce does not abort the step. Otherwise it sums the statistics of whitening.
+    With `metrics`, it sums logged metrics, and a failed all-reduce does not abort the step. Otherwise it sums the
+    statistics for whitening the advantages.
     """
 
     def __init__(self, rank: FrameworkRank, *, metrics: bool) -> None:

@@ -1,4 +1,4 @@
-"""`--low-memory-logprobs` in a train actor: compute logprobs and entropy from the logits as the model has left them.
+"""`--low-memory-logprobs` in a train actor: compute logprobs and entropy without float32 copies of the logits.
 
 The frameworks hold several float32 copies of the logits. `token_logprobs_and_entropy` holds none, and overwrites the logits
 with their gradient. Its two results per token then pass through the framework's own code in place of the logits.
@@ -35,7 +35,7 @@ from trainer_hooks.trainer.step.logprobs import token_logprobs_and_entropy
 _SOFTMAX = "calculate_log_probs_and_entropy"
 #: The keywords of `_SOFTMAX` that change no logprob. `unscaled` clears `true_on_policy`, the only user of `vocab_size`.
 _NEUTRAL_KEYWORDS = ("with_entropy", "chunk_size", "true_on_policy", "vocab_size")
-#: What a loss may ask about the logits.
+#: The tensor attributes that a loss may read from the logits.
 _METADATA = (*(getattr(Tensor, name).__get__ for name in ("device", "dtype", "shape", "ndim")), Tensor.size, Tensor.dim)
 _PRODUCTS = (Tensor.mul, Tensor.__mul__, Tensor.__rmul__)
 
@@ -87,7 +87,7 @@ class Scores:
         wrapper_of(model, "loss_function", params=("args", "batch", "logits"))(self._loss_of_scores)
 
     def _check_softmax(self) -> None:
-        """Check the function that slices the logits, and all functions that the scores bypass."""
+        """Raise RuntimeError if a hook has replaced the function that slices the logits, or one that the scores bypass."""
         self._refuse_replaced(vars(self._responses.home), "get_responses")
         pending, seen = [(vars(self._responses.home), _SOFTMAX)], set()
         while pending:
@@ -101,7 +101,10 @@ class Scores:
                 ]
 
     def _refuse_replaced(self, namespace: Mapping[str, Any], name: str) -> None:
-        """Raise unless the function's code is in the framework's source. `functools.wraps` copies all other signs."""
+        """Raise RuntimeError unless the function `name` is defined in the framework's own source files.
+
+        Only its code object can tell, because `functools.wraps` copies its name and module.
+        """
         function = namespace[name]
         source = function.__code__.co_filename if inspect.isfunction(function) else type(function).__name__
         if not source.startswith(self._source_folders):
@@ -144,12 +147,12 @@ class Scores:
         *sizes, logits = rest
         scores = self._compute(logits, args, batch)
         sealed = SealedLogits.of(logits, scores, _request(args, batch))
-        loss, *others = original(args, batch, *sizes, sealed, **options)
-        return loss + scores[:, :0].sum(), *others  # A CP rank without a response must run the backward pass too.
+        loss, *extras = original(args, batch, *sizes, sealed, **options)
+        return loss + scores[:, :0].sum(), *extras  # A CP rank without a response must run the backward pass too.
 
 
 def _request(args: Namespace, batch: Mapping[str, Any]) -> tuple[object, ...]:
-    """Return all that the scores depend on besides the logits."""
+    """Return a key of everything besides the logits that the logprobs depend on: the temperature, lengths and tokens."""
     lengths = (tuple(batch.get(name) or ()) for name in ("total_lengths", "response_lengths", "max_seq_lens"))
     return args.rollout_temperature, *lengths, *map(id, batch["unconcat_tokens"])
 
@@ -177,7 +180,7 @@ class SealedLogits(Tensor):
 
     Attributes:
         hidden: The real logits, detached.
-        scores: Their logprobs and entropy, computed for `request`.
+        scores: Their logprobs and entropy, computed for the tokens and temperature in `request`.
     """
 
     hidden: Tensor

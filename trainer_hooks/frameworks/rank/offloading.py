@@ -1,4 +1,4 @@
-"""When a rank with --offload-train moves its model between the GPU and the host. Each move takes seconds."""
+"""Decide when a rank with --offload-train moves its model between GPU and CPU memory. Each move takes seconds."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from trainer_hooks.frameworks.phases import PhaseFields, timed
 
 @dataclass
 class Offloading:
-    """Tracks where the model is, and leaves out the moves that are repeated or would be undone at once.
+    """Tracks whether the model is on the GPU, and skips moves that are redundant or would be undone at once.
 
     Attributes:
-        defers: Whether a replacement skips the offloads around its heal, which comes before the GPUs are due.
+        defers: Whether a replacement stays on the GPU until its heal instead of offloading first. The heal comes before
+            anything else needs the GPUs.
         sleeps_after_heal: Whether the model is offloaded at the end of the running or the next heal.
-        timings: Those of the latest moves that the driver has not fetched. It asks only one cell.
+        timings: The durations of the latest moves that the driver has not fetched. The driver asks only one cell.
     """
 
     defers: bool = True
@@ -55,6 +56,6 @@ class Offloading:
                 sleep()
 
     def follow(self, source_sleeps: bool | None) -> None:
-        """End the running heal as its source does, if that is known."""
+        """Make the receiver of a heal offload afterward exactly if the heal's source does, when that is known."""
         if self.defers and source_sleeps is not None:
             self.sleeps_after_heal = source_sleeps

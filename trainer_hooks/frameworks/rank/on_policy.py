@@ -43,7 +43,7 @@ _UNKNOWN_SOFTMAX = (
 
 
 def patch_actor(args: Namespace) -> None:
-    """Patch the framework in this process."""
+    """Patch the framework in this train actor's process for --true-on-policy."""
     _patch_setup(Settings(args).framework)
 
 
@@ -86,7 +86,10 @@ def _patch_setup(framework: str) -> ModuleType:
 
 
 class _Logprobs:
-    """Replaces the values of the framework's logprobs, and keeps their gradient. `is_on` says if a pass is exact."""
+    """Replaces the values of the framework's logprobs with exact ones, and keeps the framework's gradient.
+
+    `is_on` says whether the current forward pass is exact.
+    """
 
     def __init__(self, framework: str, vocab_size: int, *, exact_reference: bool = True) -> None:
         self._actor = importlib.import_module(f"{framework}.backends.megatron_utils.actor")
@@ -121,7 +124,9 @@ class _Logprobs:
         result = ordinary(logits, **options)
         columns = result[1] if isinstance(result, tuple) else result
         pairs = zip(self._latest, columns["log_probs"], strict=True)
-        columns["log_probs"] = [exact + (own - own.detach()) if own.requires_grad else exact for exact, own in pairs]
+        columns["log_probs"] = [
+            exact + (inexact - inexact.detach()) if inexact.requires_grad else exact for exact, inexact in pairs
+        ]
         return result
 
     def _exact(self, logits: Tensor, options: Mapping[str, Any]) -> list[Tensor]:
@@ -129,24 +134,26 @@ class _Logprobs:
         from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 
         group, flat = mpu.get_tensor_model_parallel_group(), logits.flatten(0, 1)
-        own = self._own_tokens(logits, options["args"], options)
+        local_tokens = self._own_tokens(logits, options["args"], options)
         targets = flat.new_zeros(len(flat), dtype=torch.long)
-        samples = zip(own, options["unconcat_tokens"], options["response_lengths"], strict=True)
+        samples = zip(local_tokens, options["unconcat_tokens"], options["response_lengths"], strict=True)
         for (rows, indices), tokens, response in samples:
             targets[rows] = tokens[len(tokens) - response :][indices]
         keep = None
         if options.get("top_p_token_ids") is not None:
             keep = torch.ones_like(flat, dtype=torch.bool)
-            nuclei = zip(own, options["top_p_token_ids"], options["top_p_token_offsets"], strict=True)
+            nuclei = zip(local_tokens, options["top_p_token_ids"], options["top_p_token_offsets"], strict=True)
             for (rows, indices), ids, offsets in nuclei:
                 _keep_nuclei(keep, rows, indices, ids, offsets, group.rank() * flat.shape[1])
-        asked = options["args"].rollout_temperature
-        temperatures = flat.new_full((len(flat),), asked if asked >= GREEDY_BELOW else 1.0, dtype=torch.float32)
-        found = exact_logprobs(flat, targets, temperatures, self._vocab_size, keep=keep, group=group)
-        return [found[rows] for rows, _ in own]
+        temperature = options["args"].rollout_temperature
+        temperatures = flat.new_full(
+            (len(flat),), temperature if temperature >= GREEDY_BELOW else 1.0, dtype=torch.float32
+        )
+        logprobs = exact_logprobs(flat, targets, temperatures, self._vocab_size, keep=keep, group=group)
+        return [logprobs[rows] for rows, _ in local_tokens]
 
     def _own_tokens(self, logits: Tensor, args: Namespace, batch: Mapping[str, Any]) -> list[tuple[Tensor, Tensor]]:
-        """Return for each sample the rows of this CP rank's logits that predict response tokens, and which these are."""
+        """Return for each sample the rows of this CP rank's logits that predict response tokens, and their indices."""
         lengths = zip(batch["total_lengths"], batch["response_lengths"], strict=True)
         indices = [torch.arange(response - total, response, device=logits.device) for total, response in lengths]
         return self._responses.rows(logits, args, batch, indices)
@@ -161,7 +168,7 @@ class _Logprobs:
         if trained and batch.get("rollout_log_probs"):
             self._has_old_logprobs = trained is not self._latest
             samples = zip(batch["loss_masks"], self._own_tokens(rest[-1], args, batch), strict=True)
-            masks = [mask[own] for mask, (_, own) in samples]
+            masks = [mask[indices] for mask, (_, indices) in samples]
             difference = (torch.cat(trained) - torch.cat(batch["rollout_log_probs"])).abs()
             self._differences.append(difference.where(torch.cat(masks).bool(), 0.0))
         return result
@@ -174,9 +181,9 @@ class _Logprobs:
         result = ordinary(*arguments, **options)
         if result[0]:  # Only the last pipeline stage has metrics, and only for a step that it has taken.
             group = mpu.get_data_parallel_group(with_context_parallel=True)
-            found = torch.cat([torch.full((1,), -1.0, device=device()), *self._differences]).max()[None]
-            dist.all_reduce(found, op=dist.ReduceOp.MAX, group=group)
-            if not (largest := float(found)) < 0:
+            maximum = torch.cat([torch.full((1,), -1.0, device=device()), *self._differences]).max()[None]
+            dist.all_reduce(maximum, op=dist.ReduceOp.MAX, group=group)
+            if not (largest := float(maximum)) < 0:
                 result[0][_METRIC] = largest
                 if group.rank() == mpu.get_tensor_model_parallel_rank() == 0:
                     must_match = Settings(args).samples_are_current and (self._has_old_logprobs or step_id == 0)
@@ -186,9 +193,10 @@ class _Logprobs:
 
 
 def _keep_nuclei(keep: Tensor, rows: Tensor, indices: Tensor, ids: Any, offsets: Any, first: int) -> None:
-    """Restrict the `rows` of `keep` to the top-p nuclei of a response's tokens at `indices`, where they have one.
+    """Restrict the token mask `keep` to the recorded top-p nucleus of each response token that has one.
 
-    `first` is the token of this rank's first column.
+    `rows` are the rows of `keep` for the response tokens at `indices`. `first` is the ID of the first token in this
+    rank's vocabulary shard.
     """
     sizes = torch.as_tensor(offsets, dtype=torch.long, device=keep.device).diff()
     recorded = indices < len(sizes)
@@ -196,6 +204,6 @@ def _keep_nuclei(keep: Tensor, rows: Tensor, indices: Tensor, ids: Any, offsets:
     row_of[indices[recorded]] = rows[recorded]
     rows = row_of.repeat_interleave(sizes)
     columns = torch.as_tensor(ids, dtype=torch.long, device=keep.device)[: len(rows)] - first
-    ours = (rows >= 0) & (columns >= 0) & (columns < keep.shape[1])
+    is_local = (rows >= 0) & (columns >= 0) & (columns < keep.shape[1])
     keep[row_of[(row_of >= 0) & (sizes > 0)]] = False
-    keep[rows[ours], columns[ours]] = True
+    keep[rows[is_local], columns[is_local]] = True

@@ -1,4 +1,4 @@
-"""Add to a train actor's out-of-memory error what has filled its micro-batch, and what would help."""
+"""Extend a train actor's out-of-memory error with the size of its longest sample and the options that would help."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def install(args: Namespace) -> None:
         except RuntimeError as error:
             first, newline, rest = str(error).partition("\n")  # The event log keeps only the first line.
             if _OUT_OF_MEMORY.search(first):
-                given = inspect.signature(original).bind(*arguments, **options).arguments
-                longest = max(given["data_iterator"][0].rollout_data["total_lengths"])
-                is_policy = getattr(given["model"][0], "role", "actor") == "actor"
+                bound = inspect.signature(original).bind(*arguments, **options).arguments
+                longest = max(bound["data_iterator"][0].rollout_data["total_lengths"])
+                is_policy = getattr(bound["model"][0], "role", "actor") == "actor"
                 error.args = (f"{first} {_advice(args, longest, is_policy)}{newline}{rest}",)
             raise
 

@@ -1,4 +1,4 @@
-"""Keep fully masked samples, which are padding or stale, from failing a step, and keep padding from changing it."""
+"""Keep fully masked samples (padding or stale) from failing a training step, and keep padding from affecting its result."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from megatron_rollout.patches import Original, wrapper_of
 
 
 class Padding:
-    """Knows whether the running forward or backward pass is that of a padding sample.
+    """Tracks whether the running forward or backward pass belongs to a padding sample.
 
     A padding sample is a micro-batch of its own, and follows the real ones of its rank and step. Its mask removes it from
     the policy's loss, but not from the routers' token counts and auxiliary losses.
@@ -30,13 +30,14 @@ class Padding:
         self._passes.clear()
 
     def watch(self, chunk: Module) -> None:
-        """Follow the passes of a model chunk, and stop its routers from counting the tokens of padding."""
+        """Hook into a model chunk's passes, so that its MoE routers do not count the tokens of padding samples."""
         routers = [module for module in chunk.modules() if getattr(module, "enable_expert_bias", False)]
 
         def enter(is_padding: bool) -> None:
             self.is_running = is_padding
             for router in routers:
-                router.enable_expert_bias = not is_padding  # A router that is built reads this only to count.
+                # After construction, a router reads this flag only to count tokens.
+                router.enable_expert_bias = not is_padding
 
         def before_forward(module: Module, inputs: object) -> None:
             self._passes[chunk] += torch.is_grad_enabled()
@@ -52,7 +53,10 @@ class Padding:
 
 
 def allow_masked_samples(advantages: str) -> None:
-    """Patch the two computations that need an unmasked token. The framework's module `advantages` has one of them."""
+    """Make the MTP loss and REINFORCE++'s returns accept fully masked samples.
+
+    `advantages` is the name of the framework's module that computes those returns.
+    """
     gpt = importlib.import_module("megatron.core.models.gpt.gpt_model")
     if hasattr(gpt, "roll_tensor"):  # Later releases compute the loss elsewhere, and do not divide by zero.
 
@@ -65,6 +69,6 @@ def allow_masked_samples(advantages: str) -> None:
     @wrapper_of(advantages, "get_reinforce_plus_plus_returns", params=("loss_masks",))
     def returns_of_all(original: Original, *arguments: object, **options: object) -> object:
         """Accept a fully masked sample, whose returns the loss ignores."""
-        given = inspect.signature(original).bind(*arguments, **options).arguments
-        given["loss_masks"] = [mask if mask.any() else torch.ones_like(mask) for mask in given["loss_masks"]]
-        return original(**given)
+        bound = inspect.signature(original).bind(*arguments, **options).arguments
+        bound["loss_masks"] = [mask if mask.any() else torch.ones_like(mask) for mask in bound["loss_masks"]]
+        return original(**bound)

@@ -1,4 +1,4 @@
-"""What a framework's rank needs from torch and Megatron to work in a cell: timeouts, CPUs, biases and its gradients."""
+"""Set up torch and Megatron in a cell's rank (timeouts, CPU affinity, MoE router biases), and read its gradients."""
 
 from __future__ import annotations
 
@@ -19,10 +19,11 @@ logger = logging.getLogger(__name__)
 
 
 def outwait_other_cells(args: Namespace, timeouts: CellTimeouts) -> None:
-    """Let the cell's own collectives wait longer than any of its ranks waits for another cell.
+    """Set the timeout of the collectives within a cell higher than the longest wait for another cell.
 
-    Only some ranks reduce metrics or advantages across cells, while their peers enter the cell's next collective. Its
-    timeout would end a healthy cell because another one hangs. The driver's watchdog finds the cell that does.
+    Only some ranks reduce metrics or advantages across cells, while their peers enter the cell's next collective. A
+    short timeout there would kill a healthy cell because another cell hangs. The driver's heartbeats find the cell that
+    really hangs.
     """
     minutes = math.ceil((timeouts.attempt_s + timeouts.progress_s) / 60)
     args.distributed_timeout_minutes = minutes
@@ -36,15 +37,16 @@ def outwait_other_cells(args: Namespace, timeouts: CellTimeouts) -> None:
 
 @functools.cache
 def keep_router_biases_in_float32() -> None:
-    """Stop Megatron from rounding the MoE routers' biases until their first use. Call this before the model is built.
+    """Keep Megatron from rounding the MoE routers' biases to 16 bits. Call this before the model is built.
 
-    The frameworks allocate their backups of the weights before that use, and restore them in every rollout.
+    Megatron restores float32 at a router's first use. But the frameworks allocate their backups of the weights before
+    that, and restore them in every rollout.
     """
 
     @wrapper_of("megatron.core.transformer.module.Float16Module", "__init__", params=("config", "module"))
     def convert_all_but_biases(original: Original, wrapper: object, config: object, module: torch.nn.Module) -> None:
         """Keep a router's bias in float32, also in the framework's backups."""
-        biases = {one: one.expert_bias for one in module.modules() if getattr(one, "enable_expert_bias", False)}
+        biases = {layer: layer.expert_bias for layer in module.modules() if getattr(layer, "enable_expert_bias", False)}
         original(wrapper, config, module)
         for router, bias in biases.items():
             router.expert_bias = bias
@@ -52,21 +54,21 @@ def keep_router_biases_in_float32() -> None:
 
 def gradients(model: Sequence[torch.nn.Module]) -> list[torch.Tensor]:
     """Return the gradients that this rank's optimizer reads. The distributed optimizer reads one shard per bucket."""
-    found = []
+    shards = []
     for chunk in model:
         for group in (*chunk.bucket_groups, *chunk.expert_parallel_bucket_groups):
             for bucket in group.buckets:
                 if chunk.ddp_config.use_distributed_optimizer:
                     size = group.intra_distributed_optimizer_instance_size
                     rank = group.intra_distributed_optimizer_instance_rank
-                    found.append(shard_buffer(bucket.grad_data, size)[rank])
+                    shards.append(shard_buffer(bucket.grad_data, size)[rank])
                 else:
-                    found.append(bucket.grad_data)
-    return found
+                    shards.append(bucket.grad_data)
+    return shards
 
 
 def set_cpu_affinity(gpu: int) -> None:
-    """Bind to the CPUs near this GPU. The frameworks choose them by rank, but ranks start at 0 in every cell."""
+    """Bind this process to the CPUs near `gpu`. The frameworks choose by rank, which fails as each cell starts at rank 0."""
     try:
         import pynvml
     except ImportError:

@@ -75,12 +75,12 @@ def users_of_logprobs(framework: str) -> list[ModuleType]:
 
 
 def unknown_arguments(arguments: Mapping[str, object]) -> list[str]:
-    """Return the names of the given arguments of `get_log_probs_and_entropy` that may change its softmax."""
+    """Return the names of the `arguments` to `get_log_probs_and_entropy` that are set and may change its softmax."""
     return [name for name, value in arguments.items() if name not in _KNOWN_ARGUMENTS and value is not None]
 
 
 def unscaled(args: Namespace) -> Namespace:
-    """Return options with which the framework neither divides nor rounds what it takes for logits."""
+    """Return a copy of the options with which the framework neither applies a temperature to its logits nor rounds them."""
     plain = copy.copy(args)
     vars(plain).update(rollout_temperature=1.0, true_on_policy_mode=False)
     return plain

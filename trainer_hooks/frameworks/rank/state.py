@@ -47,7 +47,7 @@ _AFTER_CHECKPOINT = ("save_hf", "custom_megatron_post_save_hook_path")
 
 
 class StatefulRank(CellRank):
-    """The part of `FrameworkRank` that works between steps."""
+    """The part of `FrameworkRank` that saves, offloads and heals the training state between steps."""
 
     # Attributes of the framework's actor.
     args: Namespace
@@ -68,7 +68,7 @@ class StatefulRank(CellRank):
     awaits_heal = False
     #: Whether a replacement loads the frozen weights itself, because its heal brings only the others.
     loads_frozen_weights = False
-    #: Whether the running save must leave Megatron's checkpoint as it is.
+    #: Whether the running save must skip writing Megatron's checkpoint, because it is already complete.
     keeps_checkpoint = False
     #: The rollout of the latest checkpoint that this rank has begun to write.
     _writes: int | None = None
@@ -84,11 +84,13 @@ class StatefulRank(CellRank):
     def save_model(
         self, rollout_id: int, force_sync: bool = False, *, keep_checkpoint: bool = False, for_recovery: bool = False
     ) -> SaveReport:
-        """Run the framework's save. After a background write that has failed, this one is in the foreground.
+        """Save a checkpoint with the framework's `save_model`.
+
+        If the previous background save failed, this one is synchronous.
 
         Args:
-            keep_checkpoint: Do only what follows Megatron's checkpoint, such as an export.
-            for_recovery: Do nothing of that.
+            keep_checkpoint: Skip Megatron's checkpoint, and do only what follows it, such as an export.
+            for_recovery: Write only Megatron's checkpoint, without exports or post-save hooks.
         """
         with self._onloaded("save"):
             fault_point("checkpoint")
@@ -102,16 +104,20 @@ class StatefulRank(CellRank):
             return SaveReport(earlier.complete | self._completed(), earlier.failure)
 
     def has_finite_weights(self) -> bool:
-        """Return whether this rank's weights are free of NaN and infinity. Of quantized ones, the scales count."""
+        """Return whether this rank's weights are free of NaN and infinity.
+
+        For quantized weights, only the scales are checked.
+        """
         with self._onloaded("save"):
-            if self.role == "actor" and self._active_model_tag != "actor":  # An attempt has stopped in the reference.
+            # An aborted attempt has left the reference model's weights loaded.
+            if self.role == "actor" and self._active_model_tag != "actor":
                 self._switch_model("actor")
             weights = [weight for chunk in self.model for weight in replicated_weights(chunk)]
             return all(weight.isfinite().all() for weight in weights if weight.element_size() > 1)
 
     @contextlib.contextmanager
     def _onloaded(self, phase: str) -> Iterator[None]:
-        """Work with the model on the GPU, and put it back where it was."""
+        """Run the block in `phase` with the model on the GPU, and offload it again afterward if it was offloaded before."""
         was_awake = self.offloading.awake
         with self.phase(phase):
             self.wake_up()
@@ -135,7 +141,10 @@ class StatefulRank(CellRank):
         return SaveReport(self._completed(), failure)
 
     def _completed(self) -> frozenset[int]:
-        """Return the rollout of this rank's latest save, if it is complete. The first rank writes its last file."""
+        """Return the rollout of this rank's latest save, as a set, if that checkpoint is complete.
+
+        Only rank 0 reports it, because rank 0 writes the checkpoint's last file.
+        """
         if self._writes is None or dist.get_rank() != 0 or not is_complete(self.args.save or "", self._writes):
             return frozenset()
         return frozenset({self._writes})
@@ -161,7 +170,7 @@ class StatefulRank(CellRank):
             return super().clear_memory()  # type: ignore[misc]
 
     def _moving_memory(self) -> contextlib.AbstractContextManager[None]:
-        """Let the driver watch an offload. The first one is part of the start."""
+        """Let the driver's hang detection watch an offload or onload, except during the cell's start."""
         return contextlib.nullcontext() if self.cells is None else self.phase(Phase.OFFLOAD)
 
     def in_order[T](self, work: Callable[[], T]) -> T:
@@ -170,7 +179,7 @@ class StatefulRank(CellRank):
         return work()
 
     def heal(self, store: str, number: int, rank: int, transfer: Callable[[CrossCellGroup], int]) -> int:
-        """Heal, and leave both sides offloaded if the source was.
+        """Run a heal, and afterward offload both sides if the source was offloaded before.
 
         In the middle of a rollout they stay on the GPU, because the current weights have no backup.
         """
@@ -183,7 +192,10 @@ class StatefulRank(CellRank):
             return super().heal(store, number, rank, transfer)
 
     def check_state(self) -> None:
-        """Heal this rank from itself, between two rollouts. Raise RuntimeError if a real heal could not succeed."""
+        """Check between two rollouts that this rank's state survives a heal, by sending it to itself.
+
+        Raises RuntimeError.
+        """
 
         def load(state: Mapping[str, Any]) -> None:
             self.load_state(state)
@@ -253,9 +265,9 @@ class StatefulRank(CellRank):
     def _load_backup(self, tag: str, saved: Mapping[str, Any]) -> None:
         if tag not in self.weights_backuper.backup_tags:
             self.weights_backuper.backup(tag)
-        own = self.weights_backuper.get(tag)
+        backup = self.weights_backuper.get(tag)
         for name, tensor in saved.items():
-            load_raw_tensor(own[name], tensor)
+            load_raw_tensor(backup[name], tensor)
 
     def memory_use(self) -> RankMemory:
         """Estimate the memory that this rank's training state needs."""
@@ -264,7 +276,10 @@ class StatefulRank(CellRank):
 
 @contextlib.contextmanager
 def _hide_overwrite_warning(for_recovery: bool) -> Iterator[None]:
-    """Megatron takes the marker file in a recovery checkpoint's directory for the rest of a corrupted checkpoint."""
+    """Hide Megatron's warning that it overwrites an incomplete checkpoint, if this is a recovery checkpoint.
+
+    Megatron mistakes the marker file in that checkpoint's directory for the remains of a corrupted checkpoint.
+    """
 
     def is_shown(record: logging.LogRecord) -> bool:
         return not (for_recovery and record.getMessage().startswith("Overwriting old incomplete"))
@@ -280,9 +295,9 @@ def _hide_overwrite_warning(for_recovery: bool) -> Iterator[None]:
 @contextlib.contextmanager
 def _without(args: Namespace, names: Sequence[str]) -> Iterator[None]:
     """Turn these options off within the block."""
-    given = {name: value for name in names if (value := option(args, name))}
-    vars(args).update({name: False if value is True else None for name, value in given.items()})
+    previous = {name: value for name in names if (value := option(args, name))}
+    vars(args).update({name: False if value is True else None for name, value in previous.items()})
     try:
         yield
     finally:
-        vars(args).update(given)
+        vars(args).update(previous)

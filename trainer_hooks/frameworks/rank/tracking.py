@@ -1,4 +1,4 @@
-"""A rank's end of the exchange of metrics that `driver/tracking.py` describes."""
+"""A rank's side of the exchange of metrics with the driver, which `driver/tracking.py` describes."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ class RankTracker:
         if health:
             try:
                 self._log(args, {**health, "rollout/step": step}, "rollout/step")
-            except Exception as error:  # The driver would take an exception for a failure of the cell.
+            except Exception as error:  # The driver would mistake an exception for a failure of the cell.
                 logger.warning("Could not send the goodput of rollout %d to the trackers: %s", rollout_id, error)
         return {name: fmean(values) for name, values in self._values.items()}
 
 
 def finish_wandb() -> None:
-    """Write out this rank's W&B run, if it has one. W&B buffers metrics, and a killed process loses them."""
+    """Flush this rank's W&B run, if it has one. W&B buffers metrics, and a killed process loses them."""
     wandb = sys.modules.get("wandb")
     if wandb is not None and wandb.run is not None:
         wandb.finish()

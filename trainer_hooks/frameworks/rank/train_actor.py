@@ -48,7 +48,7 @@ if hasattr(MTPLossLoggingHelper, "save_metrics_to_tracker"):
 
 
 class CriticValues:
-    """The values for an actor rank's samples, gathered from whichever critic ranks computed them."""
+    """Fetches the critic's values for an actor rank's samples, from whichever critic ranks computed them."""
 
     def __init__(self, rank: StatefulRank, by_rank: Sequence[ObjectRef]) -> None:
         self._rank = rank
@@ -81,7 +81,7 @@ class FrameworkRank(StatefulRank):
     skipped = False
     passes_over = property(lambda self: self.skipped)  # Its released name.
     data: CellData | None = None
-    #: The critic's values for this attempt, and whether the framework's `train` takes them.
+    #: The critic's values for this attempt, and whether the framework's `train` takes them as an argument.
     values: CriticValues | None = None
     passes_values = False
     #: Whether this attempt resumes a rollout that already has committed steps.
@@ -130,7 +130,7 @@ class FrameworkRank(StatefulRank):
     def train_cell(
         self, number: int, rollout_id: int, data: Sequence[ObjectRef], external_data: Sequence[ObjectRef] | None = None
     ) -> None:
-        """Run the framework's `train` on this cell's share, as attempt `number`.
+        """Run the framework's `train` on this cell's shard of a rollout, as attempt `number`.
 
         Args:
             data: A list with one reference to a `CellData`.
@@ -160,7 +160,10 @@ class FrameworkRank(StatefulRank):
 
     @ray.method(concurrency_group="health")
     def abort_update(self, reason: str) -> None:
-        """Stop waiting for the engines in the current weight update, if there is one. Each subclass has an `EngineGuard`."""
+        """Abort the current weight update, if there is one, so that this rank stops waiting for its servers.
+
+        Each subclass provides the `EngineGuard` that this needs.
+        """
         if Phase.REFIT in self._phases:
             self._guard.fail(TimeoutError(reason))  # type: ignore[attr-defined]
 
@@ -174,15 +177,18 @@ class FrameworkRank(StatefulRank):
         return self.train_parallel_config
 
     def skip_problems(self) -> list[str]:
-        """Return why --skip-zero-advantages would change this model's training. A bridge configures its own losses."""
+        """Return the reasons why --skip-zero-advantages would change this model's training.
+
+        The model's own configuration counts, because a bridge sets up its losses regardless of the options.
+        """
         config = get_model_config(self.model[0])
-        found = model_skip_problems(self.args, config)
+        problems = model_skip_problems(self.args, config)
         if self.args.calculate_per_token_loss and not config.calculate_per_token_loss:
-            found.append("--calculate-per-token-loss: this model averages each micro-batch by itself; leave it out")
-        return found
+            problems.append("--calculate-per-token-loss: this model averages each micro-batch by itself; leave it out")
+        return problems
 
     def forget_attempt(self) -> None:
-        """Clear what an incomplete attempt left in the model."""
+        """Clear the gradients, router counts and MTP metrics that an aborted attempt left in the model."""
         for chunk in self.model:
             chunk.zero_grad_buffer()
         reset_model_temporary_tensors(self.model[0].config, self.model)  # The routers' token counts.
@@ -190,7 +196,7 @@ class FrameworkRank(StatefulRank):
 
     @contextlib.contextmanager
     def _resuming(self, rollout_id: int) -> Iterator[None]:
-        """Resume after the rollout's committed steps, if any, without resetting the optimizer again."""
+        """Wrap a rollout's training, so that a retry continues after its committed steps without resetting the optimizer."""
         self._resumes_rollout = self.applied is not None and self.applied[0] == rollout_id
         resets = self.args.reset_optimizer_states
         self.args.reset_optimizer_states = resets and not self._resumes_rollout
@@ -206,7 +212,7 @@ class FrameworkRank(StatefulRank):
 
     @contextlib.contextmanager
     def _first_policy(self) -> Iterator[None]:
-        """Compute old logprobs with the weights from the start of the rollout, by way of --keep-old-actor."""
+        """Within the block, compute old logprobs with the weights from the start of the rollout, using --keep-old-actor."""
         backups = self.weights_backuper
         kept = self.args.keep_old_actor
         if not kept:
@@ -233,18 +239,18 @@ class FrameworkRank(StatefulRank):
         The values go to the driver with the next vote, because the policy needs them even if this cell dies.
         """
         if not self._resumes_rollout:
-            found = compute()
+            outputs = compute()
         else:
             self.weights_backuper.backup("now")
             self.weights_backuper.restore("actor")
             try:
-                found = compute()
+                outputs = compute()
             finally:
                 self.weights_backuper.restore("now")
                 self.weights_backuper._backups.pop("now")
-        if "values" in found:
-            self.result = dict(zip(self.rows, [value.cpu() for value in found["values"]], strict=True))
-        return found
+        if "values" in outputs:
+            self.result = dict(zip(self.rows, [value.cpu() for value in outputs["values"]], strict=True))
+        return outputs
 
     @property
     def fillers(self) -> int:
@@ -254,11 +260,11 @@ class FrameworkRank(StatefulRank):
 
     @property
     def skipped_samples(self) -> Skipped | None:
-        """What --skip-zero-advantages leaves out of the current rollout."""
+        """The samples that --skip-zero-advantages leaves out of the current rollout, or None."""
         return None if self.data is None else self.data.skipped
 
     def correct_log(self, log: dict[str, Metric]) -> dict[str, Metric]:
-        """See `Skipped.correct`."""
+        """Correct the rollout metrics for the samples that --skip-zero-advantages left out. See `Skipped.correct`."""
         if self.data is None or self.data.skipped is None:
             return log
         rank = mpu.get_data_parallel_rank(with_context_parallel=False)
@@ -266,7 +272,7 @@ class FrameworkRank(StatefulRank):
 
     @property
     def part(self) -> float:
-        """The current step's entry of `CellData.parts`."""
+        """This cell's weight for losses that are averaged over micro-batches, in the current step. See `CellData.parts`."""
         return 1.0 if self.data is None else self.data.parts[self.step[1]]
 
     @property
@@ -283,14 +289,18 @@ class FrameworkRank(StatefulRank):
                 tensor.copy_(total)
 
     def sum_for_whitening(self, statistics: torch.Tensor) -> None:
-        """Sum (sum, sum of squares, tokens) across cells. The frameworks raise on 0 tokens, which masking can leave."""
+        """Sum the advantages' (sum, sum of squares, token count) across cells, in place.
+
+        The count is raised to at least 1, because masking can leave no tokens and the frameworks would then raise.
+        """
         self.sum_over_cells([statistics])
         statistics[-1:].clamp_(min=1)
 
     def exchange_metrics(self, rollout_id: int, health: Mapping[str, float]) -> dict[str, Any]:
         """Log the run's health to the framework's trackers, and return the rollout's mean training metrics.
 
-        They include `PHASES`, because the frameworks offload within their calls, where the driver cannot time it.
+        The result includes the offload timings under `PHASES`, because the frameworks offload inside their own calls,
+        where the driver cannot time it.
         """
         means: dict[str, Any] = self.tracker.exchange(self.args, rollout_id, health)
         if means and self.offloading.timings:
@@ -299,7 +309,7 @@ class FrameworkRank(StatefulRank):
         return means
 
     def finish_wandb(self) -> None:
-        """Write out the metrics that W&B has buffered in this process."""
+        """Flush the metrics that W&B has buffered in this process."""
         finish_wandb()
 
     @property

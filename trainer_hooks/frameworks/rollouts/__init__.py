@@ -1,1 +1,1 @@
-"""The rollout manager's process, around the rollout function: running ahead, and checking and storing its samples."""
+"""Code around the rollout function, in the rollout manager's process: running ahead, and checking and storing samples."""

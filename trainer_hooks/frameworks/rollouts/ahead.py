@@ -31,11 +31,14 @@ _step: ContextVar[_Step] = ContextVar("step")
 
 
 def generate_rollout(args: Namespace, rollout_id: int, data_source: KeepsOpenSamples, evaluation: bool = False) -> Any:
-    """Finish a rollout and return it, and advance the later ones. Evaluation keeps the framework's own function."""
+    """The rollout function of --max-rollouts-ahead: finish and return this rollout, and generate part of the next ones.
+
+    Evaluations still use the framework's own function.
+    """
     step = _Step(args, data_source)
     if data_source.all_prompts and not any(map(_can_continue, data_source.all_prompts)):
         warnings.warn(CANNOT_CONTINUE, stacklevel=1)
-        if data_source.drawn_groups:  # An earlier release has opened them.
+        if data_source.drawn_groups:  # An earlier release has drawn these groups.
             data_source.add_samples(list(data_source.drawn_groups.values()))  # type: ignore[attr-defined]
             data_source.drawn_groups.clear()
             data_source.rollouts.restore({})
@@ -61,7 +64,7 @@ def tis_with_sample_size(args: Namespace, **given: Any) -> tuple[torch.Tensor, o
 
 
 def _can_continue(sample: Sample) -> bool:
-    """Return whether a sample has no state outside its tokens."""
+    """Return whether a sample's generation can be paused and continued, because it has no state outside its tokens."""
     return not getattr(sample, "generate_function_path", None) and not any((sample.multimodal_inputs or {}).values())
 
 
@@ -70,7 +73,7 @@ def _response(sample: Sample) -> list[int]:
 
 
 class _Step:
-    """The generation under one policy."""
+    """One call of the rollout function: all generation that uses one version of the policy's weights."""
 
     def __init__(self, args: Namespace, source: KeepsOpenSamples) -> None:
         self.args = args
@@ -115,7 +118,7 @@ class _Step:
         return self.module.RolloutFnTrainOutput(samples=batch, metrics=drops.collect() | metrics)
 
     async def _ask_for_limits(self) -> dict[str, Any]:
-        """Return the settings of a server, or {} if none answers. A router would answer this route for itself."""
+        """Return one server's /get_server_info, or {} if none answers. The router would answer this route for itself."""
 
         async def get(url: str) -> Any:
             with suppress(httpx.HTTPError, TimeoutError, ValueError):
@@ -124,7 +127,7 @@ class _Step:
 
         router = f"http://{self.args.sglang_router_ip}:{self.args.sglang_router_port}"
         workers = (await get(f"{router}/workers")).get("workers", ())
-        urls = [one["url"] for one in workers] or (await get(f"{router}/list_workers")).get("urls", ())
+        urls = [worker["url"] for worker in workers] or (await get(f"{router}/list_workers")).get("urls", ())
         answers = await asyncio.gather(*(get(f"{url.partition('@')[0]}/get_server_info") for url in urls))
         return next(filter(None, answers), {})
 
@@ -135,14 +138,15 @@ class _Step:
         return groups
 
     async def _fill_batch(self, queue: list[list[Sample]], drops: Any) -> tuple[dict[int, Any], dict[int, Any]]:
-        """Give the open groups turns until a batch has passed the filter. Token counts decide, and not the timing.
+        """Generate for the open groups in turns, until a batch of them has passed the dynamic sampling filter.
 
-        Return the first groups that have passed, and those with the dropped ones, by the index of their first sample.
+        Token counts decide which groups finish first, so timing does not matter. Return (the first groups that passed,
+        those plus the dropped groups), each keyed by the index of the group's first sample.
         """
         args, rollouts, passed = self.args, self.rollouts, self.source.passed_groups
         keeps, size = self.module.load_function(args.dynamic_sampling_filter_path), args.rollout_batch_size
         for group in queue:
-            if rollouts.age(group) > rollouts.ahead:  # The batches could not take it in time, so it starts again.
+            if rollouts.age(group) > rollouts.ahead:  # No batch took the group in time, so it is generated again.
                 passed.pop(group[0].index, None)
                 group[:] = copy.deepcopy(self.source.drawn_groups[group[0].index])
                 rollouts.history |= {str(sample.index): [] for sample in group}
@@ -153,19 +157,22 @@ class _Step:
             running = {group[0].index: group for group in queue if group[0].index not in resting}
             for index, group in zip(running, await asyncio.gather(*map(self._advance, running.values())), strict=True):
                 if group is not None:
-                    verdict = self.module.call_dynamic_filter(keeps, args, group)
+                    result = self.module.call_dynamic_filter(keeps, args, group)
                     is_short = len(dropped) >= args.over_sampling_batch_size - size
-                    if verdict.keep or (is_short and getattr(verdict, "keep_when_insufficient", False)):
+                    if result.keep or (is_short and getattr(result, "keep_when_insufficient", False)):
                         passed[index] = group
                     else:
                         dropped[index] = group
-                        drops.on_dynamic_filter_drop(reason=verdict.reason)
+                        drops.on_dynamic_filter_drop(reason=result.reason)
             if len(passed) >= size:
                 batch = {index: passed.pop(index) for index in sorted(passed)[:size]}
                 return batch, batch | dropped
 
     async def _advance(self, group: list[Sample]) -> Any:
-        """Return a group with its rewards if it ends within its turn or cannot wait any longer, and otherwise None."""
+        """Generate a group's next turn. Return the group with its rewards if it is finished, and otherwise None.
+
+        A group that has reached the age limit, or cannot be continued, is generated to its end.
+        """
         if self.rollouts.age(group) < self.rollouts.ahead and all(map(_can_continue, group)):
             await self._take_turn(group)
             if any(sample.status == sample.Status.ABORTED for sample in group):
@@ -181,7 +188,7 @@ class _Step:
         return await self.module.generate_and_rm_group(self.args, group, self.state.sampling_params.copy())
 
     async def _take_turn(self, group: list[Sample]) -> None:
-        """Generate a group's quota, if it can be continued."""
+        """Generate up to this turn's quota of tokens for each sample of a group, if the group can be continued later."""
 
         async def take(place: int, sample: Sample) -> None:
             params = dict(self.state.sampling_params)
@@ -196,7 +203,7 @@ class _Step:
             await asyncio.gather(*map(take, range(len(group)), group))
 
     async def extend(self, sample: Sample, params: dict[str, Any], end: int) -> None:
-        """Generate until the response ends or has `end` tokens. It is ABORTED if it can go on."""
+        """Generate until the response ends or has `end` tokens. An unfinished response gets the status ABORTED."""
         server, ending = self.source.server_limits, self.response_end
         # A prompt must be shorter than this, which in SGLang is a few tokens less than the context.
         context = server.get("max_req_input_len") or server.get("context_length")

@@ -15,7 +15,7 @@ from trainer_hooks.frameworks.rollouts.staleness import flattened
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.stored_samples import store_samples
 
-#: Episodes are long, so only the first ones of a rollout share its character budget.
+#: Episodes are long, so only this many of a rollout are stored, and they share one budget of characters.
 _SHOWN = 256
 
 

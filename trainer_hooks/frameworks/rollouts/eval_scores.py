@@ -18,8 +18,8 @@ _scores: dict[int, dict[str, float]] = {}
 
 def keep_scores(args: Namespace) -> None:
     """Make the framework call `log_evaluation` after each evaluation."""
-    if (given := option(args, "custom_eval_rollout_log_function_path")) != _HOOK:
-        Settings(args).given_eval_log_function_path = given or ""
+    if (script_path := option(args, "custom_eval_rollout_log_function_path")) != _HOOK:
+        Settings(args).given_eval_log_function_path = script_path or ""
         args.custom_eval_rollout_log_function_path = _HOOK
 
 

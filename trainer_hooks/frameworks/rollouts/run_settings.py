@@ -1,4 +1,4 @@
-"""Save a run's resolved settings in each rollout that it dumps, so that `compare` need not guess its load.
+"""Save a run's resolved options in each rollout dump, so that `compare` can replay the same load on the servers.
 
 The settings are options of a script, by name. The framework derives many from others, so they are read after its parser.
 A dump is a ZIP archive, and they become its comment. Its samples stay as they are, and its directory gets no other file.
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 #: The key of the settings in a dump's comment, which is JSON.
 COMMENT_KEY = "megatron_rollout_settings"
-#: Options that change the servers' load, but that a replay cannot follow.
+#: Options that change the servers' load, but that a replay cannot reproduce.
 NOT_FOLLOWED = (
     *("--partial-rollout", "--max-rollouts-ahead", "--fully-async", "--use-miles-router"),
     *("--lora-rank", "--fp16", "--use-rollout-indexer-replay"),
@@ -43,7 +43,7 @@ _IF_SET = (
     *("--rollout-pipeline-model-parallel-size", "--prefill-num-servers", *NOT_FOLLOWED),
     *(name for flag in ENGINE_FLAGS if "launcher" in flag.only for name in flag.names("launcher").split()),
 )
-#: The starts of options that say where a run's servers listen or store data, and who may call them.
+#: The prefixes of options that say where a run's servers listen or store data, and who may call them.
 _ABOUT_ADDRESSES = (
     *("--sglang-router-", "--sglang-host", "--sglang-api-key", "--sglang-admin-api-key", "--sglang-ssl-"),
     *("--router-api-key", "--router-control-plane-", "--router-tls-", "--router-client-", "--router-prometheus-"),
@@ -61,7 +61,7 @@ type Options = dict[str, list[str]]
 
 
 def by_name(words: Sequence[str]) -> Options:
-    """Group the words of a command line. Words before the first option get the name ""."""
+    """Group the words of a command line into {option: values}. Words before the first option get the name ""."""
     options: Options = {}
     name = ""
     for word in words:
@@ -79,7 +79,10 @@ def is_passed_on(name: str) -> bool:
 
 
 def is_setting(name: str) -> bool:
-    """Return whether a recording may have this option. With an output's, `compare` would change the real run's files."""
+    """Return whether the option `name` may be saved in a rollout dump for `compare`.
+
+    Output options may not, because `compare` would then overwrite the real run's files.
+    """
     is_output = listed_name(name.removeprefix("--").replace("-", "_")) in {*WRITTEN, *TURNED_OFF}
     return name in _ALWAYS or name in _IF_SET or (is_passed_on(name) and not is_output)
 
@@ -90,17 +93,24 @@ def record_settings(
     """Make a run that generates and dumps rollouts save its settings too. Call this before they are adapted."""
     if not option(args, "save_debug_rollout_data") or option(args, "load_debug_rollout_data"):
         return
-    given = by_name(argv)
-    options = {name: values for parser in parsers for name, values in _resolved(parser, args, given)}
+    typed_options = by_name(argv)
+    options = {name: values for parser in parsers for name, values in _resolved(parser, args, typed_options)}
     # --debug-rollout-only has reset these two, but the comparison is about the real run.
-    is_colocated = option(args, "colocate") or "--colocate" in given
-    asks_to_offload = given.keys() & {"--offload", "--offload-rollout"}
+    is_colocated = option(args, "colocate") or "--colocate" in typed_options
+    asks_to_offload = typed_options.keys() & {"--offload", "--offload-rollout"}
     offloads = (
-        option(args, "offload_rollout") or asks_to_offload or (is_colocated and "--no-offload-rollout" not in given)
+        option(args, "offload_rollout")
+        or asks_to_offload
+        or (is_colocated and "--no-offload-rollout" not in typed_options)
     )
     if offloads if framework == "slime" else is_colocated:
         options = _without_prefill_graphs(framework, args) | options
-    if framework == "miles" and is_colocated and option(args, "debug_rollout_only") and "--rollout-num-gpus" in given:
+    if (
+        framework == "miles"
+        and is_colocated
+        and option(args, "debug_rollout_only")
+        and "--rollout-num-gpus" in typed_options
+    ):
         logger.warning(
             "With --debug-rollout-only, Miles obeys --rollout-num-gpus, which a colocated run ignores. For a recording "
             "of that run's load, leave it out."
@@ -132,7 +142,7 @@ def log_rollout(
 
 
 def _may_wait(args: argparse.Namespace) -> bool:
-    """Return whether a rollout may spend much of its time on something else than generation, such as tools or a judge."""
+    """Return whether a rollout may spend much of its time outside generation, for example in tools or a reward model."""
     has_own_code = option(args, "custom_generate_function_path") or option(args, "custom_rm_path")
     return bool(has_own_code or option(args, "rm_url") or option(args, "rollout_function_path") not in OWN_ROLLOUTS)
 
@@ -146,7 +156,7 @@ def add_comment(archive: Path, text: str) -> None:
         if not file.read().startswith(_ZIP_END):
             raise ValueError(f"{archive} is not a ZIP archive without a comment")
         file.write(comment)
-        file.flush()  # Readers pass over these bytes until the length names them.
+        file.flush()  # Readers ignore these bytes until the length field covers them.
         file.seek(end - len(length))
         file.write(length)
 
@@ -154,14 +164,14 @@ def add_comment(archive: Path, text: str) -> None:
 def _resolved(
     parser: argparse.ArgumentParser, args: argparse.Namespace, given: Options
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield the options of `parser` that give `args` its settings."""
+    """Yield (option, values) for the options of `parser` that reproduce the server and sampling settings in `args`."""
     actions = defaultdict(list)
     for action in parser._actions:
         if any(map(is_setting, action.option_strings)) and action.dest not in _SIZES:
             actions[action.dest].append(action)
-    for attribute, own in actions.items():
+    for attribute, aliases in actions.items():
         value = option(args, attribute)
-        names = {name: action for action in own for name in action.option_strings}
+        names = {name: action for action in aliases for name in action.option_strings}
         # A default that the framework has set is not SGLang's.
         is_needed = value != parser.get_default(attribute) or attribute in parser._defaults or names.keys() & {*_ALWAYS}
         if typed := [name for name in given if name in names]:
@@ -176,12 +186,12 @@ def _resolved(
 def _words(action: argparse.Action, value: object) -> list[str]:
     """Return `value` as the words after an option, or none if it is not made of strings and numbers."""
     values = value if action.nargs in ("+", "*") and isinstance(value, list | tuple) else [value]
-    is_plain = action.nargs != 0 and all(type(one) in (str, int, float) for one in values)
+    is_plain = action.nargs != 0 and all(type(item) in (str, int, float) for item in values)
     return list(map(str, values)) if is_plain else []
 
 
 def _sets(action: argparse.Action, name: str, value: object) -> bool:
-    """Return whether the option `name` is a switch that gives `value`."""
+    """Return whether the option `name` is a switch without arguments that sets its attribute to `value`."""
     if isinstance(action, argparse.BooleanOptionalAction):
         return value is not name.startswith("--no-")
     return action.nargs == 0 and action.const == value

@@ -38,10 +38,11 @@ ahead_records: deque[dict[str, Any]] = deque(maxlen=1)
 
 
 class VersionCheck:
-    """Masks the loss of samples from weights that the run does not allow. It never ends a run.
+    """Masks the loss of samples that were generated with stale weights. It never ends a run.
 
     Args:
-        serves_frozen_models: Whether other servers of the run rightly keep their initial weights.
+        serves_frozen_models: Whether the run also serves frozen models, whose servers correctly keep their initial
+            weights.
         versions_of: Returns the versions that generated a sample.
     """
 
@@ -71,7 +72,7 @@ class VersionCheck:
         flat = list(flattened(samples))
         versions = [set(map(str, self._versions_of(sample))) for sample in flat]
         seen = set().union(*versions)
-        # Servers that do not label their replies with our versions cannot be judged by them.
+        # Versions are compared only once the servers are seen to label their replies with our version numbers.
         self._labels_agree |= any(is_allowed(version, max(first, 1), last) for version in seen)
         self._allows_initial |= "0" in seen and not has_restarted
         newest = None

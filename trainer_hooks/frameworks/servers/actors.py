@@ -1,4 +1,4 @@
-"""Rollout servers as the Ray actors of a framework's server groups. This is the supervisor's I/O with them."""
+"""Start, probe and stop rollout servers through the Ray actors of a framework's server groups, for the supervisor."""
 
 from __future__ import annotations
 
@@ -34,9 +34,10 @@ from trainer_hooks.frameworks.settings import Settings, option
 #: Timeouts in seconds for a short command, and for each stage of copying the weights from another server.
 _COMMAND_S = 30.0
 _COPY_S = 120.0
-#: Seconds for an actor to stop its server before it is killed. Our servers exit with their actor anyway.
+#: Seconds that an actor gets to stop its server before it is killed, by whether the server is a Megatron server. Those
+#: exit with their actor anyway.
 _GRACE_S = {True: 0.25, False: 2.0}
-#: Seconds for a server whose port has closed to say why.
+#: Seconds to wait for a server whose port has closed to report why it exited.
 _ENDING_S = 1.0
 _EXITED = "its server has exited"
 #: The frameworks' first port, and the last one below the kernel's ephemeral ports.
@@ -45,7 +46,10 @@ _LAST_PORT = 32000
 
 
 class GroupLayout:
-    """How a server group keeps its actors. Here `all_engines` holds handles or None, as in slime and miles-rl."""
+    """Reads and writes the actors of a framework's server group.
+
+    This base class is for slime and miles-rl, where `all_engines` holds actor handles or None.
+    """
 
     def actors(self, group: ServerGroup, span: slice) -> list[ActorHandle | None]:
         return list(group.all_engines[span])
@@ -66,8 +70,8 @@ class ActorLauncher:
     """Finds and starts the servers of one model. See `ServerLauncher`.
 
     Attributes:
-        positions: The server group of each server, and its entries there.
-        worker_types: The role of the server at each URL, which the router has to be told.
+        positions: For each server, its server group and its slice of that group's `all_engines`.
+        worker_types: The role (such as "prefill") of the server at each URL, which the router needs to know.
     """
 
     def __init__(self, model: ServedModel, layout: GroupLayout, background: Background) -> None:
@@ -144,7 +148,7 @@ class ActorServer:
         return bool(self._actors) and hasattr(self.leader, "call_server")
 
     def start(self, slots: Sequence[Slot]) -> None:
-        """Start the server on `slots`, and return when it generates. `stop` ends the wait."""
+        """Start the server on `slots`, and return once it can generate. A call of `stop` ends the wait."""
         if not _consecutive(slots, len(slots) // self._group.nodes_per_engine):
             raise ValueError(f"a server needs consecutive GPUs on each node, but Ray assigned {describe_gpus(slots)}")
         self._starting_in = group = self._group_on(slots)
@@ -160,7 +164,7 @@ class ActorServer:
                 self._kill()
 
     def _group_on(self, slots: Sequence[Slot]) -> ServerGroup:
-        """Return a copy of the group in which only this server is missing, and belongs on `slots`."""
+        """Return a copy of the server group from which the framework will start only this server, on `slots`."""
         group: Any = self._group
         _, bundles, gpus = group.pg
         bundles = list(bundles)
@@ -208,7 +212,10 @@ class ActorServer:
         return Probe(_EXITED)
 
     def look(self, wait_s: float) -> str:
-        """Learn the server's address, and return why it is dead, or "". A slow or paused server is not dead."""
+        """Ping the server's actors, record its address, and return why the server is dead, or "" if it is alive.
+
+        A slow or paused server counts as alive.
+        """
         if self._joined and self._layout.actors(self._group, self._span) != self._actors:
             return "it failed the framework's health check"
         if not self._pings:  # Ray would keep 4 KB of task events for each ping.
@@ -216,7 +223,7 @@ class ActorServer:
             self._pings = [call.remote(_whereabouts) for call in calls]
         answered, pending = ray.wait(self._pings, num_returns=len(self._pings), timeout=wait_s)
         try:
-            found = ray.get(answered)
+            whereabouts = ray.get(answered)
         except (ray.exceptions.RayTaskError, ray.exceptions.ActorUnavailableError):
             self._pings = []
             return ""  # It has not been initialized yet, or the network is interrupted.
@@ -224,13 +231,13 @@ class ActorServer:
             return first_line(error)
         if not pending:
             self._pings = []
-            addresses, self._identities, self._nodes = zip(*found, strict=True)
+            addresses, self._identities, self._nodes = zip(*whereabouts, strict=True)
             self._launcher.worker_types[addresses[0]] = self._group.worker_type
             self._address = addresses[0]
         return _EXITED if self._address and refuses(self._address) else ""
 
     def _read_version(self) -> str | None:
-        """Ask a Megatron server. SGLang's route for this differs between its versions."""
+        """Return the weight version of a Megatron server, or None. SGLang is not asked, as its route varies by release."""
         if self._is_megatron and self._address:
             token = token_of(self._group.args)
             with contextlib.suppress(httpx.HTTPError), server_client(self._address, token, 2.0) as client:
@@ -238,7 +245,7 @@ class ActorServer:
         return None
 
     def stacks(self) -> str:
-        """Return the stacks of the server's ranks. SGLang's offer none."""
+        """Return the Python stacks of the server's ranks. SGLang's processes do not provide any."""
         return stacks_of(self._identities, self._nodes, "node")
 
     def can_copy_from(self, source: ServerProcess) -> bool:
@@ -279,8 +286,8 @@ class ActorServer:
     def stop(self) -> Future[None]:
         self._stopped = True
         if self._joined:  # The framework may already have put a server of its own there.
-            found = self._layout.actors(self._group, self._span)
-            self._layout.store(self._group, self._span, [None if one in self._actors else one for one in found])
+            current = self._layout.actors(self._group, self._span)
+            self._layout.store(self._group, self._span, [None if actor in self._actors else actor for actor in current])
         return self._launcher.background(self._shut_down)
 
     def _shut_down(self) -> None:
@@ -299,7 +306,10 @@ class ActorServer:
 
 
 def probe_generation(monitors: Sequence[HealthMonitor]) -> None:
-    """Run the framework's health checks on all servers at once. They kill a paused SGLang, which cannot generate."""
+    """Run the framework's health checks on all servers in parallel.
+
+    Do not call this while servers are paused: a paused SGLang cannot generate, so the check would kill it.
+    """
     with ThreadPoolExecutor(256) as pool:
         checks = [
             pool.submit(monitor._check_engine_health, index, engine)
@@ -312,7 +322,7 @@ def probe_generation(monitors: Sequence[HealthMonitor]) -> None:
 
 
 def failures[K](calls: Mapping[K, object], timeout_s: float) -> Iterator[tuple[K, Exception]]:
-    """Wait for remote calls with one deadline, and yield the key and error of each that fails or is late."""
+    """Wait up to `timeout_s` in total for Ray calls, and yield the key and error of each that fails or times out."""
     deadline = time.monotonic() + timeout_s
     for key, call in calls.items():
         try:
@@ -332,7 +342,7 @@ def _ending(actor: Any) -> Probe | None:
 
 
 def _set_router(actor: Any, router_ip: str) -> None:
-    """The framework's `shutdown` needs the router's address."""
+    """Give an engine actor the router's address, which the framework's `shutdown` needs."""
     actor.router_ip = router_ip
 
 

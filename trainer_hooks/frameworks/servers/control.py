@@ -1,4 +1,4 @@
-"""What the driver of a run with trainer cells needs from whoever supervises the rollout servers."""
+"""The interface through which the driver of a run with trainer cells talks to the rollout servers' supervisor."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ class RolloutServer:
     Attributes:
         handle: Its first actor, or None if it is out of service.
         gpu_offset: Its first GPU, counted from the first rollout GPU.
-        has_failed: Whether it has no restart left, or has failed since it last served from one update to the next.
+        has_failed: Whether it has no restart left, or has failed since it last served for the whole time between two
+            weight updates.
     """
 
     number: int
@@ -46,7 +47,11 @@ def entry_of(event: ServerEvent) -> LogEntry:
 
 
 class ServerReport(NamedTuple):
-    """`incomplete`: a server is out of service. `needs_trainer`: generation waits for weights that no server has."""
+    """The supervisor's new log entries and the state of its servers.
+
+    `incomplete` is true if a server is out of service. `needs_trainer` is true if generation is waiting for weights
+    that no server has, so that a trainer must send them.
+    """
 
     entries: Sequence[LogEntry] = ()
     incomplete: bool = False
@@ -54,28 +59,33 @@ class ServerReport(NamedTuple):
 
 
 class ServerControl(Protocol):
-    """All methods answer while a rollout is being generated, and can be called from several threads."""
+    """The driver's interface to the server supervisor.
+
+    All methods answer even while a rollout is being generated, and can be called from several threads.
+    """
 
     def roster(self) -> list[RolloutServer]:
         """Return all servers of the policy, including those that are out of service."""
 
     def report(self, received: int) -> ServerReport:
-        """Return the state, and the log entries after the first `received` ones."""
+        """Return the servers' state, and the log entries that follow the first `received` ones."""
 
     def follow_hardware(self, places: Mapping[int, Place]) -> None:
-        """Say on which GPUs each server belongs."""
+        """Tell the supervisor on which GPUs each server should run, by server number."""
 
     def find_deaths(self) -> None:
-        """Probe the servers now, in a way that does no harm to a paused one."""
+        """Check now which servers are dead, with a probe that is safe for a paused server."""
 
     def drop(self, number: int, cause: str) -> None:
         """Stop a server that has failed a call, so that it is restarted."""
 
     def prepare_update(self, rollout_id: int, paused: bool, wait_for_all: bool) -> None:
-        """Remove the dead servers from the roster and add the replacements that are ready. Call this before each try.
+        """Remove the dead servers from the roster, and add the replacements that are ready.
+
+        Call this before each attempt at a weight update.
 
         Args:
-            paused: Whether a failed try may have left servers paused.
+            paused: Whether a failed attempt may have left servers paused.
             wait_for_all: Whether to wait for replacements even if another server is alive.
 
         Raises:
@@ -83,10 +93,13 @@ class ServerControl(Protocol):
         """
 
     def end_update(self, version: int) -> None:
-        """Report that all servers in service hold `version`. New ones then get requests."""
+        """Report that all servers in service hold weight `version`. Replacement servers then start to get requests."""
 
     def begin_rescue(self) -> bool:
-        """Return whether generation still needs a trainer. If so, it does not end before `end_rescue`."""
+        """Begin an emergency weight update, and return True, if generation is still waiting for a trainer's weights.
+
+        The current rollout or evaluation then does not return until `end_rescue` is called.
+        """
 
     def end_rescue(self, failure: str) -> None:
-        """Let generation go on after a weight update, or fail with the cause `failure`."""
+        """End an emergency weight update. Generation continues if `failure` is "", and otherwise fails with that cause."""

@@ -28,7 +28,7 @@ _REQUEST_S = 60
 
 @dataclass(frozen=True)
 class Link:
-    """Stands for the object: each of its methods can be called on the link. Thread-safe and picklable."""
+    """A proxy for the object behind a `LinkServer`: calling a method here calls it there. Thread-safe and picklable."""
 
     address: tuple[str, int]
     timeout_s: float

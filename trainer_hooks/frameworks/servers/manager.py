@@ -22,7 +22,7 @@ from trainer_hooks.frameworks.servers.router import recording_routers
 from trainer_hooks.frameworks.servers.service import ServerService
 from trainer_hooks.frameworks.settings import option
 
-#: Seconds between two looks at whether any server can still come back.
+#: Seconds between two checks of whether any server can still come back.
 _POLL_S = 1.0
 
 
@@ -32,7 +32,10 @@ def with_mixin(mixin: type, manager: type) -> type:
 
 
 async def while_servers_can_return(service: ServerService, generation: Awaitable[object]) -> object:
-    """Await `generation`, or raise NoLiveEngines. Miles would draw new prompts for its failed requests forever."""
+    """Await `generation`, but raise NoLiveEngines as soon as no server can come back.
+
+    Without this, Miles would draw new prompts for its failed requests forever.
+    """
     task = asyncio.ensure_future(generation)
     while not task.done():
         await asyncio.wait([task], timeout=_POLL_S)
@@ -42,7 +45,10 @@ async def while_servers_can_return(service: ServerService, generation: Awaitable
 
 
 class WatchingManager:
-    """Takes dead servers out of service and keeps the routers right. The framework restarts the servers, if at all."""
+    """A rollout manager mixin that takes dead servers out of service and keeps the routers' worker lists up to date.
+
+    It leaves restarting the servers to the framework.
+    """
 
     args: Namespace
     _layout = GroupLayout()
@@ -64,7 +70,7 @@ class WatchingManager:
 
 
 class SupervisingManager(WatchingManager):
-    """For trainer cells: also restarts servers, and carries on without those that are dead."""
+    """A rollout manager mixin for runs with trainer cells, which also restarts dead servers and continues without them."""
 
     _restarts_servers = True
 
@@ -111,7 +117,7 @@ class SupervisingManager(WatchingManager):
 
 
 class BlockingManager(SupervisingManager):
-    """For a manager whose `generate` and `eval` are plain methods."""
+    """A `SupervisingManager` for a rollout manager whose `generate` and `eval` are plain methods."""
 
     def generate(self, rollout_id: int) -> object:
         with self._phase("generate"):
@@ -136,13 +142,13 @@ class BlockingManager(SupervisingManager):
     def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
         first_version = self._service.version
         timer = self._start_timer(rollout_id)
-        found = super()._get_rollout_data(rollout_id)  # type: ignore[misc]
-        self._service.log("generation_ended", timer.ended(found[0]))
-        return self._checked(rollout_id, first_version, found)
+        rollout = super()._get_rollout_data(rollout_id)  # type: ignore[misc]
+        self._service.log("generation_ended", timer.ended(rollout[0]))
+        return self._checked(rollout_id, first_version, rollout)
 
 
 class AsyncManager(SupervisingManager):
-    """For a manager whose `generate` and `eval` are coroutines."""
+    """A `SupervisingManager` for a rollout manager whose `generate` and `eval` are coroutines."""
 
     async def generate(self, rollout_id: int) -> object:
         with self._phase("generate"):
@@ -170,6 +176,6 @@ class AsyncManager(SupervisingManager):
     async def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
         first_version = self._service.version
         timer = self._start_timer(rollout_id)
-        found = await super()._get_rollout_data(rollout_id)  # type: ignore[misc]
-        self._service.log("generation_ended", timer.ended(found[0]))
-        return self._checked(rollout_id, first_version, found)
+        rollout = await super()._get_rollout_data(rollout_id)  # type: ignore[misc]
+        self._service.log("generation_ended", timer.ended(rollout[0]))
+        return self._checked(rollout_id, first_version, rollout)

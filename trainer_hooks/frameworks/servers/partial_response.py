@@ -9,7 +9,10 @@ from typing import Any
 
 
 class PartialResponse:
-    """The tokens that one request had at the last poll. `arrival` tells it apart from a retry with the same ID."""
+    """The tokens that one request had generated at the last poll.
+
+    `arrival` distinguishes the request from a retry with the same ID.
+    """
 
     def __init__(self, arrival: int) -> None:
         self.arrival = arrival
@@ -47,12 +50,12 @@ class PartialResponse:
 
 
 def known(responses: Mapping[str, PartialResponse]) -> dict[str, tuple[int, int]]:
-    """Return the `known` field of the next poll."""
-    return {rid: (one.arrival, len(one.tokens)) for rid, one in responses.items()}
+    """Return the `known` field for the next poll, which tells the server how many tokens of each request the client has."""
+    return {rid: (response.arrival, len(response.tokens)) for rid, response in responses.items()}
 
 
 def updated(responses: Mapping[str, PartialResponse], reply: Mapping[str, Any]) -> dict[str, PartialResponse]:
-    """Return the responses after the poll that `known(responses)` was sent with. Finished ones are dropped."""
+    """Apply the reply to a poll that was sent with `known(responses)`, and return the responses that are still running."""
     running = {}
     for rid, entry in reply.items():
         running[rid] = responses[rid] if entry["start"] else PartialResponse(entry["arrival"])

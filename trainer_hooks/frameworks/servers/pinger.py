@@ -1,8 +1,8 @@
-"""Find a server that keeps its port open but serves nothing. Its requests neither fail nor end, so no client retries them.
+"""Detect a server that keeps its port open but serves nothing. Its requests never fail, so no client retries them.
 
-`Pinger` finds one that is stopped or whose node is cut off. It needs no engine step, and therefore also suits a server
-that is busy, paused or offloaded. `GenerationCheck` finds an SGLang whose HTTP process answers while its scheduler or its
-detokenizer hangs. A Megatron server notices that itself, and exits.
+`Pinger` detects a server whose process is stopped or whose node is unreachable. It needs no engine step, so it also
+suits a server that is busy, paused or offloaded. `GenerationCheck` detects an SGLang server whose HTTP process answers
+while its scheduler or its detokenizer hangs. A Megatron server detects such a hang itself, and exits.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.servers.states import SILENCE_S, Silence
 from trainer_hooks.frameworks.settings import option
 
-#: Seconds between an answer and the next request, and for one request.
+#: Seconds between an answer and the next ping, and the timeout of one request.
 PING_S = 5.0
 _REPLY_S = 60.0
 #: The default of SGLang's --watchdog-timeout.
@@ -30,7 +30,7 @@ _UNDER_WAY: set[Future[int]] = set()
 
 
 class Pinger:
-    """Keeps asking one server for a reply, of any status. No method blocks."""
+    """Pings one server repeatedly over HTTP. A reply with any status counts as an answer. No method blocks."""
 
     def __init__(self, url: str, args: Namespace) -> None:
         self._address = urlsplit(url).netloc
@@ -40,7 +40,7 @@ class Pinger:
         self._due_at = -math.inf
 
     def owes_reply(self) -> bool:
-        """Return whether the server has yet to answer, and send the next request if it is due."""
+        """Return whether a ping is still unanswered, and send the next ping if it is due."""
         if self._reply is not None and self._reply.done():
             if self._reply.exception() is None:
                 self._due_at = time.monotonic() + PING_S
@@ -70,7 +70,8 @@ class GenerationCheck:
     def check(self) -> str:
         """Send the next request, and return why the server must be stopped, or "". This does not block.
 
-        Call it only while the server should generate. A paused one does not, and an offloaded one would crash.
+        Call it only while the server should be generating. A paused server does not generate, and an offloaded one
+        would crash.
         """
         last = self._status
         has_generated = last is not None and last.done() and last.exception() is None and last.result() == 200
@@ -86,12 +87,12 @@ class GenerationCheck:
 
 
 def finish_generation_checks(timeout_s: float) -> None:
-    """Wait for this process's checks. SGLang exits if it must release its memory during a request."""
+    """Wait for this process's pending /health_generate requests. SGLang exits if it is offloaded during a request."""
     wait(_UNDER_WAY.copy(), timeout_s)
 
 
 def _get(address: str, route: str) -> int:
-    """Return the status of a GET request. httpx would write each one into the framework's log."""
+    """Send a GET request and return its status. This avoids httpx, which would log each request in the framework's log."""
     with contextlib.closing(http.client.HTTPConnection(address, timeout=_REPLY_S)) as connection:
         connection.request("GET", route)
         reply = connection.getresponse()

@@ -43,9 +43,11 @@ _POLL_S = 0.05
 _CONNECT_S = 10.0
 #: The exit statuses of `env` for a command that is not executable or does not exist.
 _CANNOT_EXECUTE = (126, 127)
-#: For clients of our own servers, which speak plain HTTP. By default, each client loads all certificates, in about 0.1 s.
+#: The SSL context for clients of our own servers, which speak plain HTTP. With the default context, each client would
+#: load all certificates, in about 0.1 s.
 _NO_CERTIFICATES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-#: With any of these options, a server may wake without a full update: it is frozen, or gets only an adapter.
+#: With any of these options, a server may wake up without getting a full weight update, because its model is frozen or
+#: it gets only an adapter.
 _NEED_A_COPY = (
     "sglang_enable_weights_cpu_backup",
     "sglang_config",
@@ -58,7 +60,7 @@ _NEED_A_COPY = (
 
 
 def server_command(args: Namespace) -> list[str]:
-    """Return the server's command line up to SGLang's flags: environment, interpreter and `--rollout-*` flags."""
+    """Return the part of the server's command line before SGLang's flags: environment, interpreter and our own flags."""
     python = option(args, "rollout_python")
     unset = [TOKEN_VARIABLE]
     unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
@@ -76,7 +78,7 @@ def server_command(args: Namespace) -> list[str]:
 
 
 def _updates_all_after_sleep(args: Namespace) -> bool:
-    """Return whether the framework sends every weight to every server after each sleep."""
+    """Return whether the framework sends all weights to every server after each offload, so servers need not keep them."""
     return bool(option(args, "offload_rollout")) and not any(option(args, name) for name in _NEED_A_COPY)
 
 
@@ -119,11 +121,11 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
     compare_version(f"a server on {httpx.URL(url).host}", answer.json().get("plugin_version", "0.2.0"))
     if fingerprint := answer.json().get("true_on_policy"):
         compare_in_job(f"the server at {url}", fingerprint)
-    ours = nccl_version()
-    theirs = answer.json().get("nccl_version")
+    trainer = nccl_version()
+    server = answer.json().get("nccl_version")
     problem, remedy = backend_mismatch(nccl_backend(), answer.json().get("nccl_backend")), BACKEND_REMEDY
-    if not problem and ours and theirs and ours != theirs:
-        problem = f"the trainer has NCCL {ours}, the server at {url} has {theirs}, so weights cannot be broadcast"
+    if not problem and trainer and server and trainer != server:
+        problem = f"the trainer has NCCL {trainer}, the server at {url} has {server}, so weights cannot be broadcast"
         remedy = "Install the trainer's NCCL version in the environment of --rollout-python."
     if problem:
         if args is not None and always_broadcasts(args):
@@ -134,7 +136,7 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
 
 
 def refuses(url: str) -> bool:
-    """Return whether the server's port is closed. A server that cannot be reached does not refuse."""
+    """Return whether the server's port refuses connections. An unreachable node gives False."""
     address = httpx.URL(url)
     try:
         socket.create_connection((address.host, address.port or 80), timeout=1.0).close()
@@ -156,7 +158,7 @@ async def listens(url: str) -> bool:
 
 
 async def one_ends(urls: Sequence[str]) -> bool:
-    """After a failed call, wait briefly and return whether one of these servers has exited."""
+    """After a failed call, wait up to `EXIT_S` and return whether one of these servers stops accepting connections."""
     for _ in range(int(EXIT_S)):
         if not all(await asyncio.gather(*map(listens, urls))):
             return True
@@ -166,9 +168,9 @@ async def one_ends(urls: Sequence[str]) -> bool:
 
 def _spawn(words: Sequence[str], **options: Any) -> tuple[subprocess.Popen[bytes], socket.socket]:
     """Start a process, and return it with a socket that is connected to its standard input."""
-    ours, theirs = socket.socketpair()
-    with theirs:
-        return subprocess.Popen(words, stdin=theirs.fileno(), **options), ours
+    parent_end, child_end = socket.socketpair()
+    with child_end:
+        return subprocess.Popen(words, stdin=child_end.fileno(), **options), parent_end
 
 
 class StandbyServer:
@@ -257,7 +259,7 @@ class Server:
         return answer["result"]
 
     def ending(self, wait_s: float) -> Probe | None:
-        """Return what the server has said about its end, or None if it says nothing within `wait_s`."""
+        """Return the server's own report of why it is exiting, or None if it sends none within `wait_s`."""
         self._channel.settimeout(wait_s)
         with contextlib.suppress(OSError, ValueError):
             while self._ending is None:
@@ -332,15 +334,15 @@ def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Se
     defaults = type(options)(model_path="")
     # In SGLang 0.5.21, the options are not a dataclass.
     names = getattr(options, "__struct_fields__", None) or vars(options)
-    asked = {
+    non_default = {
         name: value
         for name in names
         if (value := getattr(options, name)) not in (None, False, [], OUR_DRAFTS, getattr(defaults, name))
     }
     if option(args, "lora_adapter_path"):  # The trainer loads that adapter, and sends it before the first rollout.
-        asked.pop("lora_paths", None)
-    asked["host"] = str(options.host).strip("[]")
-    server = Server([*server_command(args), *flags], asked, ServerActor.standby)
+        non_default.pop("lora_paths", None)
+    non_default["host"] = str(options.host).strip("[]")
+    server = Server([*server_command(args), *flags], non_default, ServerActor.standby)
     if options.node_rank == 0:
         server.wait_until_healthy(url := f"http://{options.host}:{options.port}", options.api_key)
         if option(args, "true_on_policy"):  # A replacement may run on another type of GPU.

@@ -1,4 +1,4 @@
-"""The frameworks and their router call the run's own servers through $http_proxy. Say so before that fails."""
+"""Warn early if $http_proxy would send the frameworks' and the router's calls to the run's own servers through a proxy."""
 
 from __future__ import annotations
 
@@ -18,20 +18,24 @@ _VARIABLES = "http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"
 
 
 def check_proxy() -> None:
-    """Warn if calls to a node would go through a proxy.
+    """Warn if HTTP calls to a node of the Ray cluster would go through a proxy.
 
     Raises:
-        ConnectionError: That proxy refuses connections, and this node, which gets the router, is among them.
+        ConnectionError: The proxy refuses connections, and would be used for calls to this node, where the router runs.
     """
     if (variable := next(filter(os.environ.get, _VARIABLES), None)) is None or not ray.is_initialized():
         return
     from requests.utils import should_bypass_proxies  # The frameworks call the servers with this library.
 
-    nodes = sorted({one for one in live_nodes().values() if not should_bypass_proxies(base_url(one, 80), None)})
+    nodes = sorted(
+        {address for address in live_nodes().values() if not should_bypass_proxies(base_url(address, 80), None)}
+    )
     if not nodes:
         return
-    given = os.environ[variable]
-    proxy = urlsplit(given if "://" in given else f"http://{given}").netloc.rpartition("@")[2]  # Without its password.
+    proxy_url = os.environ[variable]
+    proxy = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}").netloc.rpartition("@")[
+        2
+    ]  # Without its password.
     problem = f"the framework calls its servers on {', '.join(nodes)} through the proxy {proxy} (${variable})"
     remedy = "Add the addresses of all nodes to $no_proxy wherever Ray starts."
     if ray.util.get_node_ip_address() in nodes and refuses(f"http://{proxy}"):

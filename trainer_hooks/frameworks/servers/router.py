@@ -1,4 +1,4 @@
-"""The supervisor's I/O with a router, which is sglang-router or Miles' own, and with its clients."""
+"""Control a router (sglang-router or Miles' own) for the supervisor, and hold its clients' requests during an outage."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ class RouterProcess:
 
 
 def extend_retries(args: Namespace) -> None:
-    """Make sglang-router retry for 5 s instead of 0.4 s, unless the user has chosen. It may choose the dead server again."""
+    """Make sglang-router retry a request for 5 s instead of 0.4 s, unless the user has set its retry options.
+
+    The router may pick the dead server again for a retry, so it needs more of them.
+    """
     if (option(args, "router_retry_max_retries"), option(args, "router_retry_max_backoff_ms")) == (5, 30_000):
         args.router_retry_max_retries, args.router_retry_max_backoff_ms = 12, 1000
 
@@ -44,8 +47,8 @@ def extend_retries(args: Namespace) -> None:
 def hold_requests(wait: Callable[[Any], Awaitable[None]], is_dead: Callable[[str], bool] = lambda url: False) -> None:
     """Make the asynchronous HTTP clients of this process await `wait(url)` before each request.
 
-    An /abort_request succeeds once `is_dead(base URL)`. Miles sends one to each server after every rollout, and would
-    wait two minutes for each of 60 attempts at a silent one.
+    An /abort_request is answered with success as soon as `is_dead(base URL)` is true. Miles sends one to each server
+    after every rollout, and would otherwise make 60 attempts of two minutes each at an unresponsive server.
     """
 
     @wrapper_of("httpx.AsyncClient", "send")
@@ -97,7 +100,7 @@ def recording_routers() -> Iterator[dict[int, RouterProcess]]:
 
 
 class HttpRouter:
-    """See `RouterControl`.
+    """Restarts a router and edits its worker list over HTTP. It implements `RouterControl`.
 
     Args:
         child: The router's process, or None if the user runs it.
@@ -142,7 +145,10 @@ class HttpRouter:
         return self._background(lambda: change(add, remove))
 
     def _change_workers(self, add: Sequence[str], remove: Sequence[str]) -> set[str]:
-        """A rejected change is not an error here. The list shows it, and the supervisor repeats it."""
+        """Add and remove workers through `/workers`, and return the URLs that the router then lists.
+
+        A rejected change is not an error here. The returned list reveals it, and the supervisor repeats the change.
+        """
         for url, worker_id in self._workers() if remove else ():
             if url in remove:
                 self._http.delete(f"/workers/{worker_id}")
@@ -156,7 +162,9 @@ class HttpRouter:
         reply = self._http.get("/workers")
         if reply.status_code == httpx.codes.NOT_FOUND:
             self._has_workers_route = False
-        return [(one["url"].partition("@")[0], one["id"]) for one in reply.raise_for_status().json()["workers"]]
+        return [
+            (worker["url"].partition("@")[0], worker["id"]) for worker in reply.raise_for_status().json()["workers"]
+        ]
 
     def _registration(self, url: str) -> dict[str, object]:
         worker: dict[str, object] = {"url": url, "worker_type": self._worker_types[url]}
@@ -168,7 +176,10 @@ class HttpRouter:
         return worker
 
     def _change_list(self, add: Sequence[str], remove: Sequence[str]) -> set[str]:
-        """Use the routes of Miles' router and of old sglang-routers. One that the user runs may not remove workers."""
+        """Add and remove workers through the routes of Miles' router and of old sglang-routers, and return the listed URLs.
+
+        A router that the user runs may be unable to remove workers, so removed ones are left out of the result anyway.
+        """
         self._left_to_health_check = (self._left_to_health_check | set(remove)) - set(add)
         for url in remove:
             self._http.post("/remove_worker", params={"url": url})

@@ -1,4 +1,4 @@
-"""Find out which request fields a router drops, by a call that passes through it to a Megatron server."""
+"""Find out which request fields a router drops, by sending a probe request through it to a Megatron server."""
 
 from __future__ import annotations
 
@@ -48,10 +48,12 @@ def check_router(args: Namespace, model: ServedModel) -> None:
         )
     paths = [args.rollout_function_path, args.custom_generate_function_path]
     if any(dropped.values()) and (
-        own := [path for path in paths if path and not path.startswith(("slime.", "miles."))]
+        custom_paths := [path for path in paths if path and not path.startswith(("slime.", "miles."))]
     ):
         fields = "; ".join(f"{', '.join(names)} on {route}" for route, names in dropped.items() if names)
-        logger.warning("The router drops %s. If %s sends any of these, use another router", fields, " or ".join(own))
+        logger.warning(
+            "The router drops %s. If %s sends any of these, use another router", fields, " or ".join(custom_paths)
+        )
 
 
 def _dropped_fields(url: str, body: dict[str, object]) -> list[str]:
@@ -66,7 +68,10 @@ def _dropped_fields(url: str, body: dict[str, object]) -> list[str]:
 
 
 def _needs(args: Namespace) -> Iterator[tuple[str, str, str]]:
-    """Yield (option, route, field) for the fields that no flag of the servers replaces. Only Miles has such options."""
+    """Yield (option, route, field) for each request field that an option needs and that no server flag can replace.
+
+    Only Miles has such options.
+    """
     if option(args, "use_session_server"):
         yield from (("--use-session-server", _CHAT, field) for field in ("input_ids", "return_meta_info"))
     if option(args, "opd_topk_per_position") and args.opd_top_k_strategy in ("only-teacher", "union", "xor"):

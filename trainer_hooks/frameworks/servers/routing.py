@@ -1,4 +1,4 @@
-"""Keep a router running, and its list of workers equal to the servers that may serve. No threads and no I/O."""
+"""Keep a router running, and its worker list equal to the servers that may serve. This module has no threads or I/O."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Protocol
 
 logger = logging.getLogger(__name__)
 
-#: Seconds between two readings of a list that is right, and of one that is not.
+#: Seconds between two reads of the router's worker list while it is correct, and while it is not.
 _READ_S = 2.0
 _CONFIRM_S = 0.1
 #: Seconds after which a change that has not appeared in the list is sent again. The router applies changes later.
@@ -26,23 +26,26 @@ class RouterControl(Protocol):
 
     @property
     def restartable(self) -> bool:
-        """Whether the framework has started it. Otherwise it belongs to the user."""
+        """Whether the framework started the router, so that it may be restarted. Otherwise the user runs it."""
 
     def exited(self) -> bool:
-        """Return whether its process is known to have ended."""
+        """Return whether the router's process is known to have exited."""
 
     def restart(self) -> None:
-        """Kill it, and start one with an empty list at the same address."""
+        """Kill the router, and start a new one with no workers at the same address."""
 
     def change(self, add: Sequence[str], remove: Sequence[str]) -> Future[set[str]]:
-        """Send these changes, and then read the URLs of its workers. The future ends within a timeout of its own."""
+        """Add and remove workers, and return a future of the URLs that the router then lists.
+
+        The future has its own timeout.
+        """
 
 
 class Routing:
-    """Reconciles one router. A worker that was never one of our servers is left alone.
+    """Keeps one router's worker list equal to the wanted servers. Workers that were never our servers are left alone.
 
     Attributes:
-        listed: The router's last answer, or None if there is none since the last failure.
+        listed: The URLs that the router last listed, or None if it has not answered since its last failure.
     """
 
     def __init__(self, router: RouterControl, clock: Callable[[], float]) -> None:
@@ -63,14 +66,17 @@ class Routing:
         return self.listed is not None and self._wanted <= self.listed and not self._retired & self.listed
 
     def want(self, urls: set[str]) -> None:
-        """Set the servers that may get requests. Those that are left out stay unwanted until they are named again."""
+        """Set the URLs of the servers that may get requests.
+
+        Servers that were wanted before and are left out get removed.
+        """
         for url in self._wanted ^ urls:
             self._sent_at.pop(url, None)
         self._retired = (self._retired | self._wanted) - urls
         self._wanted = urls
 
     def reconcile(self) -> None:
-        """Take the router's answer if it has come, and send what its list lacks."""
+        """Read the router's answer if it has arrived, restart the router if necessary, and send the changes that are due."""
         now = self._clock()
         if self._call is not None and self._call.done():
             self._take_answer(self._call, now)

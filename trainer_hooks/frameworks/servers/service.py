@@ -43,15 +43,17 @@ from trainer_hooks.frameworks.timeouts import command_limit
 
 logger = logging.getLogger(__name__)
 
-#: The longest time in seconds between two rounds, and between two looks of a request that is held.
+#: The longest time in seconds between two supervision rounds, and between two checks of whether a held request may go
+#: on.
 _ROUND_S = 0.1
-#: Seconds to wait for a probe of all servers, and for the router to list new ones. Both go on afterwards.
+#: Seconds to wait for a probe of all servers, and for the router to list new ones. On timeout, the caller simply
+#: continues.
 _OBSERVE_S = 10.0
 _ROUTE_S = 5.0
 
 
 class ServerService:
-    """The supervisors of all models of a rollout manager, with their thread. It implements `ServerControl`.
+    """Runs one `ServerSupervisor` per model of a rollout manager, in a background thread. It implements `ServerControl`.
 
     Args:
         routers: The routers that the manager has started, by port.
@@ -84,9 +86,9 @@ class ServerService:
         self._background = Background(self._due.set)
         self._model = manager._get_updatable_server()
         self._start_timeout_s = self._args.cell_start_timeout if restarts else math.inf
-        #: Bounds every wait for a restart.
+        #: The timeout of every wait for a server to come back.
         self._limit_s = return_limit_s(self._start_timeout_s)
-        #: By method and tags, the limits of the calls that move GPU memory.
+        #: The adaptive timeouts of the calls that release or resume GPU memory, by method and tags.
         self._memory_limits: dict[tuple[str, ...], LearnedLimit] = defaultdict(lambda: command_limit(self._args))
         self._supervisors = {
             (model.router_ip.strip("[]"), int(model.router_port)): self._supervise(model, layout, routers, restarts)
@@ -168,7 +170,7 @@ class ServerService:
             alive = self._urls()
             self.dead_urls = (self.dead_urls | self._alive) - alive
             self._alive = alive
-            self._holding = [one for one in self._supervisors.values() if one.holds_requests]
+            self._holding = [supervisor for supervisor in self._supervisors.values() if supervisor.holds_requests]
             self._past_outage = self._worst_outage()
             self._announce_routes()
             self._changed.notify_all()
@@ -204,7 +206,7 @@ class ServerService:
         with self._changed:
             for supervisor in self._supervisors.values():
                 supervisor.observe_again()
-        self._wait(lambda: all(one.observed for one in self._supervisors.values()), _OBSERVE_S)
+        self._wait(lambda: all(supervisor.observed for supervisor in self._supervisors.values()), _OBSERVE_S)
 
     def offload(self, tags: Sequence[str] | None = None) -> None:
         """Free the GPUs for a colocated trainer. A replacement that is starting on them has to finish first."""
@@ -212,7 +214,7 @@ class ServerService:
         with self._changed:
             for supervisor in self._supervisors.values():
                 supervisor.set_memory(supervisor.memory - frozenset(tags or ALL_MEMORY), offloaded=True)
-        self._wait(lambda: all(one.memory_settled for one in self._supervisors.values()), self._limit_s)
+        self._wait(lambda: all(supervisor.memory_settled for supervisor in self._supervisors.values()), self._limit_s)
         finish_generation_checks(_OBSERVE_S)
         self._call_colocated(self._supervisors.values(), "release_memory_occupation", tags)
 
@@ -242,21 +244,30 @@ class ServerService:
     def _drop(
         self, supervisor: ServerSupervisor, server: SupervisedServer, process: ServerProcess | None, cause: str
     ) -> None:
-        """Stop a server that has failed a call. Its stacks take seconds, in which the supervisor must go on."""
+        """Record the stacks of a server that has failed a call, and stop it.
+
+        Reading the stacks takes seconds, so it happens outside the lock, and the supervisor keeps running.
+        """
         stacks = process.stacks() if isinstance(process, ActorServer) else ""
         with self._changed:
             if server.process is process:
                 supervisor.drop(server.number, cause, stacks=stacks)
 
     def begin_generation(self) -> None:
-        """Record that a rollout or an evaluation needs servers, so that the trainers may be asked for weights."""
+        """Record that a rollout or an evaluation has begun.
+
+        Only during one may the trainers be asked for emergency weights.
+        """
         with self._changed:
             if not self._generations:
                 self._past_outage = ""
             self._generations += 1
 
     def end_generation(self) -> None:
-        """Wait until no weights are being pushed, since the training script will use the trainers and the GPUs next."""
+        """Record that a rollout or an evaluation has ended, after waiting for any emergency weight update to finish.
+
+        The training script will use the trainers and the GPUs next.
+        """
         with self._changed:
             self._changed.wait_for(lambda: not self._rescuing, self._limit_s)
             self._generations -= 1
@@ -269,7 +280,8 @@ class ServerService:
     def explain(self, error: Exception) -> None:
         """Raise NoLiveEngines from an error of a rollout function, if the loss of the servers or the router caused it.
 
-        They may be back by now, because a rollout function can go on for long after one of its requests has failed.
+        The servers may be back by now, because a rollout function can run for a long time after one of its requests has
+        failed.
         """
         if isinstance(error, NoLiveEngines):
             return
@@ -291,7 +303,10 @@ class ServerService:
         return (self.policy and self.policy.version) or 0
 
     def check_samples(self, rollout_id: int, samples: Iterable[object], first_version: int) -> None:
-        """Mask the samples of stale weights, and log the versions. `first_version` is `version` before the rollout."""
+        """Mask the samples that stale weights have generated, and log the rollout's weight versions.
+
+        `first_version` is the servers' weight version before the rollout.
+        """
         if self.policy is None:
             return
         self._versions = self._versions or VersionCheck(self._args, len(self._supervisors) > 1)
@@ -299,7 +314,7 @@ class ServerService:
         self.log("weight_versions", {"rollout_id": rollout_id, **fields})
 
     def log(self, kind: str, fields: dict[str, object]) -> None:
-        """Pass an event to the driver, which asks for events only if the policy has servers."""
+        """Queue an event for the driver's event log. It is dropped if no server gets the policy's weights."""
         if self.policy is not None:
             with self._changed:
                 self._log.append(LogEntry(kind, fields))
@@ -331,7 +346,7 @@ class ServerService:
             return []
         with self._changed:
             handles = [_leader(server) for server in self.policy.servers] or model.engines  # Those are external.
-            failed = [one.restarts.has_failed for one in self.policy.servers] or [False] * len(handles)
+            failed = [server.restarts.has_failed for server in self.policy.servers] or [False] * len(handles)
         configs = getattr(model, "engine_parallel_configs", [None] * len(handles))
         rows = zip(handles, model.engine_gpu_counts, model.engine_gpu_offsets, configs, failed, strict=True)
         return [RolloutServer(number, *row) for number, row in enumerate(rows)]

@@ -22,23 +22,23 @@ type Place = Sequence[Slot] | None
 EXIT_S = 10.0
 #: The default of --rollout-silence-timeout.
 SILENCE_S = 120.0
-#: A server is observed at least this often, unless the observer itself pauses.
+#: A server is probed at least this often, unless the supervisor's own process is paused.
 _OBSERVED_S = 5.0
-#: The event of a replacement that was stopped before it had joined. Only the ledger records it.
+#: The event kind for a replacement that was stopped before it entered service. Only the ledger records it.
 START_FAILED = "start_failed"
 ALL_MEMORY: Memory = frozenset({"weights", "kv_cache", "cuda_graph"})
 
 
 class Probe(NamedTuple):
-    """One observation.
+    """The result of one health check of a server.
 
     Attributes:
         failure: Why the server is dead, or "" if it is alive, however slow.
         version: Its weight version, or None if that is unknown.
-        silent: Whether it has yet to answer a request that needs no engine step.
+        silent: Whether it has not yet answered the latest ping, which needs no engine step.
         non_finite: Whether it has exited because it computed NaN or infinity.
-        stacks: Those of its ranks, if it has exited because they hung.
-        timed_out: Whether the failure showed only when a limit ran out.
+        stacks: The Python stacks of its ranks, if it has exited because they hung.
+        timed_out: Whether the failure was detected only by a timeout.
     """
 
     failure: str = ""
@@ -51,12 +51,12 @@ class Probe(NamedTuple):
 
 @dataclass
 class Silence:
-    """How long a server has owed a reply without a break."""
+    """Measures for how long a server has continuously left pings unanswered."""
 
     _owed: Stopwatch | None = None
 
     def check(self, owes_reply: bool, now: float, limit_s: float) -> str:
-        """Take an observation, and return why the server must be stopped, or ""."""
+        """Record whether a ping is unanswered. Return a cause of death if that has lasted for `limit_s`, or else ""."""
         if not owes_reply:
             self._owed = None
             return ""
@@ -69,55 +69,61 @@ class Silence:
 
 
 class ServerProcess(Protocol):
-    """One incarnation of a server. No method blocks, and a future fails with the reason."""
+    """The supervisor's handle on one incarnation of a server. No method blocks, and errors arrive through the futures."""
 
     @property
     def url(self) -> str:
         """The address that the router needs, or "" if it is not known yet or the server takes no requests."""
 
     def probe(self, with_version: bool) -> Future[Probe]:
-        """Look at the server. The future ends within a timeout of its own."""
+        """Start a health check, which reads the weight version too if `with_version`. The future has its own timeout."""
 
     def can_copy_from(self, source: ServerProcess) -> bool:
-        """Return whether `copy_from` is worth a try."""
+        """Return whether this server supports copying its weights from the server `source`."""
 
     def copy_from(self, source: ServerProcess) -> Future[None]:
-        """Copy the weights of a running server."""
+        """Start copying the weights from the running server `source` into this one."""
 
     def change_memory(self, held: Memory, wanted: Memory) -> Future[None]:
-        """Release or occupy GPU memory. The weights may be lost."""
+        """Release or allocate GPU memory, so that the server goes from holding `held` to `wanted`.
+
+        It may lose its weights.
+        """
 
     def join(self) -> None:
-        """Enter the framework's list of servers, to which weight updates go."""
+        """Add the server to the framework's list of servers, so that it gets weight updates."""
 
     def stop(self) -> Future[None]:
-        """Leave that list at once. The future ends when the processes are killed."""
+        """Remove the server from the framework's list at once, and kill it. The future completes when it has been killed."""
 
 
 class ServerLauncher(Protocol):
-    """The source of one model's server processes. No method blocks."""
+    """Finds and starts the server processes of one model. No method blocks."""
 
     def find(self, number: int) -> ServerProcess | None:
         """Return the server that the framework itself has started in this position, if there is one."""
 
     def start(self, number: int, slots: Sequence[Slot]) -> tuple[ServerProcess, Future[None]]:
-        """Start a server that no router knows, at an address that no earlier server had."""
+        """Start a server on `slots`, without registering it with a router, at an address that no earlier server had."""
 
 
 class ServerState(enum.Enum):
-    """Only a server that is `SERVING` is given to the router."""
+    """The lifecycle state of a rollout server. Only a server that is `SERVING` is registered with the router."""
 
     DOWN = "down"
     STARTING = "starting"
-    #: It runs with the initial weights, and the framework does not know it.
+    #: The server runs with the initial weights, and is not in the framework's list of servers.
     WAITING = "waiting for weights"
-    #: It is part of the weight update that is under way, and had no weights before.
+    #: The server is getting its first weights from the trainer, in the weight update that is under way.
     UPDATING = "getting its first weights"
     SERVING = "serving"
 
 
 class ServerEvent(NamedTuple):
-    """`kind` is "cell_dead", "cell_restarted" or "cell_given_up", as in the event log, or `START_FAILED`."""
+    """A change in a server's life, for the event log.
+
+    `kind` is "cell_dead", "cell_restarted" or "cell_given_up", as in the event log, or `START_FAILED`.
+    """
 
     kind: str
     number: int
@@ -128,7 +134,11 @@ class ServerEvent(NamedTuple):
 
 @dataclass
 class PendingStep:
-    """An operation that is under way. `finish` gets the cause of its failure, or ""."""
+    """An operation on a server that is under way, such as a start or a weight copy.
+
+    When it ends, `finish` is called with the cause of its failure, or with "". If it is still running at `deadline`,
+    the server is stopped with the cause `timeout`.
+    """
 
     future: Future[None]
     deadline: float
@@ -139,18 +149,19 @@ class PendingStep:
 
 @dataclass(eq=False)
 class SupervisedServer:
-    """One position in the framework's list of servers.
+    """The supervisor's record of one entry in the framework's list of servers, across that server's restarts.
 
     Attributes:
         colocated: Whether it hands its GPU memory to a trainer between rollouts.
-        place: Where it should run.
-        started_on: Where `process` runs.
-        memory: What it holds while it is `WAITING`.
+        place: The GPUs on which it should run.
+        started_on: The GPUs on which `process` runs.
+        memory: The parts of its GPU memory that it holds while it is `WAITING`.
         probe_epoch: The supervisor's epoch when `probe` began.
         version_at: When its weight version is read next.
         start_at: When its next start is due, or when the current one began.
-        restarts: Its failures. To serve from one weight update to the next counts as useful work.
-        give_ups: How often it was given up since it last joined. Unlike `restarts`, this follows it to other GPUs.
+        restarts: Its restart budget. Serving from one weight update to the next counts as useful work.
+        give_ups: How often it ran out of restarts since it last entered service. Unlike `restarts`, this count is kept
+            when it moves to other GPUs.
     """
 
     number: int
@@ -176,5 +187,5 @@ class SupervisedServer:
 
     @property
     def joined(self) -> bool:
-        """Whether it is in the framework's list of servers."""
+        """Whether the server is in the framework's list of servers, and so gets weight updates."""
         return self.state in (ServerState.UPDATING, ServerState.SERVING)

@@ -4,7 +4,7 @@ Every call of `reconcile` compares what is wanted with what was observed, and ta
 
     DOWN -> STARTING -> WAITING -> (a copy of another server's weights, or UPDATING) -> SERVING
 
-A failure in any state leads to DOWN. Nothing depends on a step having worked, so a lost one is simply taken again.
+A failure in any state leads to DOWN. No step is assumed to have worked, so a step that was lost is simply repeated.
 `service.py` runs this class in the framework's rollout manager.
 """
 
@@ -50,7 +50,7 @@ _COPY_S = 720.0
 _COPY_AGAIN_S = 30.0
 #: Seconds for which requests wait for the router to list a server that could serve them.
 _UNLISTED_S = 150.0
-#: Seconds that a start gets beyond a multiple of the earlier ones.
+#: The margin in seconds of the adaptive timeout for starting a server.
 _START_MARGIN_S = 120.0
 
 
@@ -60,26 +60,29 @@ def return_limit_s(start_timeout_s: float) -> float:
 
 
 class ServerSupervisor:
-    """Decides about the servers behind one router. It is not thread-safe.
+    """Detects dead rollout servers behind one router, restarts them, and returns them to service. It is not thread-safe.
 
     Args:
         colocated: For each server, whether it hands its GPU memory to a trainer between rollouts.
         restarts: None leaves restarts and weights to the framework. Dead servers then only leave the router.
         start_timeout_s: How long a server may take to start, and how long all servers may be without GPUs.
         clock: Returns the time in seconds.
-        silence_s: How long a server may answer no request.
-        memory_limit: How long a replacement may take to move its GPU memory. By default, as long as a start.
+        silence_s: How long a server may leave pings unanswered before it is stopped.
+        memory_limit: The timeout for a replacement to release or resume its GPU memory. By default, that of a start.
 
     Attributes:
         version: The weight version of the last complete update, or None before the first.
         rollout_id: The current rollout, by which restarts are counted. The caller keeps it up to date.
-        events: Deaths and restarts, for the caller to take.
-        reports_versions: Whether a server was ever seen to report `version`. Until then, none is judged by its own.
+        events: Deaths and restarts. The caller reads and clears this list.
+        reports_versions: Whether any server has ever reported the expected `version`. Until then, no server is stopped
+            for reporting another one.
         has_restarted: Whether a replacement was ever started.
-        withholds_routes: While the caller sets this, the router gets no server.
-        broken_weights: Why no server can generate with the trainer's weights, or "". None is restarted then.
-        start_limit: Bounds the starts of replacements. The caller may report the framework's own start to it.
-        memory_limit: The caller reports to it how long the other servers take.
+        withholds_routes: While the caller sets this, all servers are removed from the router.
+        broken_weights: Why no server can generate with the trainer's weights, or "". If it is set, no server is
+            restarted.
+        start_limit: The adaptive timeout for starting a replacement. The caller may report to it how long the
+            framework's own start took.
+        memory_limit: See above. The caller reports to it how long the servers in service take.
     """
 
     def __init__(
@@ -94,7 +97,7 @@ class ServerSupervisor:
         silence_s: float = SILENCE_S,
         memory_limit: LearnedLimit | None = None,
     ) -> None:
-        self.servers = [SupervisedServer(number, shares) for number, shares in enumerate(colocated)]
+        self.servers = [SupervisedServer(number, is_colocated) for number, is_colocated in enumerate(colocated)]
         self.routing = Routing(router, clock)
         self.version: int | None = None
         self.rollout_id = 0
@@ -115,10 +118,10 @@ class ServerSupervisor:
         self._non_finite = BrokenWeights()
         self._last_cause = ""
         self._updating = False
-        #: Since when the trainer has been waiting, for the GPUs or for the end of an update.
+        #: When the trainer began to wait, for the GPUs or for the end of a weight update.
         self._awaited_since = 0.0
         self._knows_places = False
-        #: Counts the changes after which an observation or a copy that began earlier is out of date.
+        #: Incremented at each change that makes probes and copies that began earlier out of date.
         self._epoch = 0
         self._had_gpus_at = clock()
         self._had_server_at = clock()
@@ -144,7 +147,10 @@ class ServerSupervisor:
         self._knows_places = True
 
     def set_memory(self, memory: Memory, offloaded: bool) -> None:
-        """Record what colocated servers hold, and whether a trainer has their GPUs. The caller tells those that joined."""
+        """Record which parts of their GPU memory colocated servers should hold, and whether a trainer has their GPUs.
+
+        The supervisor applies this to replacements. The caller must apply it to the servers that are in service.
+        """
         if not self._updating:
             self._awaited_since = self._clock()
         self.memory = memory
@@ -158,19 +164,23 @@ class ServerSupervisor:
             self._route()
 
     def observe_again(self) -> None:
-        """Probe all servers in the next round. `observed` says when they have answered."""
+        """Make the next round probe all servers. The property `observed` becomes true when they have answered."""
         self._epoch += 1
         for server in self.servers:
             server.probe_at = -math.inf
             server.version_at = -math.inf
 
     def begin_update(self) -> None:
-        """Let no server join except through `admit`, so that none misses the weight update."""
+        """Begin a weight update. Until it ends, replacements enter service only through `admit`, so that none misses it."""
         self.set_memory(self.memory, offloaded=False)
         self._updating = True
 
     def admit(self, wait_for_all: bool) -> bool:
-        """Add the waiting servers to the update. Return whether it can start, or else must be asked again later."""
+        """Add the replacements that wait for weights to the weight update, and return whether the update can start.
+
+        If it cannot, call this again later. With `wait_for_all`, it also waits for replacements that are still
+        starting.
+        """
         if any(server.step and server.step.copies for server in self.servers):
             return False
         for server in self._in(ServerState.WAITING):
@@ -181,7 +191,7 @@ class ServerSupervisor:
         return not self.servers or any(server.joined for server in self.servers)
 
     def end_update(self, version: int) -> None:
-        """Record that all servers that have joined hold `version`."""
+        """Record that all servers in the weight update now hold `version`, and let the new ones serve requests."""
         for server in self._in(ServerState.SERVING):
             server.restarts.note_useful_work(self.rollout_id)
         for server in self._in(ServerState.UPDATING):
@@ -201,24 +211,26 @@ class ServerSupervisor:
 
     @property
     def memory_settled(self) -> bool:
-        """Whether the colocated servers that have not joined hold just `memory`, and none is starting or copying."""
+        """Whether every colocated replacement holds exactly the GPU memory in `memory`, with no start or copy under way."""
         pending = [server for server in self.servers if server.colocated and not server.joined]
-        return all(one.step is None and (one.process is None or one.memory == self.memory) for one in pending)
+        return all(
+            server.step is None and (server.process is None or server.memory == self.memory) for server in pending
+        )
 
     @property
     def serves(self) -> bool:
-        """Whether a server has the current weights."""
+        """Whether at least one server is serving with the current weights."""
         return bool(self._in(ServerState.SERVING))
 
     @property
     def needs_trainer(self) -> bool:
-        """Whether a replacement waits for weights that only a trainer still has."""
+        """Whether a replacement is waiting for weights that no server has, so that a trainer must send them."""
         waits = any(server.step is None for server in self._in(ServerState.WAITING))
         return waits and not (self.serves or self._updating or self.offloaded or self.broken_weights)
 
     @property
     def failure(self) -> str:
-        """Why no server will come back, or ""."""
+        """The reason why no server will come back, or "" if one is in service or may still return."""
         if self.broken_weights:
             return self.broken_weights
         if not self.servers or any(server.joined or server.state is ServerState.WAITING for server in self.servers):
@@ -238,7 +250,7 @@ class ServerSupervisor:
 
     @property
     def holds_requests(self) -> bool:
-        """Whether a request should wait, because it would fail now and can succeed later."""
+        """Whether requests should be held back, because no server can take them now but one is expected to later."""
         if self.serves:
             return self._routed_at < self._clock() < self._routed_at + _UNLISTED_S and not self._is_routed()
         return bool(self.servers) and self._restarts is not None and not self.failure
@@ -246,7 +258,7 @@ class ServerSupervisor:
     # One round
 
     def reconcile(self) -> None:
-        """Take in what has finished since the last call, and start what is due."""
+        """Run one supervision round: process finished operations and probes, and start those that are due."""
         for server in self.servers:
             self._finish_step(server)
             self._observe(server)
@@ -310,11 +322,11 @@ class ServerSupervisor:
             self._stop(server, cause, timed_out=True)
 
     def _suspect_weights(self, server: SupervisedServer) -> None:
-        others = [one.number for one in self.servers if one.joined or self._is_coming(one)]
-        verdict = self._non_finite.note_exit(server.number, self.version, others)
-        if verdict and not self.broken_weights:
-            logger.error("No rollout server is restarted, because %s.", verdict)
-            self.broken_weights = verdict
+        peers = [peer.number for peer in self.servers if peer.joined or self._is_coming(peer)]
+        problem = self._non_finite.note_exit(server.number, self.version, peers)
+        if problem and not self.broken_weights:
+            logger.error("No rollout server is restarted, because %s.", problem)
+            self.broken_weights = problem
 
     def _must_be_current(self, server: SupervisedServer) -> bool:
         at_rest = self.version is not None and not self._updating
@@ -384,8 +396,8 @@ class ServerSupervisor:
         server.step = PendingStep(changed, deadline, "it hangs while it moves its GPU memory", finish)
 
     def _copy_weights(self, server: SupervisedServer, process: ServerProcess) -> None:
-        copying = any(one.step and one.step.copies for one in self.servers)
-        current = [one.process for one in self.servers if one.process and self._must_be_current(one)]
+        copying = any(peer.step and peer.step.copies for peer in self.servers)
+        current = [peer.process for peer in self.servers if peer.process and self._must_be_current(peer)]
         sources = [source for source in current if process.can_copy_from(source)]
         if copying or not sources or self._clock() < server.copy_at:
             return
@@ -428,11 +440,12 @@ class ServerSupervisor:
         server.probe = None
         server.silence = Silence()
         server.state = ServerState.DOWN
-        if self._restarts is None or server.started_on != server.place:  # Its next GPUs are not to blame.
+        # The failure does not count against the GPUs that it moves to.
+        if self._restarts is None or server.started_on != server.place:
             return
         if not has_joined:
             self._report(START_FAILED, server, cause)
-        cost_s = now - self._awaited_since if is_awaited and any(one.joined for one in self.servers) else 0.0
+        cost_s = now - self._awaited_since if is_awaited and any(peer.joined for peer in self.servers) else 0.0
         stalled = timed_out or cost_s >= self._restarts.stall_s
         server.given_up, delay_s = server.restarts.note_failure(self.rollout_id, cost_s=cost_s, stalled=stalled)
         server.start_at = now + delay_s
@@ -451,5 +464,5 @@ class ServerSupervisor:
         return self.memory if server.colocated else ALL_MEMORY
 
     def _is_coming(self, server: SupervisedServer) -> bool:
-        """Return whether a server is on its way back, as opposed to serving, given up or without GPUs."""
+        """Return whether a server is being restarted, as opposed to serving, out of restarts or without GPUs."""
         return not server.joined and server.place is not None and not server.given_up

@@ -158,10 +158,10 @@ class SlimeRank(FrameworkRank):
     @contextmanager
     def _updating_from(self, version: int, manager: EngineHandles, updater: object) -> Iterator[None]:
         """Make slime's `update_weights` ask `manager` for the engines, and send `version + 1` through `updater`."""
-        own_manager = self.rollout_manager
-        own_updater = self.weight_updater
-        is_retry = own_updater.weight_version > version
-        own_updater.weight_version = version
+        real_manager = self.rollout_manager
+        real_updater = self.weight_updater
+        is_retry = real_updater.weight_version > version
+        real_updater.weight_version = version
         self.rollout_manager = manager
         self.weight_updater = updater
         try:
@@ -169,9 +169,9 @@ class SlimeRank(FrameworkRank):
                 yield
         finally:
             self._guard.lock.unlock()
-            self.rollout_manager = own_manager
-            self.weight_updater = own_updater
-            own_updater.weight_version = version
+            self.rollout_manager = real_manager
+            self.weight_updater = real_updater
+            real_updater.weight_version = version
 
     def leave_engines(self) -> None:
         """Destroy this end of the process group with the engines, so that the next update reconnects."""
@@ -185,7 +185,10 @@ class SlimeRank(FrameworkRank):
     def _watched(
         self, updater: object, checksums: dict[str, str], leaving: Sequence[ActorHandle] = ()
     ) -> Iterator[None]:
-        """Count each bucket as progress, disconnect from `leaving` after the last, and unblock the engines on errors."""
+        """Patch `updater` to report each bucket as progress, and to disconnect from the engines `leaving` after the last.
+
+        On an error, the update is aborted so that the engines are unblocked.
+        """
         name = "_send_hf_params" if hasattr(updater, "_send_hf_params") else "_update_bucket_weights_from_distributed"
 
         def send_bucket(

@@ -62,7 +62,7 @@ class Splitter:
         return store_batch(batch, package, args, plan=lambda: scheduled_steps(splitting.build_dp_schedule, args, batch))
 
     def unsplit(self, args: Namespace, batch: Batch) -> list[Box]:
-        """Return what the rollout manager hands to the driver in place of one shard per rank."""
+        """Store `batch`, and return it as the single entry that the driver gets in place of slime's shards for each rank."""
         return [Box(ray.put(self.store(args, batch)))]
 
 

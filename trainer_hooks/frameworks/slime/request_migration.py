@@ -1,9 +1,9 @@
 """Move running requests between rollout servers without losing their tokens. This runs in slime's rollout manager.
 
 With slime's default concurrency, all requests of a rollout are sent at once. When a server dies, its requests would
-restart from their prompts, and the router would have none left for the replacement. So the manager polls every server for
-its partial responses, and aborts the replacement's share of the requests. In both cases, slime continues a request from
-its partial response, as in a partial rollout. That costs one prefill.
+restart from their prompts, and the router would have none left for the replacement. So the manager polls every server
+for its partial responses, and aborts a fraction of the requests when a replacement arrives. In both cases, slime
+continues a request from its partial response, as in a partial rollout. That costs one prefill.
 """
 
 from __future__ import annotations
@@ -62,7 +62,10 @@ class _Request:
     saved: asyncio.Future[PartialResponse] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
     async def answer(self, call: Awaitable[Any]) -> object:
-        """Return the reply to `call`, or else the saved response. The router's retry then ends with its connection."""
+        """Return the reply to the HTTP `call` or, if its server dies first, the saved partial response as an aborted reply.
+
+        In that case the call is cancelled, which also ends the router's retry.
+        """
         task = asyncio.ensure_future(call)
         try:
             await asyncio.wait([task, self.saved], return_when=asyncio.FIRST_COMPLETED)
@@ -74,14 +77,17 @@ class _Request:
         return self.saved.result().as_aborted()
 
     def rescue(self, response: PartialResponse) -> None:
-        """Set `saved`, from any thread."""
+        """Hand this request the partial response that was saved from its dead server. Any thread may call this."""
         self.saved.get_loop().call_soon_threadsafe(
             lambda: None if self.saved.done() else self.saved.set_result(response)
         )
 
 
 class RequestMigration:
-    """Tracks the requests of slime's own `generate` function. Those that other code sends are never migrated."""
+    """Moves running requests to other servers, after a server's death and to load a replacement.
+
+    It tracks only the requests of slime's own `generate` function. Those that other code sends are never migrated.
+    """
 
     def __init__(self, args: Namespace) -> None:
         self._args = args
@@ -119,14 +125,14 @@ class RequestMigration:
             if option(args, "use_score_centering") or not _continuable(sample, sampling_params):
                 return await generate(args, sample, sampling_params)
             state = sglang_rollout.GenerateState(args)
-            given = dict(sampling_params)
+            params = dict(sampling_params)
             text = sample.response
             length = sample.response_length
             migrated = False
             while True:  # Each repetition takes another death or replacement, and the restart budgets bound those.
                 token = current.set(request := _Request())
                 try:
-                    sample = await generate(args, sample, dict(given) if migrated else sampling_params)
+                    sample = await generate(args, sample, dict(params) if migrated else sampling_params)
                 finally:
                     current.reset(token)
                 interrupted = request.migrating and sample.status == sample.Status.ABORTED
@@ -136,7 +142,7 @@ class RequestMigration:
             if migrated:  # A saved response has no text, and a character may span two parts.
                 sample.response = text + state.tokenizer.decode(
                     sample.tokens[len(sample.tokens) - sample.response_length + length :],
-                    skip_special_tokens=given.get("skip_special_tokens", True),
+                    skip_special_tokens=params.get("skip_special_tokens", True),
                     clean_up_tokenization_spaces=False,
                 )
             return sample
@@ -177,23 +183,29 @@ class RequestMigration:
         """Continue the requests of the dead server at `url` from their saved responses."""
         with self._lock:
             saved = self._saved.pop(url, {})
-        found = [(request, one) for rid, one in saved.items() if one.tokens and (request := self._running.get(rid))]
-        for request, response in found:
+        migrations = [
+            (request, partial)
+            for rid, partial in saved.items()
+            if partial.tokens and (request := self._running.get(rid))
+        ]
+        for request, response in migrations:
             request.rescue(response)
-        if found:
-            tokens = sum(len(response.tokens) for _, response in found)
-            logger.warning("%d requests of the server at %s continue from %d saved tokens", len(found), url, tokens)
+        if migrations:
+            tokens = sum(len(response.tokens) for _, response in migrations)
+            logger.warning(
+                "%d requests of the server at %s continue from %d saved tokens", len(migrations), url, tokens
+            )
 
     def rebalance(self, url: str) -> None:
-        """Abort an equal share of the running requests, so that the router can give them to the new server at `url`."""
-        if not self._running or not (others := self._other_servers(url)):
+        """Abort enough running requests elsewhere for the router to give the new server at `url` an equal load."""
+        if not self._running or not (peers := self._other_servers(url)):
             return
-        if 4 * len(placed := self._placed(others)) < 3 * len(self._running):
-            self.save(others)
-            placed = self._placed(others)
-        chosen: dict[str, list[str]] = {other: [] for other in others}
-        for other, rid in random.Random().sample(placed, count := len(placed) // (len(others) + 1)):
-            chosen[other].append(rid)
+        if 4 * len(placed := self._placed(peers)) < 3 * len(self._running):
+            self.save(peers)
+            placed = self._placed(peers)
+        chosen: dict[str, list[str]] = {peer: [] for peer in peers}
+        for peer, rid in random.Random().sample(placed, count := len(placed) // (len(peers) + 1)):
+            chosen[peer].append(rid)
         logger.info("Migrating %d of %d running requests for the server at %s", count, len(placed), url)
         with ThreadPoolExecutor(32) as pool:
             list(pool.map(self._abort, chosen, chosen.values()))
@@ -226,7 +238,7 @@ class RequestMigration:
         deadline = time.monotonic() + _REQUEST_S
         while (urls := self._servers()) and time.monotonic() < deadline:
             if url in urls:
-                return [other for other in urls if other != url]
+                return [peer for peer in urls if peer != url]
             time.sleep(_POLL_S)
         return []
 
@@ -240,7 +252,7 @@ class RequestMigration:
 
 
 def retry_streams() -> None:
-    """Make slime's streaming rollout, which bypasses the retries of `post`, start a response again if it is cut off."""
+    """Make slime's streaming rollout, which bypasses the retries of `post`, restart a response whose stream breaks off."""
     if not importlib.util.find_spec(module := "slime.rollout.sglang_streaming_rollout"):
         return
 
@@ -263,7 +275,9 @@ def retry_streams() -> None:
 
 
 def _continuable(sample: Sample, sampling_params: Mapping[str, object]) -> bool:
-    """Return whether a response in two parts has the same distribution and text as one in a single part."""
-    others = [value for name, value in sampling_params.items() if name not in _CONTINUABLE and value not in (None, [])]
+    """Return whether a request can be migrated: a response in two parts must have the same distribution and text."""
+    unsupported = [
+        value for name, value in sampling_params.items() if name not in _CONTINUABLE and value not in (None, [])
+    ]
     has_media = any(value is not None for value in (sample.multimodal_inputs or {}).values())
-    return bool(sampling_params.get("no_stop_trim")) and not others and not has_media
+    return bool(sampling_params.get("no_stop_trim")) and not unsupported and not has_media

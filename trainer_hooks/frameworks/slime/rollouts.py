@@ -21,7 +21,7 @@ def adapt_options(args: Namespace) -> None:
 
 
 def with_megatron_servers(owner: type) -> type:
-    """Derive a class from the actor that starts slime's servers, which starts ours and verifies that it has."""
+    """Derive a class from the actor that starts slime's servers, so that it starts Megatron servers and verifies them."""
 
     class WithMegatronServers(owner):
         def __init__(self, *given: object, **named: object) -> None:

@@ -17,7 +17,7 @@ from trainer_hooks.frameworks.servers.control import RolloutServer
 
 
 class SlimeSender(Sender):
-    """`groups` has slime's own train group for each cell."""
+    """Sends weights with slime's own updater. `groups` holds slime's train group for each cell."""
 
     group_name = "slime"
     is_independent = True
@@ -27,10 +27,13 @@ class SlimeSender(Sender):
         self.groups = groups
 
     def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
-        """Each rank reconnects by itself when its servers change."""
+        """Make each cell send the weights to its servers.
+
+        `reconnect` is ignored, as ranks reconnect when their servers change.
+        """
         owner = self.owner
         if owner.args.colocate:  # slime pauses only the servers on the sender's own GPUs.
-            adopted = [server for own in assigned.values() for server in own if server.gpu_offset == owner.size]
+            adopted = [server for servers in assigned.values() for server in servers if server.gpu_offset == owner.size]
             error = owner._pool.command(adopted, "pause_generation")
             if error := error or owner._pool.command(adopted, "flush_cache"):
                 return {}, {cell.index: error for cell in assigned}
@@ -43,7 +46,7 @@ class SlimeSender(Sender):
 
 
 class DiskUpdate(WeightUpdate):
-    """One cell writes the weights for all servers, through slime's own train group. Nothing is connected."""
+    """A weight update through the disk: one cell writes the weights for all servers, with slime's own train group."""
 
     _sender: SlimeSender
 
@@ -51,7 +54,7 @@ class DiskUpdate(WeightUpdate):
         group = self._sender.groups[cells[0].index]
         group._disk_weight_version = self.version
         # slime would ask the rollout manager, which lists dead servers too and does not answer during a rollout.
-        handles, *columns = _columns([one for one in servers if one.handle is not None])
+        handles, *columns = _columns([server for server in servers if server.handle is not None])
         try:
             group.set_rollout_manager(EngineHandles((handles, None, len(handles), *columns)))
             ray.get([actor.set_weight_version.remote(self.version) for actor in cells[0].actors])

@@ -20,7 +20,7 @@ from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.weight_update import repeat_update
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy, rotating_once
 
-#: The deaths that one weight update survives, since slime has no restart budget.
+#: How many server deaths one weight update survives. slime has no restart budget that would bound the retries.
 _DEATHS = 2
 
 

@@ -30,7 +30,7 @@ def adapt(tested: Framework) -> Framework:
 
 
 def _read(parse: Callable[[], object]) -> tuple[object, object]:
-    """On request, `parse_args` also returns where to restore from."""
+    """Call slime's `parse_args`, and return (the options, its whole result), which may also name a checkpoint to restore."""
     parsed = parse()
     return parsed[0] if isinstance(parsed, tuple) else parsed, parsed
 
@@ -46,7 +46,7 @@ def _use_servers(args: Namespace) -> None:
 
 
 def _with_stream_retries(manager: type) -> type:
-    """The rollout functions run in the manager, although it does not start the servers."""
+    """Derive a rollout manager class that retries broken streams. It runs the rollout functions but starts no servers."""
 
     class RetriesStreams(manager):
         def __init__(self, *given: object, **named: object) -> None:
@@ -57,7 +57,7 @@ def _with_stream_retries(manager: type) -> type:
 
 
 def watch_servers() -> None:
-    """Make the servers' owner take those that are dead or stopped out of the router."""
+    """Make slime's `ServingCluster` remove dead or unresponsive servers from the router."""
     derive_actor("slime.ray.serving", "ServingCluster", with_cluster_watch)
 
 

@@ -37,7 +37,7 @@ _SPLITTER = Splitter(batch_builder, batch_builder.BatchBuilder.split_by_dp)
 
 
 class _Rank(SlimeRank):
-    """Emulates --keep-old-actor, which this version lacks and a retried rollout needs for its old logprobs."""
+    """A rank for slime 0.4.0. It emulates --keep-old-actor, which a retried rollout needs for its old logprobs."""
 
     def init(self, args: Namespace, role: str, **options: object) -> int:
         vars(args).setdefault("keep_old_actor", False)
@@ -54,10 +54,10 @@ class _Rank(SlimeRank):
         switches = self.args.keep_old_actor and self._active_model_tag == "actor"
         if switches:
             self._switch_model("old_actor")
-        found = super().compute_log_prob(*arguments, **options)  # type: ignore[misc]
+        log_probs = super().compute_log_prob(*arguments, **options)  # type: ignore[misc]
         if switches:
             self._switch_model("actor")
-        return found
+        return log_probs
 
 
 class _Cells(SlimeCells):
@@ -89,7 +89,8 @@ class _Cells(SlimeCells):
         return starts
 
     def async_train(self, rollout_id: int, rollout_data_ref: Any, *more: Any, **options: Any) -> list[Any]:
-        if timed := vars(rollout_data_ref[0]).pop("generation_ended", None):  # Only the first role finds these.
+        # Only the first role to train finds these fields.
+        if timed := vars(rollout_data_ref[0]).pop("generation_ended", None):
             self.run.log.append("generation_ended", **timed)
         if checked := vars(rollout_data_ref[0]).pop("weight_versions", None):
             self.run.log.append("weight_versions", rollout_id=rollout_id, **checked)
@@ -120,7 +121,7 @@ class _SlimeRestarts:
         return ServerReport(self._entries[received:])
 
     def find_deaths(self) -> None:
-        pings = {one.number: one.handle.get_url.remote() for one in self.roster() if one.handle is not None}
+        pings = {server.number: server.handle.get_url.remote() for server in self.roster() if server.handle is not None}
         for number, error in failures(pings, self._args.cross_cell_timeout):
             if not self._args.rollout_external:
                 self.drop(number, first_line(error))
@@ -164,11 +165,14 @@ class _SlimeRestarts:
         return False
 
     def end_rescue(self, failure: str) -> None:
-        """Do nothing, because no rescue begins."""
+        """Do nothing, because this class never begins an emergency weight update."""
 
 
 def _with_borrowed_engines(manager: type) -> type:
-    """The actor `serving` owns and restarts the engines, and `servers` is only a copy."""
+    """Derive the rollout manager class for trainer cells in slime 0.4.0.
+
+    In this version, the actor `serving` owns and restarts the engines, and the manager's `servers` is only a copy.
+    """
     base: Any = with_early_position(manager, _Cells.withheld)
 
     class BorrowingManager(base):
@@ -193,12 +197,12 @@ def _with_borrowed_engines(manager: type) -> type:
 
         def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
             timer = GenerationTimer(self.args, rollout_id)
-            found: Sequence[Any] = base._get_rollout_data(self, rollout_id)
+            rollout: Sequence[Any] = base._get_rollout_data(self, rollout_id)
             if self._served and not self.args.load_debug_rollout_data:
-                self._timed = timer.ended(found[0])
+                self._timed = timer.ended(rollout[0])
                 version, has_restarted = self._served
-                self._checked = self._versions.check(found[0], version, version, has_restarted)
-            return found
+                self._checked = self._versions.check(rollout[0], version, version, has_restarted)
+            return rollout
 
         def end_update(self, version: int, has_restarted: bool) -> None:
             self.clear_updatable_num_new_engines()
@@ -235,8 +239,15 @@ def _end_cells_first() -> None:
 
 
 def _withhold(args: Namespace) -> dict[str, object]:
-    """Remove and return the options that concern only cells. slime reuses servers only if all others are unchanged."""
-    groups = [one for one in add_launcher_arguments(ArgumentParser())._action_groups if "cells" in str(one.title)]
+    """Remove the options that concern only cells from `args`, and return them.
+
+    slime reuses its servers after a restart of the driver only if the options are unchanged.
+    """
+    groups = [
+        option_group
+        for option_group in add_launcher_arguments(ArgumentParser())._action_groups
+        if "cells" in str(option_group.title)
+    ]
     names = [action.dest for group in groups for action in group._group_actions]
     return {name: vars(args).pop(name) for name in (*names, SETTINGS) if name in args}
 

@@ -22,7 +22,7 @@ def with_watch(manager: type) -> type:
 
 
 class _SlimeWatchingManager(WatchingManager):
-    """Without trainer cells, slime restarts dead servers itself at a weight update, given --use-fault-tolerance."""
+    """Watches slime's servers. Without trainer cells, slime's --use-fault-tolerance restarts them at a weight update."""
 
     rollout_id: int
 

@@ -55,7 +55,7 @@ BUGS = {
     ),
     "the offload does not wait for a starting server": (
         "frameworks/servers/service.py",
-        "self._wait(lambda: all(one.memory_settled for one in self._supervisors.values()), self._limit_s)",
+        "self._wait(lambda: all(supervisor.memory_settled for supervisor in self._supervisors.values()), self._limit_s)",
         "pass",
     ),
     "a rescue labels new weights with the old version": (

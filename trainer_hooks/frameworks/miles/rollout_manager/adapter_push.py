@@ -1,4 +1,4 @@
-"""Send a LoRA adapter through the weight updaters of Miles v0.1.0, to servers that may die, be new or be another cell's."""
+"""Send a LoRA adapter through the weight updaters of Miles v0.1.0, to servers that may die, restart or change cells."""
 
 from __future__ import annotations
 
@@ -19,12 +19,15 @@ from trainer_hooks.frameworks.rank.engine_guard import EngineGuard
 
 
 class AdapterPush:
-    """Its two contexts surround an update by `updater`, without --colocate and with it."""
+    """Patches Miles' `updater` during a LoRA weight update.
+
+    Wrap the update in `broadcasting` without --colocate, and in `colocated` with it.
+    """
 
     def __init__(self, updater: Any, guard: EngineGuard) -> None:
         self._updater = updater
         self._guard = guard
-        #: The servers on a dead cell's GPUs, as of the last connection.
+        #: The servers on a dead cell's GPUs that this cell updates instead, as of the last connection.
         self._adopted: Sequence[ActorHandle] = ()
 
     @contextmanager
@@ -41,10 +44,10 @@ class AdapterPush:
 
     @contextmanager
     def colocated(self, engines: Sequence[ActorHandle], version: int) -> Iterator[None]:
-        """Also update a dead cell's servers, which are on other GPUs, and give all `engines` the `version`.
+        """Make a colocated update also reach a dead cell's servers, which are on other GPUs, and set `version` on all.
 
-        If it has such servers, Miles sends no base weights at all and refuses the adapter. So it is told of them only
-        while it sends base weights, and they get the adapter by the broadcast of its other updater.
+        If Miles knows of servers on other GPUs, it sends no base weights at all and refuses the adapter. So it is told
+        of them only while it sends base weights, and they get the adapter through the broadcast of its other updater.
         """
         updater = self._updater
 

@@ -72,9 +72,9 @@ class _MilesSender(Sender):
         owner = self._owner
 
         def push(cell: Cell, actor: ActorHandle) -> ray.ObjectRef:
-            own = [server for server in assigned[cell] if server.handle is not None]
-            gpus = [server.gpu_count for server in own], [server.gpu_offset for server in own]
-            engines = Engines([server.handle for server in own], None, reconnect, *gpus)
+            servers = [server for server in assigned[cell] if server.handle is not None]
+            gpus = [server.gpu_count for server in servers], [server.gpu_offset for server in servers]
+            engines = Engines([server.handle for server in servers], None, reconnect, *gpus)
             return actor.push.remote(version, engines, owner._manager)
 
         return {}, owner.cells.by_cell(list(assigned), push, owner.timeouts.checkpoint_s)[1]
@@ -82,14 +82,14 @@ class _MilesSender(Sender):
     def check_retry(self, cells: Iterable[Cell], error: Exception) -> None:
         if not wants_megatron(self._owner.args):
             raise NoLiveEngines(f"a weight update failed, and SGLang may hang in it: {first_line(error)}") from error
-        # A rank's own error leaves its peers blocked, so every further try would cost another cell.
+        # A rank's own error leaves its peers blocked, so every further attempt would cost another cell.
         raised = [cell.cause for cell in cells if cell.cause and cell.cause.kind is DeathKind.EXCEPTION]
-        if not all(one.diagnosis.needs_new_process for one in raised) and not self._owner._pool.await_death():
+        if not all(cause.diagnosis.needs_new_process for cause in raised) and not self._owner._pool.await_death():
             raise error
 
 
 class AsyncGroup:
-    """The coroutines that Miles' training scripts await. Each blocks the driver until its work is done."""
+    """A train group with the coroutines that Miles' training scripts await. Each blocks the driver until it is done."""
 
     def __init__(self, cells: ManagedCells, rollout_manager: ActorHandle) -> None:
         self.cells = cells

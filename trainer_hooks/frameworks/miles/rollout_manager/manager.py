@@ -1,6 +1,7 @@
 """The rollout manager of Miles v0.1.0 and miles-rl, whose servers `ServerSupervisor` watches.
 
-With trainer cells it also restarts them. Miles' own manager waits until every server is back on the GPUs that it started on.
+With trainer cells, the supervisor also restarts dead servers. Miles' own manager would wait until every server is back
+on the GPUs that it started on.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from trainer_hooks.frameworks.servers.manager import (
 
 
 class _ReleaseLayout(GroupLayout):
-    """Miles v0.1.0 keeps each actor handle in a `ServerEngine`, which also has its state."""
+    """The `GroupLayout` of Miles v0.1.0, which keeps each actor handle in a `ServerEngine` together with its state."""
 
     def actors(self, group: ServerGroup, span: slice) -> list[ActorHandle | None]:
         return [entry.actor_handle if entry.is_allocated else None for entry in group.all_engines[span]]
@@ -63,7 +64,7 @@ class _ReleaseWatchingManager(WatchingManager):
         return await while_servers_can_return(self._service, super().generate(rollout_id))  # type: ignore[misc]
 
     async def get_updatable_engines_and_lock(self) -> object:
-        """Fail at once if a dead server will not come back. Miles would wait ten minutes for it."""
+        """Raise NoLiveEngines at once if a dead server will not be restarted. Miles would wait ten minutes for it."""
         policy = self._service.policy
         will_restart = self._restarts_servers or self._health_monitors
         if policy is not None and not will_restart and not all(server.joined for server in policy.servers):

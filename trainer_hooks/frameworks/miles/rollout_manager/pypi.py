@@ -54,12 +54,12 @@ def install(rank: FrameworkRank) -> None:
     from miles.utils import distributed_utils, tracking_utils
 
     def micro_batches_of_cell(args: Namespace, model: object, rollout_data: object) -> Any:
-        """Miles would build the microbatches here, assuming that all ranks have equally many samples."""
+        """Return the micro-batches that the driver scheduled. Miles would assume equally many samples on all ranks."""
         if rank.data is None:
             raise RuntimeError("a rollout came to this cell without its micro-batches")
-        mine = rank.data.micro_batches[mpu.get_data_parallel_rank(with_context_parallel=False)]
+        rank_batches = rank.data.micro_batches[mpu.get_data_parallel_rank(with_context_parallel=False)]
         stages = mpu.get_virtual_pipeline_model_parallel_world_size() or 1
-        return [DataIterator(rollout_data, None, mine) for _ in range(stages)], list(rank.data.counts)
+        return [DataIterator(rollout_data, None, rank_batches) for _ in range(stages)], list(rank.data.counts)
 
     @wrapper_of(actor, "get_rollout_data")
     def rollout_data_of_cell(original: Original, *arguments: object, **options: object) -> Batch:
@@ -73,12 +73,14 @@ def install(rank: FrameworkRank) -> None:
         """Average the rollout metrics across cells."""
         if skipped := rank.skipped_samples:
             # These are means over this rank's rows, of which some may be padding.
-            own_part = skipped.episodes / (
+            episodes_per_rank = skipped.episodes / (
                 mpu.get_data_parallel_world_size(with_context_parallel=False) * rank.num_cells
             )
-            pairs = {key: (log[key] * len(rank.rows), own_part) for key in _MEANS_OF_TOKENS if key in log}
+            pairs = {key: (log[key] * len(rank.rows), episodes_per_rank) for key in _MEANS_OF_TOKENS if key in log}
             corrected = skipped.correct({**log, **pairs})
-            log = {key: one[0] / one[1] if isinstance(one, tuple) else one for key, one in corrected.items()}
+            log = {
+                key: metric[0] / metric[1] if isinstance(metric, tuple) else metric for key, metric in corrected.items()
+            }
         values = torch.tensor([float(value) for value in log.values()], dtype=torch.float64)
         rank.add_metrics([values])
         means = (values / rank.num_cells).tolist()
@@ -103,7 +105,7 @@ class PypiRank(PushingRank):
     _actor_critic_groups = None
 
     def push(self, version: int, engines: Engines, rollout_manager: ActorHandle) -> None:
-        """Send the weights as `version + 1`. Miles gets a stand-in for its manager, which may be busy with a rollout."""
+        """Send the weights as `version + 1`. Miles gets a stub for its rollout manager, which may be busy with a rollout."""
         with self._guarded(engines) as guarded, self.pushing(version):
             self.rollout_manager = EngineHandles(guarded)
             self.update_weights()
@@ -121,12 +123,15 @@ class PypiCells(ManagedCells):
         self.actor_class = cell_actor(PypiRank, actor_cls or MegatronTrainRayActor)
 
     def _hardware(self) -> Hardware:
-        """A critic's GPUs lie between the actor's and the servers'. The actor tracks those of the servers."""
+        """Track this role's GPUs and, for the actor, the servers'.
+
+        A critic's GPUs lie between those two and are left out.
+        """
         if self.args.use_critic:
             group, bundles, gpus = self._pg
-            own = self.size * self.args.num_trainer_cells
-            servers = 2 * own if self.role == "actor" else len(bundles)
-            self._pg = group, [*bundles[:own], *bundles[servers:]], [*gpus[:own], *gpus[servers:]]
+            role_gpus = self.size * self.args.num_trainer_cells
+            servers = 2 * role_gpus if self.role == "actor" else len(bundles)
+            self._pg = group, [*bundles[:role_gpus], *bundles[servers:]], [*gpus[:role_gpus], *gpus[servers:]]
         return super()._hardware()
 
     def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
@@ -137,7 +142,7 @@ class PypiCells(ManagedCells):
         )
         group = actor_group.RayTrainGroup(args, 1, self.size, places, **self._options)
         made[:] = group._actor_handles
-        calls = [one.init.remote(args, self.role, with_ref=self._options["with_ref"]) for one in made]
+        calls = [actor.init.remote(args, self.role, with_ref=self._options["with_ref"]) for actor in made]
         starts: list[int] = actor_group.ray.get(calls)
         return starts if self.role == "actor" else [self.next_rollout]  # A critic returns nothing.
 
@@ -149,12 +154,14 @@ class PypiCells(ManagedCells):
     ) -> CellData:
         lengths = batch[STORED].lengths
         ranks = self._config["dp_size"]
-        found = Schedule(ranks)
+        schedule = Schedule(ranks)
         for step in steps:
             by_rank = schedule_micro_batches(self._packed(step, lengths), lengths, ranks=ranks)
-            found.add_step([[one or [filler] for one in own] for own in by_rank], filler)
-        boxes = [batch[STORED].shard(rows) for rows in found.partitions]
-        return CellData(boxes, found.counts, found.fillers, micro_batches=found.micro_batches)
+            schedule.add_step(
+                [[micro_batch or [filler] for micro_batch in rank_batches] for rank_batches in by_rank], filler
+            )
+        boxes = [batch[STORED].shard(rows) for rows in schedule.partitions]
+        return CellData(boxes, schedule.counts, schedule.fillers, micro_batches=schedule.micro_batches)
 
     def _packed(self, rows: Sequence[int], lengths: Sequence[int]) -> list[list[int]]:
         """Split `rows` into micro-batches by --max-tokens-per-gpu or --micro-batch-size."""
@@ -162,11 +169,14 @@ class PypiCells(ManagedCells):
             size = self.args.micro_batch_size
             return [list(rows[at : at + size]) for at in range(0, len(rows), size)]
         cap = self.args.max_tokens_per_gpu * self.args.context_parallel_size
-        return [[rows[i] for i in one] for one in first_fit_decreasing([lengths[i] for i in rows], cap)]
+        return [[rows[i] for i in micro_batch] for micro_batch in first_fit_decreasing([lengths[i] for i in rows], cap)]
 
 
 class _PypiGroup(AsyncGroup):
-    """Scripts start and train both roles at once. Here the critic starts second and trains first, as in later Miles."""
+    """The train group for miles-rl, whose scripts start and train the actor and the critic concurrently.
+
+    Here the critic starts second and trains first, as in later versions of Miles.
+    """
 
     _critic: _PypiGroup | None = None
 

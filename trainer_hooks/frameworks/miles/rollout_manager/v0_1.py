@@ -52,8 +52,11 @@ class ReleaseCells(ManagedCells, ObjectStoreCells):
         args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
         args.use_fault_tolerance = False  # Cells have their own heartbeats, and the driver replaces the engines.
         options = self._options | {"indep_dp_info": IndepDPInfo.create_trivial()}
-        share, role = options.pop("num_gpus_per_actor"), options.pop("role")  # The rest are for the actors' `init`.
-        made[:] = actor_factory.allocate_gpus_for_actor(args, self.size, places, share, None, role, index)
+        gpus_per_actor, role = (
+            options.pop("num_gpus_per_actor"),
+            options.pop("role"),
+        )  # The rest are for the actors' `init`.
+        made[:] = actor_factory.allocate_gpus_for_actor(args, self.size, places, gpus_per_actor, None, role, index)
         return actor_factory.ray.get([actor.init.remote(args, role, **options) for actor in made])
 
 

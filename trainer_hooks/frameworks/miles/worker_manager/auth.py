@@ -33,13 +33,16 @@ def authorize_workers(args: Namespace) -> None:
 
 
 def _start_worker(token: str, ctor_kwargs: Callable[[object], dict[str, object]], context: object) -> dict[str, object]:
-    """Miles calls this in a new worker's process to get the arguments of its constructor."""
+    """Set up the token in a new worker's process, and return its constructor's arguments. Miles calls this hook."""
     _authorize_process(token)
     return ctor_kwargs(context)
 
 
 def _authorize_process(token: str) -> None:
-    """Patch only Miles' server and router clients, because its shared HTTP client also calls other services."""
+    """Make Miles' server and router clients in this process send the token.
+
+    Its shared HTTP client is left alone, because it also calls other services.
+    """
     from miles.backends.sglang_utils import sglang_api_client, sglang_router_api_client
     from miles.utils.http_utils import GeneralHttpClientProvider as shared
 

@@ -84,7 +84,8 @@ class WorkerCells(ObjectStoreCells):
         super().__init__(args, args.actor_num_nodes, args.actor_num_gpus_per_node, places, **self._wanted)
         self.create()
         self._version = self.run.history.version
-        return [self.next_rollout]  # Miles compares the roles', and an actor may have had nothing to save yet.
+        # Miles checks that both roles return the same, and an actor may have had nothing to save yet.
+        return [self.next_rollout]
 
     def _hardware(self) -> Hardware:
         super()._hardware()
@@ -153,7 +154,7 @@ class WorkerCells(ObjectStoreCells):
                 return RuntimeError("a trainer cell died")
             self._version = self.cells.version = results[cells[0].index][0]
             numbers = list(servers)
-            self.run.log_refits(self._version, {cell: [numbers[i] for i in own] for cell, own in pairs.items()})
+            self.run.log_refits(self._version, {cell: [numbers[i] for i in indices] for cell, indices in pairs.items()})
             return None
 
         with self.run.timed("update"):

@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 #: What is known about each server, by its ID and incarnation.
 type _Watched = dict[tuple[str, str], tuple[Pinger, Silence]]
 
-#: Seconds between two looks at the servers.
+#: Seconds between two health checks of the servers.
 _WATCH_S = 1.0
 #: Seconds that Miles itself waits for its servers.
 _RESTART_S = 3600.0
@@ -51,7 +51,10 @@ class CheckingController(InferenceController):
 
 
 class WatchingController(InferenceController):
-    """Stops the servers that have exited or answer nothing, and goes on without them. Miles' own check is optional."""
+    """Stops servers that have exited or are unresponsive, and continues without them.
+
+    Miles' own health check is optional.
+    """
 
     _watcher: asyncio.Task[None] | None = None
 
@@ -65,7 +68,7 @@ class WatchingController(InferenceController):
         await super().dispose()
 
     async def wait_expected_num_cells(self, **options: object) -> None:
-        """Wait only at startup. Later the run continues with the surviving servers."""
+        """Wait for the expected number of servers, but only at startup. Later, the run continues with the survivors."""
         if not await self.is_initialized():
             await super().wait_expected_num_cells(**options)
 
@@ -104,7 +107,10 @@ class WatchingController(InferenceController):
         }
 
     async def _stop(self, cells: dict[str, Any]) -> None:
-        """Stop only these incarnations, because Miles may have replaced one meanwhile."""
+        """Stop these incarnations of Miles' server cells.
+
+        A newer incarnation, which Miles may have started, is left running.
+        """
         if not cells:
             return
         incarnations = {cell_id: cell.meta.workers_hash for cell_id, cell in cells.items()}
@@ -114,7 +120,7 @@ class WatchingController(InferenceController):
 
 
 class Controller(CheckingController, WatchingController):
-    """Also removes dead servers before each call to all of them, since Miles' trainer fails on an unresponsive one."""
+    """A controller that also removes dead servers before each call to all servers, as Miles fails on an unresponsive one."""
 
     _router_checked = False
 
@@ -127,7 +133,7 @@ class Controller(CheckingController, WatchingController):
         await self.abort_update_weights({})
 
     async def end_update_weights(self, snapshot_cell_id_to_hashes: dict[str, str]) -> None:
-        """Make Miles retry if a server died meanwhile, because the others may have incomplete weights."""
+        """End a weight update. If a server died during it, make Miles retry, as the others may have incomplete weights."""
         died, _ = await self._dead()
         await super().end_update_weights({} if died else snapshot_cell_id_to_hashes)
         if died:
@@ -162,18 +168,21 @@ class Controller(CheckingController, WatchingController):
         return {cell_id: cells[cell_id] for cell_id, lives in zip(cells, alive, strict=True) if not lives}, any(alive)
 
     async def _remove_dead(self) -> None:
-        dead, others = await self._dead()
+        dead, any_alive = await self._dead()
         await self._stop(dead)
         if "rollout" in self.args.ft_components:
             await self._await_any_server()
-        elif (dead and not others) or self._has_lost_all():
+        elif (dead and not any_alive) or self._has_lost_all():
             raise NoLiveEngines("all rollout servers have died; with --use-fault-tolerance Miles starts new ones")
 
     def _has_lost_all(self) -> bool:
         return bool(self.servers) and not any(server.server_cells for server in self.servers.values())
 
     async def _await_any_server(self) -> None:
-        """Wait until Miles has begun to restart a server. Others may never return, because their node is lost."""
+        """If all servers are dead, wait until Miles has begun to restart one.
+
+        The rest may never return if their node is lost.
+        """
         deadline = time.monotonic() + _RESTART_S
         while self._has_lost_all():
             if time.monotonic() > deadline:

@@ -15,7 +15,7 @@ from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 
 
 class _CheckedPack(RolloutDataPack):
-    """Also carries the fields of the rollout's events to the trainer cells, which write the log."""
+    """Miles' `RolloutDataPack`, plus the fields of the rollout's events, which the trainer cells write to the event log."""
 
     weight_versions: dict[str, Any] | None = None
     generation_ended: dict[str, Any] | None = None
@@ -44,12 +44,12 @@ class RolloutExecutor(with_early_position(rollout_executor.RolloutExecutor)):  #
     async def _get_rollout_data(self, rollout_id: int, trainer_model_id: str | None = None) -> Sequence[Any]:
         first = self._weight_versions_of_model_id.get(trainer_model_id)
         timer = GenerationTimer(self.args, rollout_id)
-        found: Sequence[Any] = await super()._get_rollout_data(rollout_id, trainer_model_id=trainer_model_id)
+        rollout: Sequence[Any] = await super()._get_rollout_data(rollout_id, trainer_model_id=trainer_model_id)
         if first is not None:
-            self._timed[rollout_id] = timer.ended(found[0])
+            self._timed[rollout_id] = timer.ended(rollout[0])
             last = self._weight_versions_of_model_id[trainer_model_id]
             # Miles does not say when it restarts a server, so any rollout but the first may follow a restart.
-            self._checked[rollout_id] = self._versions.check(found[0], first, last, has_restarted=self._has_generated)
+            self._checked[rollout_id] = self._versions.check(rollout[0], first, last, has_restarted=self._has_generated)
         self._has_generated = True
-        record_episodes(self.args, rollout_id, found[0])
-        return found
+        record_episodes(self.args, rollout_id, rollout[0])
+        return rollout

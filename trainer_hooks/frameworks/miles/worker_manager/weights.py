@@ -52,9 +52,9 @@ class Actor(MegatronTrainRayActor):
 
 
 class Servers:
-    """Wraps the functions through which Miles' `updater` reaches the servers.
+    """Patches the functions through which Miles' `updater` reaches the servers, so that an update survives a server's death.
 
-    A death is tolerated only with `ours`, which says that they are Megatron servers and not SGLang.
+    A death is tolerated only if `ours` is true, which means that they are Megatron servers and not SGLang.
     """
 
     def __init__(self, updater: Any, *, ours: bool) -> None:
@@ -102,7 +102,7 @@ class Servers:
     def send(self, call: Callable[..., object], *weights: object, **options: object) -> Any:
         """Send a bucket or a LoRA adapter, unless a server has died.
 
-        The group is gone then, and torch would broadcast to the trainer's own ranks instead.
+        After a death the broadcast group is gone, and torch would broadcast to the trainer's own ranks instead.
         """
         if self._one_is_dead:
             return []

@@ -24,7 +24,10 @@ from trainer_hooks.frameworks.miles.worker_manager.spares import ClaimingCommand
 
 
 class BoundCommandActor(ClaimingCommandActor):
-    """Ends the whole command with its actor. Miles ends only the shell, which leaves the router running."""
+    """A command actor that kills its command's whole process group when it exits.
+
+    Miles kills only the shell, which leaves the router running.
+    """
 
     def run(self, cmd: str, envs: dict[str, str]) -> None:
         super().run(cmd, envs)
@@ -63,7 +66,7 @@ class WorkerManager(ray_worker_manager.RayWorkerManager):
                 lambda: {"scheduling_strategy": near_driver()},
                 reason="Losing a worker node must not kill the controllers or the router.",
             )
-        await super().init(args, [one if one.scheduling.pg_name else _pinned(one) for one in specs], pgs, **options)
+        await super().init(args, [spec if spec.scheduling.pg_name else _pinned(spec) for spec in specs], pgs, **options)
 
     def all_gpus(self) -> tuple[Any, ...]:
         """Return the placement group with the bundle and the GPU index of every slot, the trainer's first."""
@@ -83,7 +86,7 @@ class WorkerManager(ray_worker_manager.RayWorkerManager):
                     ray.kill(handle)
 
     async def start_cells(self, cell_ids: list[str]) -> None:
-        """Start those of the cells that have GPUs. Miles' fault tolerance controller asks again for the others."""
+        """Start those of the given cells that have GPUs. Miles' fault tolerance controller asks again for the others."""
         if not self._slots:
             await super().start_cells(cell_ids)
             return
