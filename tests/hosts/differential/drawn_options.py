@@ -102,7 +102,7 @@ OPTIONS = {
     "teacher": {"no teacher": "", "megatron": "--use-opd --opd-type megatron --opd-kl-coef 0.5"},
 }
 #: These are drawn more often. The frameworks train in bfloat16, and a cell of one rank takes the least time.
-_WEIGHTS = {"bfloat16": 2, "one rank": 3, "dp": 2, "ep": 2, "2": 3, "single": 2, "no teacher": 3}
+_WEIGHTS = {"bfloat16": 2, "one rank": 3, "dp": 2, "ep": 2, "2": 3, "single": 2}
 
 
 @dataclass(frozen=True)
@@ -173,6 +173,9 @@ def draw(seed: int, framework: str) -> Trial:
         choices = {
             kind: rng.choices(list(named), [_WEIGHTS.get(name, 1) for name in named])[0]
             for kind, named in OPTIONS.items()
+            if kind != "teacher"
         }
         if _is_comparable(trial := Trial(choices | {"model": model}), framework):
-            return trial
+            # The teacher is drawn last, so that it changes none of a seed's other choices.
+            distilling = Trial(trial.choices | {"teacher": "megatron"})
+            return distilling if rng.random() < 0.25 and _is_comparable(distilling, framework) else trial

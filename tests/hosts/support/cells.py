@@ -172,7 +172,7 @@ def cells_of(
     module.use_trainer_cells(args)
     places = (None, list(range(cells * size)), list(range(cells * size)))
     groups: list[Any] = []
-    with forked.cluster(str(directory / "ranks.log")):
+    with forked.cluster(str(directory / "ranks.log")), _object_store():
         try:
             for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
                 given = dict(role=role, **other_models(args, role))
@@ -188,13 +188,19 @@ def cells_of(
                     group._end()
 
 
+def _object_store() -> Any:
+    """Give the driver of Miles v0.1.0 its object store. A rank that is forked later must find none."""
+    if not IS_MILES_RELEASE:
+        return nullcontext()
+    store = framework_module("utils.object_store")
+    return mock.patch.object(store, "_INSTANCE", store.RayObjectStore())
+
+
 def _group(module: Any, actor: type, *arguments: Any, **options: Any) -> Any:
     """Create the framework's train group as cells of `actor`."""
     if not IS_MILES_RELEASE:
         kind = module.SlimeCells if FRAMEWORK == "slime" else module.PypiCells
         return kind(*arguments, **options, actor_cls=actor)
-    store = framework_module("utils.object_store")
-    store._INSTANCE = store.RayObjectStore()
     module.actor_factory.ray = module.RayWithActorClass(cell_actor(module.MilesRank, actor))
     return module.ReleaseCells(*arguments, **options, num_gpus_per_actor=0.4)
 
