@@ -133,14 +133,10 @@ OPTIONS["nemotron_h-dense"] = _MAMBA | dict(hybrid_override_pattern="M-MM*-", ma
 VOCAB = 128
 
 
-def make_model(
-    family: str, directory: Path, *, seed: int = 0, layers: int = 2, vocab: int = VOCAB, **overrides: Any
-) -> Path:
-    """Write the config and safetensors of a random model, and return the directory."""
-    import torch
+def make_config(family: str, *, layers: int = 2, vocab: int = VOCAB, **overrides: Any) -> Any:
+    """Return transformers' config of a tiny model."""
     import transformers
 
-    torch.manual_seed(seed)
     options: dict[str, Any] = dict(
         hidden_size=64,
         intermediate_size=128,
@@ -160,7 +156,18 @@ def make_model(
     options |= OPTIONS.get(family, {}) | overrides
     if "hybrid_override_pattern" in options:
         del options["num_hidden_layers"]
-    config = transformers.AutoConfig.for_model(family.partition("-")[0], **options)
+    return transformers.AutoConfig.for_model(family.partition("-")[0], **options)
+
+
+def make_model(
+    family: str, directory: Path, *, seed: int = 0, layers: int = 2, vocab: int = VOCAB, **overrides: Any
+) -> Path:
+    """Write the config and safetensors of a random model, and return the directory."""
+    import torch
+    import transformers
+
+    torch.manual_seed(seed)
+    config = make_config(family, layers=layers, vocab=vocab, **overrides)
     model = transformers.AutoModelForCausalLM.from_config(config).eval().float()
     norms = torch.Generator().manual_seed(seed)
     with torch.no_grad():

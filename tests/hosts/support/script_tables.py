@@ -39,7 +39,7 @@ class Memory:
         caches: For each of `GPUS`, its attention DP groups and the tokens of each, or None if one response does not fit.
         asked_groups: The groups that it has with enough memory.
         weights, slowdowns: On the larger GPU, its bytes per GPU, why it will be slower than SGLang, and what to use instead.
-        drafts: Its speculative algorithm, if any.
+        drafts: Its speculative algorithm, or else "deterministic" if that mode turns speculative decoding off.
     """
 
     gpus: int
@@ -93,7 +93,7 @@ def estimate_memory(args):
         asked_groups=roomy.attention_dp,
         weights=weight_bytes(model, tp, pp),
         slowdowns=slowdowns(Server(args.hf_checkpoint, model, tp, pp, args.num_gpus_per_node, flags.dp_size, budget)),
-        drafts=roomy.engine.speculative_algorithm,
+        drafts=roomy.engine.speculative_algorithm or ("deterministic" if roomy.engine.deterministic else None),
     )
 
 
@@ -136,8 +136,8 @@ the trainer's memory and per-group settings in `--sglang-config` are not include
 [INT4 checkpoints](../models.md) run in bfloat16, so they need more memory than in SGLang.
 If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
 
-**{drafts["ngram"]}** scripts get [n-gram drafts](../servers.md#speculative-decoding), and **{drafts["mtp"]}** ask for
-the MTP head of their checkpoint.
+**{drafts["ngram"]}** scripts get [speculative decoding](../servers.md#speculative-decoding) with n-grams, and
+**{drafts["mtp"]}** ask for the MTP head of their checkpoint.
 
 "Most cells" is the largest `--num-trainer-cells` that the script's GPUs, parallel sizes and options allow.
 [Memory](../fault_tolerance.md#choosing-the-number-of-trainer-cells) can lower it. **{single}** scripts allow only one cell,
@@ -154,7 +154,7 @@ but a model that a bridge builds, as with LoRA, is checked again when it has loa
         "GPUs per server",
         "Weights per GPU",
         *(f"Fits {gpu}" for gpu in GPUS),
-        "Drafts",
+        "Speculative decoding",
     ]
     rows = [
         [
@@ -236,7 +236,7 @@ def _memory_columns(memory):
     if memory is None:
         return ["no rollouts", "", *[""] * len(GPUS), ""]
     fits = [_capacity(cache, memory.asked_groups) for cache in memory.caches]
-    drafts = {"ngram": "n-grams", "mtp": "MTP", None: "none"}[memory.drafts]
+    drafts = {"ngram": "n-grams", "mtp": "MTP", "deterministic": "none: deterministic", None: "none"}[memory.drafts]
     return [str(memory.gpus), f"{memory.weights / 1e9:.1f} GB", *fits, drafts]
 
 
