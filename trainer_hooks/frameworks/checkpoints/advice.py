@@ -1,4 +1,4 @@
-"""Tell the user what the run's saves cost, and which --recovery-save-interval would lose least.
+"""Tell the user what the run's saves cost, and which --recovery-save-interval would waste the least time.
 
 With a step of T seconds and an interval of n, saves come every P = nT + S seconds, where S is the time for which a save
 holds the run up. In the background, a write of W seconds adds what exceeds nT to S. Saves thus take S / P of the time. A
@@ -72,11 +72,11 @@ class Advisor:
         self._writes: dict[str, float] = {}
 
     def note_stall(self, seconds: float) -> None:
-        """Leave this time out of the current step."""
+        """Exclude `seconds` for which a save blocked training from the measured duration of the current step."""
         self._stalled_s += seconds
 
     def note_save(self, role: str, stall_s: float, write_s: float) -> None:
-        """Record a complete checkpoint."""
+        """Record how long a role's completed checkpoint blocked training, and how long it was written in the background."""
         self._stalls[role] = min(self._stalls[role], stall_s)
         self._writes[role] = write_s
 
@@ -96,7 +96,7 @@ class Advisor:
 
 
 def advice(costs: SaveCosts, args: Namespace) -> str:
-    """Return the measured times, the best intervals and the options to add. The script's own intervals stay as they are."""
+    """Return a message with the measured save times, the best --recovery-save-interval, and other helpful options."""
     script_interval = args.save_interval
     current = min(option(args, "recovery_save_interval") or script_interval, script_interval)
     in_background = option(args, "async_save")

@@ -1,4 +1,4 @@
-"""The writer of an asynchronous save: keep training from changing what it has yet to read, and notice its failure.
+"""For asynchronous saves: keep training from changing tensors that the writer has not read yet, and detect its failure.
 
 Megatron copies the GPU's tensors to pinned host memory, and hands them to another process together with the tensors that
 were on the host already, such as the state of --optimizer-cpu-offload. A fork gives that process a snapshot of ordinary

@@ -115,7 +115,10 @@ def track_if_behind(directory: str, rollout: int) -> None:
 
 
 def finish_times(directory: str) -> dict[int, float]:
-    """Return when each checkpoint was finished, by rollout. The legacy format has no last file, so its first counts."""
+    """Return when each checkpoint in `directory` was finished, by rollout.
+
+    The legacy format has no completion marker, so the time of its first rank's folder is used.
+    """
     times = {}
     for name in (_MARK, ADAPTER_MARK, "mp_rank_00*"):
         for mark in Path(directory).glob(f"iter_*/{name}"):
@@ -160,6 +163,6 @@ def is_torn(directory: str, rollout: int) -> bool:
 
 
 def mark_incomplete(directory: str, rollout: int) -> None:
-    """Remove a checkpoint's last file, so that a partly overwritten or deleted checkpoint cannot pass as complete."""
+    """Remove a checkpoint's completion marker, so that it cannot pass as complete while it is overwritten or deleted."""
     for name in (_MARK, ADAPTER_MARK):
         (path_of(directory, rollout) / name).unlink(missing_ok=True)

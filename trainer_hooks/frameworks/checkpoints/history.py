@@ -69,7 +69,8 @@ class History(LogReplay):
         for path in filter(None, candidates[role]):  # A later directory takes precedence.
             if is_same_directory(path, option(roles[role], "save")):
                 by_rollout |= dict.fromkeys(self.saved(path), path)
-            elif not any(is_same_directory(path, other) for other in of_others):  # An identity does not name the role.
+            elif not any(is_same_directory(path, other_path) for other_path in of_others):
+                # An identity does not say which role saved it.
                 by_rollout |= {rollout: path for rollout in self.saved(path) if self.identity_of(path, rollout)}
         return by_rollout
 
@@ -177,7 +178,7 @@ class History(LogReplay):
         return any(time >= self.first.time for time in finish_times(directory).values())
 
     def expects_checkpoint(self, args: Namespace) -> bool:
-        """Return whether a checkpoint was complete, or one was due and the directory that the run created is gone."""
+        """Return whether the run should have a checkpoint: one was complete, or one was due and --save is gone."""
         directory = self.last_directory("actor", option(args, "save"))
         interval = option(args, "save_interval")
         if self.has_checkpoint or not (directory and interval):

@@ -50,10 +50,10 @@ def given_load_options(argv: Sequence[str], args: argparse.Namespace) -> LoadOpt
         parser.add_argument(_flag(name), action="store_true")
     common = vars(parser.parse_known_args(argv)[0])
     of_critic = {"load": common.pop("critic_load")} if "critic_load" in common else {}
-    given = {"actor": common, "critic": common | of_critic}
+    by_role = {"actor": common, "critic": common | of_critic}
     for role, overrides in _role_overrides(option(args, "megatron_config_path")).items():
-        given[role] = given.get(role, {}) | {name: overrides[name] for name in NAMES if name in overrides}
-    return {role: _normalized(options) for role, options in given.items()}
+        by_role[role] = by_role.get(role, {}) | {name: overrides[name] for name in NAMES if name in overrides}
+    return {role: _normalized(options) for role, options in by_role.items()}
 
 
 def _role_overrides(path: str | None) -> dict[str, dict[str, Any]]:
@@ -67,8 +67,8 @@ def _role_overrides(path: str | None) -> dict[str, dict[str, Any]]:
 
 
 def _normalized(options: Mapping[str, Any]) -> dict[str, Any]:
-    given = {name: value for name, value in options.items() if value is not None and value is not False}
-    return given | ({"load": os.path.abspath(given["load"])} if "load" in given else {})
+    present = {name: value for name, value in options.items() if value is not None and value is not False}
+    return present | ({"load": os.path.abspath(present["load"])} if "load" in present else {})
 
 
 def asks_for_rollback(args: argparse.Namespace, history: History) -> bool:
@@ -128,8 +128,8 @@ def left_out(args: argparse.Namespace, role: str, history: History, rollout: int
 
 
 def _given(args: argparse.Namespace, role: str) -> Mapping[str, Any]:
-    given: Mapping[str, Any] = (Settings(args).load_options or {}).get(role, {})
-    return given
+    options: Mapping[str, Any] = (Settings(args).load_options or {}).get(role, {})
+    return options
 
 
 def _new_options(args: argparse.Namespace, role: str, history: History, latest: int) -> dict[str, Any]:
@@ -138,12 +138,12 @@ def _new_options(args: argparse.Namespace, role: str, history: History, latest: 
     if earlier is None:
         return {}
     first = history.load_options_behind(role, -1) or {}  # A scheduler may requeue the first command at any time.
-    given = _given(args, role)
-    return {name: value for name, value in given.items() if value not in (earlier.get(name), first.get(name))}
+    options = _given(args, role)
+    return {name: value for name, value in options.items() if value not in (earlier.get(name), first.get(name))}
 
 
 def _check_start(new: Mapping[str, Any], rollout: int) -> None:
-    """Raise ConflictingOption if a role's `new` options begin another run."""
+    """Raise ConflictingOption if a role's newly added options, such as --finetune, would begin another run."""
     if "finetune" in new:
         raise ConflictingOption("--finetune, which is new and begins another run; leave it out to resume this one")
     if (start := new.get("start_rollout_id", rollout + 1)) != rollout + 1:
@@ -178,17 +178,17 @@ def _ignored_options_warning(
     run_directories: Collection[str | None],
 ) -> str:
     """Return a warning that names the options that a role was given and does not apply, or "" if there are none."""
-    given = _given(args, role)
+    options = _given(args, role)
     if rollout not in history.accepted:  # The run is where it began.
         return ""
     applied = (new.keys() - set(_NO_LOAD)) | left_out(args, role, history, rollout) | {"load"}
-    flags = [_flag(name) + f" {value}" * (name in _NUMBERS) for name, value in given.items() if name not in applied]
+    flags = [_flag(name) + f" {value}" * (name in _NUMBERS) for name, value in options.items() if name not in applied]
     is_run_directory = any(is_same_directory(new.get("load"), path) for path in run_directories)
     if "load" in new and tracked(new["load"]) is None and not is_run_directory:
         flags.append(f"--load {new['load']}")
     if not flags:
         return ""
-    if option(args, "lora_rank") and given.keys() & set(_NO_LOAD):
+    if option(args, "lora_rank") and options.keys() & set(_NO_LOAD):
         reason = "it loads its adapter's checkpoint whole"
     elif history.load_options_behind(role, rollout) is None:
         reason = "an earlier release has saved its checkpoint, and has not logged its own options"

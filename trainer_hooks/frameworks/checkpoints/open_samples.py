@@ -53,8 +53,8 @@ def keep_open_samples(args: Namespace) -> None:
 
 def data_source(args: Namespace) -> KeepsOpenSamples:
     """Build the script's data source, with `KeepsOpenSamples` in front."""
-    given = load_function(Settings(args).given_data_source_path)
-    return type(given.__name__, (KeepsOpenSamples, given), {})(args)
+    source_class = load_function(Settings(args).given_data_source_path)
+    return type(source_class.__name__, (KeepsOpenSamples, source_class), {})(args)
 
 
 class KeepsOpenSamples:
@@ -95,7 +95,7 @@ class KeepsOpenSamples:
             return groups
 
     def release(self, samples: Iterable[Any]) -> None:
-        """Leave these samples' groups out of later checkpoints, because they were handed to training or dropped."""
+        """Stop tracking these samples' groups as open, because they were handed to training or dropped."""
         for sample in samples:
             self.drawn_groups.pop(sample.index, None)
 
@@ -159,7 +159,10 @@ class KeepsOpenSamples:
             self._base.add_samples(waiting)
 
     def _draw_again(self, state: dict[str, Any], reason: str, fitting: Iterable[list[Any]] = ()) -> None:
-        """Rewind the position to the first open group, and pass over the later groups that are not open.
+        """Rewind the dataset position to the first open group, so that the open groups are generated again.
+
+        Later groups that are not open are skipped. A custom data source without such a position instead gets back those
+        of the `fitting` groups that have no tokens yet.
 
         A custom data source without such a position gets back the untouched ones among the `fitting` groups.
         """

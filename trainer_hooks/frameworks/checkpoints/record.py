@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 
 class _Record(TypedDict):
-    """What a checkpoint should contain.
+    """The checksums and the schedule position that a load of the checkpoint must reproduce.
 
     Attributes:
         weights: The checksum of each rank's shard, by a number that identifies the shard.
@@ -47,7 +47,7 @@ class _Record(TypedDict):
 
 
 class CheckpointRecord:
-    """Writes and verifies the record in one rank's process."""
+    """Adds checksums to each checkpoint that this rank saves, and verifies them when it loads one."""
 
     def __init__(self) -> None:
         self._loaded: _Record | None = None

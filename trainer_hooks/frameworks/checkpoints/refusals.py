@@ -1,4 +1,4 @@
-"""Word the errors of a run that cannot be resumed. The decisions are in `history.py` and `load_options.py`."""
+"""Build the error messages for a run that cannot be resumed. The decisions are in `history.py` and `load_options.py`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def choices(*directories: str | None) -> str:
 
 
 def remedy_for(history: History, args: Namespace) -> str:
-    """Return the `choices` for a run. They offer the directory in which its actor has last saved, or else --save."""
+    """Return the remedy text of `choices` for a run. It offers the directory of the actor's last save, or else --save."""
     return choices(history.last_directory("actor", option(args, "save")), option(args, "save"))
 
 

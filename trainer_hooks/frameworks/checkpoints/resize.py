@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 class MoreGpus(RuntimeError):
-    """A reduced run has just saved a checkpoint and should restart on more GPUs."""
+    """A run that has resumed on too few GPUs has just saved a checkpoint, and should restart on more GPUs."""
 
 
 @dataclass(frozen=True)
@@ -133,7 +133,10 @@ class GpuRequest:
 
 
 def _await_gpus(candidates: list[Size], wait_s: float, timeout_s: float) -> Size:
-    """Wait `wait_s` for the full size, and then return the largest that fits. After another `timeout_s`, the full one."""
+    """Wait up to `wait_s` for the GPUs of the full size, and after that return the largest size that fits.
+
+    If none fits within another `timeout_s`, return the full size.
+    """
     full = candidates[0]
     began = time.monotonic()
     logger.warning("Waiting up to %g s (--restart-gpu-wait) for the run's %d GPUs.", wait_s, full.gpus)

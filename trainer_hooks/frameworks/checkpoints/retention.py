@@ -159,7 +159,7 @@ class Pruner:
                     self._deletions[path] = _delete_in_background(path)
 
     def finish(self) -> None:
-        """Wait for the deletions that are under way. The next driver would not complete that of a script checkpoint."""
+        """Wait for the running deletions, because the next driver would not finish deleting a script checkpoint."""
         if self._deletions:
             wait(self._deletions.values(), _DELETE_S)
 

@@ -1,4 +1,4 @@
-"""Save a role's checkpoints on one of its cells, so that neither a death nor slow storage costs a good copy."""
+"""Save a role's checkpoints on one of its cells, so that neither a cell's death nor slow storage loses a good one."""
 
 from __future__ import annotations
 
@@ -87,11 +87,11 @@ class RoleSaver:
         rollout = loaded_rollout(args)
         loaded = None if rollout is None else identity_of(args.load, rollout)
         directories = {"save": option(args, "save"), "positions": settings.position_directory}
-        given: dict[str, object] = {name: os.path.abspath(path) for name, path in directories.items() if path}
+        fields: dict[str, object] = {name: os.path.abspath(path) for name, path in directories.items() if path}
         if (load_options := (settings.load_options or {}).get(cells.role)) is not None:
-            given["load_options"] = load_options
+            fields["load_options"] = load_options
         cells.log.append(
-            "loaded", role=cells.role, rollout_id=rollout, identity=loaded, saves_as=self._identity, **given
+            "loaded", role=cells.role, rollout_id=rollout, identity=loaded, saves_as=self._identity, **fields
         )
         #: The identities in --save that need no warning, or no further one.
         self._known = {None, self._identity, loaded}
@@ -222,7 +222,7 @@ class RoleSaver:
         return _report_of(results)
 
     def stop_pruning(self) -> None:
-        """Let no further checkpoint of this role replace an older one."""
+        """Stop deleting older checkpoints when this role completes a new one."""
         self._prunes = False
 
     def _last_step(self) -> Position | None:
