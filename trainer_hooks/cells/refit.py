@@ -113,7 +113,7 @@ class WeightSync:
             return self._colocated(version, cells)
         live = {cell.index: cell for cell in self.group.live}
         if not live:
-            raise NoLiveCells("no trainer cell holds the weights: there is nothing to refit from")
+            raise NoLiveCells("no trainer cell holds the weights, so the servers cannot be updated")
         pairs = pairing(cells, sorted(live), len(self.group.cells))
         deadline = time.monotonic() + self.group.timeouts.refit_s
 

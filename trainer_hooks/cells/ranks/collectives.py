@@ -125,7 +125,9 @@ class CrossCellGroup:
             return
         shapes = tuple((tensor.dtype, tuple(tensor.shape)) for tensor in tensors)
         if len(set(self._handshake(link, zlib.crc32(repr(shapes).encode())))) > 1:
-            raise GroupError(f"{self.role}: the cells reduce different tensors; here {len(shapes)}: {shapes[:8]}")
+            raise GroupError(
+                f"{self.role}: the cells reduce different tensors; this cell has {len(shapes)}: {shapes[:8]}"
+            )
         flat = [tensor.detach().reshape(-1) for tensor in tensors]
         self._transfer(flat, link.all_reduce, "all-reduce", self.timeouts.collective_s)
         for tensor, view in zip(tensors, flat, strict=True):

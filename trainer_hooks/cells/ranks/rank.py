@@ -192,7 +192,9 @@ class CellRank(CellProcess):
             TimeoutError: The driver did not answer.
         """
         if self.applied is not None and position <= self.applied:
-            raise StepAlreadyApplied(f"cell {self.cell} has applied step {self.applied}, {position} came after it")
+            raise StepAlreadyApplied(
+                f"cell {self.cell} has applied step {self.applied}, so it cannot take step {position}"
+            )
         self.point("before_vote")
         vote = Vote(
             position,
@@ -440,7 +442,9 @@ class CellRank(CellProcess):
         """
         with self._ballot_lock:
             if number < self._attempt:
-                raise ValueError(f"cell {self.cell} is at attempt {self._attempt}, this is about {number}")
+                raise ValueError(
+                    f"cell {self.cell} is already at attempt {self._attempt}, but got a call for attempt {number}"
+                )
             if number > self._attempt:
                 self._ballot, self._attempt = Ballot(), number
             return self._ballot

@@ -148,7 +148,7 @@ def round_trip(read: Callable[[], object], load: Callable[[Any], None]) -> None:
     storages = [_as_bytes(storage) for storage in pickler.storages]
     for path, tensor in named_tensors(state):
         if tensor.numel() and not tensor.untyped_storage().nbytes():
-            raise GroupError(f"{path} has no memory")
+            raise GroupError(f"the tensor {path} has no memory, because its storage was freed")
     expected = _checksums(state)
     load(_Unpickler(pickler.data, storages).load())
     _verify(read(), expected)

@@ -233,7 +233,10 @@ class SlotTable(Hardware):
             slots.sort(key=lambda slot: (slot.node, slot.gpu))
         for index, slot in zip(indices, slots, strict=True):
             self._slots[index] = slot
-        logger.warning("The run takes over %s.", describe_gpus(slots) or f"node {slots[0].address}")
+        logger.warning(
+            "The run now uses %s in place of lost or failing hardware.",
+            describe_gpus(slots) or f"node {slots[0].address}",
+        )
 
     def _probe(self, slot: Slot) -> int | None:
         """Return the GPU index of a bundle, or None while a task in that bundle is still looking it up."""

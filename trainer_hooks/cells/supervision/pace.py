@@ -123,7 +123,9 @@ class Pace:
     def _patience_s(self, cell: Cell, round_s: float) -> float:
         """Return the adaptive timeout for the cell's current stall, or infinity if the long, fixed timeout applies."""
         stall = self._stalls[cell]
-        if stall.seconds < self._margin_s / 2 or stall.phase not in self._limits or cell not in self._has_trained:
+        is_short = stall.seconds < self._margin_s / 2
+        is_measured = stall.phase in self._limits and cell in self._has_trained
+        if is_short or not is_measured:
             return math.inf
         growth = self._growth if stall.phase == Phase.TRAIN else 1.0
         limit_s = self._limits[stall.phase].seconds(timeouts=stall.alarms, growth=growth) + round_s
@@ -132,7 +134,8 @@ class Pace:
         if stall.phase != Phase.REFIT:
             return limit_s
         # The cell may be waiting for a server that hangs. It is killed only if it cannot stop waiting.
-        if stall.seconds > limit_s and stall.interrupted_at == math.inf and self.interrupt_update is not None:
+        was_interrupted = stall.interrupted_at != math.inf
+        if stall.seconds > limit_s and not was_interrupted and self.interrupt_update is not None:
             stall.interrupted_at = stall.seconds
             self.note_alarm(cell)
             self.interrupt_update(cell, f"no progress in phase {stall.phase!r} for {stall.seconds:.0f} s")

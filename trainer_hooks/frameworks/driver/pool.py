@@ -116,7 +116,7 @@ class ServerPool:
             except NoLiveEngines:
                 continue  # The manager has died, which the training script notices at its next call.
             except Exception:
-                logger.exception("Following the rollout servers failed and will be retried")
+                logger.exception("Polling the supervisor of the rollout servers failed and will be retried")
                 self._closed.wait(5.0)
                 continue
             if report.needs_trainer and not rescuer.is_alive():

@@ -58,7 +58,7 @@ def parse_into_scratch[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
         result = original(args, *more, **named)
         _move_outputs(args, scratch)
         _check_the_rest(args)
-        logger.warning("This run writes its outputs to %s, and not where its options say.", scratch)
+        logger.warning("This run writes its outputs to %s (%s), and not where its other options say.", scratch, FLAG)
         return result
 
     with contextlib.ExitStack() as patches:
@@ -182,7 +182,8 @@ def _check_the_rest(args: Namespace) -> None:
     """Raise ConfigError or warn for options with which the run may still change things outside the scratch directory."""
     if option(args, "multi_lora"):
         raise ConfigError([f"{FLAG} cannot move the `save` of each adapter with multi-LoRA; try a single adapter"])
-    if (option(args, "rollout_external") or option(args, "sglang_router_ip")) and not option(args, "debug_train_only"):
+    has_external_services = option(args, "rollout_external") or option(args, "sglang_router_ip")
+    if has_external_services and not option(args, "debug_train_only"):
         logger.warning("%s: the run changes its external servers or router. No other run may be using them.", FLAG)
     for key, value in vars(args).items():
         is_path = isinstance(value, str) and value.startswith(("/", "./", "../", "~/")) and not key.endswith("endpoint")

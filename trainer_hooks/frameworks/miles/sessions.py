@@ -43,7 +43,9 @@ class RetryingSessionServer(upstream.SessionServer):
             now = time.monotonic()
             if status == 503:  # Waiting for a server does not use up the time for other errors.
                 errors_began = now
-            if session not in self._failed_turns or now - began > _NO_SERVER_S or now - errors_began > _ERROR_S:
+            session_has_ended = session not in self._failed_turns
+            has_timed_out = now - began > _NO_SERVER_S or now - errors_began > _ERROR_S
+            if session_has_ended or has_timed_out:
                 return result
             await asyncio.sleep(1.0)
             result = await super().do_proxy(request, path, **named)

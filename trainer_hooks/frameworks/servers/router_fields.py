@@ -38,7 +38,9 @@ def check_router(args: Namespace, model: ServedModel) -> None:
     try:
         dropped = {route: _dropped_fields(url + route, body) for route, body in _PROBES.items()}
     except TimeoutError:
-        logger.warning("The router at %s passed no probe on to a server, so it may drop request fields", url)
+        logger.warning(
+            "The router at %s forwarded no test request, so it is unknown whether it drops request fields", url
+        )
         return
     if lost := [
         f"{field} on {route}, which {flag} needs" for flag, route, field in _needs(args) if field in dropped[route]
@@ -47,9 +49,8 @@ def check_router(args: Namespace, model: ServedModel) -> None:
             f"the router drops {'; '.join(lost)}. Add --use-miles-router, or use the router of Miles' image"
         )
     paths = [args.rollout_function_path, args.custom_generate_function_path]
-    if any(dropped.values()) and (
-        custom_paths := [path for path in paths if path and not path.startswith(("slime.", "miles."))]
-    ):
+    custom_paths = [path for path in paths if path and not path.startswith(("slime.", "miles."))]
+    if any(dropped.values()) and custom_paths:
         fields = "; ".join(f"{', '.join(names)} on {route}" for route, names in dropped.items() if names)
         logger.warning(
             "The router drops %s. If %s sends any of these, use another router", fields, " or ".join(custom_paths)

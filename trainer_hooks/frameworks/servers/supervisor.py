@@ -242,7 +242,8 @@ class ServerSupervisor:
             return f"all rollout servers have died and used up their restarts (--max-cell-restarts){self._last_cause}"
         # Servers that keep moving get a new budget each time, and never use it up.
         limit_s = return_limit_s(self._start_timeout_s)
-        if placed and all(server.give_ups > 1 for server in placed) and self._clock() > self._had_server_at + limit_s:
+        all_keep_failing = placed and all(server.give_ups > 1 for server in placed)
+        if all_keep_failing and self._clock() > self._had_server_at + limit_s:
             return f"no rollout server came back within {limit_s:g} s (twice --cell-start-timeout){self._last_cause}"
         if self._clock() > self._had_gpus_at + self._start_timeout_s:
             return f"no rollout server has had GPUs for {self._start_timeout_s:g} s (--cell-start-timeout)"
@@ -406,7 +407,7 @@ class ServerSupervisor:
         def finish(failure: str) -> None:
             if failure:
                 log = logger.warning if server.copy_at == -math.inf else logger.debug
-                log("Rollout server %d could not copy the weights of another: %s", server.number, failure)
+                log("Rollout server %d could not copy the weights from another server: %s", server.number, failure)
                 server.copy_at = self._clock() + _COPY_AGAIN_S
             elif self.version == version and not self._updating and self._memory_of(server) == ALL_MEMORY:
                 self._join(server, ServerState.SERVING)
@@ -445,13 +446,14 @@ class ServerSupervisor:
             return
         if not has_joined:
             self._report(START_FAILED, server, cause)
-        cost_s = now - self._awaited_since if is_awaited and any(peer.joined for peer in self.servers) else 0.0
+        has_held_up_run = is_awaited and any(peer.joined for peer in self.servers)
+        cost_s = now - self._awaited_since if has_held_up_run else 0.0
         stalled = timed_out or cost_s >= self._restarts.stall_s
         server.given_up, delay_s = server.restarts.note_failure(self.rollout_id, cost_s=cost_s, stalled=stalled)
         server.start_at = now + delay_s
         if server.given_up:
             server.give_ups += 1
-            logger.warning("Rollout server %d is given up: %s.", server.number, cause)
+            logger.warning("Rollout server %d is given up (out of restarts): %s.", server.number, cause)
             self._report("cell_given_up", server, cause)
 
     def _report(self, kind: str, server: SupervisedServer, cause: str = "", stacks: str = "") -> None:

@@ -79,7 +79,7 @@ class WatchingController(InferenceController):
             try:
                 await self._stop_unresponsive(watched)
             except Exception:
-                logger.exception("A look at the rollout servers failed and will be repeated")
+                logger.exception("A health check of the rollout servers failed and will be repeated")
 
     async def _stop_unresponsive(self, watched: _Watched) -> None:
         cells = {(cell_id, cell.meta.workers_hash): cell for cell_id, cell in self._cells().items()}
