@@ -26,13 +26,15 @@ from trainer_hooks import view
 
 DOCS = Path(__file__).resolve().parent
 KILL = "--rollout-backend megatron --enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:1@10"
-WIDTH, MARGIN = 1280, 20
-#: The README's picture must fit on a screen, so it has three of the curves, the failure, and the timeline around it.
+WIDTH, MARGIN = 1440, 20
+#: The README's picture must fit on a screen, so it has three of the curves, the failure without its log's path, and
+#: the timeline around it.
 SHOW_FAILURE = """
 choose(last(failures));
 const shown = ["rollout/reward", "perf/goodput", "perf/live_trainer_cells"];
 for (const {box, metric} of charts) box.hidden = !shown.includes(metric);
 for (const section of [id("about-samples"), id("about-places"), id("events").parentNode]) section.style.display = "none";
+for (const cause of document.querySelectorAll(".cause")) cause.textContent = cause.textContent.replace(/ \\[.*]/, "");
 showCurves();
 scrollTo(0, 0);
 """

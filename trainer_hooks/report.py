@@ -21,7 +21,7 @@ from megatron_rollout import __version__
 from trainer_hooks.audit import audit
 from trainer_hooks.failures import reject
 from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE
-from trainer_hooks.log import iter_events, read_events
+from trainer_hooks.log import Event, iter_events, read_events
 
 PASSED, FAILED, NOT_RUN = "passed", "**failed**", "not run"
 #: The trial's runs, ordered by how closely their layout matches that of the real run.
@@ -111,16 +111,31 @@ def check_kill(trial: Path) -> Result:
     later = [event for event in events if event.seq > death.seq]
     if not any(event.kind == "committed" for event in later):
         return Result(FAILED, "no step was committed after the kill", "Read the end of `cells.log`.")
+    heal = next((event for event in later if event.kind == "heal" and event["cell"] == death["cell"]), None)
+    lost_s = _retry_delay_s(events) + (_wait_for_heal_s(events, heal) if heal else 0.0)
+    finding = f"it lost {lost_s:.1f} s to discarded attempts and to waiting; the replacement "
+    finding += f"joined after {heal.time - death.time:.1f} s" if heal else "had not joined when the run ended"
+    training = [f"{event['seconds']:.1f}" for event in events if event.kind == "phase" and event["phase"] == "train"]
+    return Result(PASSED, finding + f"; training the rollouts took {', '.join(training)} s" * bool(training))
+
+
+def _retry_delay_s(events: Sequence[Event]) -> float:
+    """Return the seconds between the first and the last attempt at each step, summed over the steps."""
     starts = defaultdict(list)
     for event in events:
         if event.kind == "attempt":
             starts[event["role"], event["rollout_id"], event["step_index"]].append(event.time)
-    lost_s = sum(times[-1] - times[0] for times in starts.values())
-    heal = next((event for event in later if event.kind == "heal" and event["cell"] == death["cell"]), None)
-    finding = f"{lost_s:.1f} s went to discarded attempts and to the wait for their retries; the replacement "
-    finding += f"joined after {heal.time - death.time:.1f} s" if heal else "had not joined when the run ended"
-    training = [f"{event['seconds']:.1f}" for event in events if event.kind == "phase" and event["phase"] == "train"]
-    return Result(PASSED, finding + f"; the calls of the trainer took {', '.join(training)} s" * bool(training))
+    return sum(times[-1] - times[0] for times in starts.values())
+
+
+def _wait_for_heal_s(events: Sequence[Event], heal: Event) -> float:
+    """Return for how long a call of the trainer waited for this heal while no step was open, as after its last commit."""
+    steps = [event for event in events if event.seq < heal.seq and event.kind in ("attempt", "committed")]
+    if not steps or steps[-1].kind == "attempt":
+        return 0.0  # `_retry_delay_s` covers a wait between two attempts.
+    calls = [event for event in events if event.seq > heal.seq and event.get("phase") == "train"]
+    began = calls[0]["at"] - calls[0]["seconds"] if calls else heal.time
+    return max(0.0, heal.time - max(began, steps[-1].time))
 
 
 def check_audit(trial: Path, run: str) -> Result:
@@ -226,7 +241,7 @@ def page(trial: Path) -> str:
         lines += ["", "All checks have passed. Next, change your real script as docs/slime.md or docs/miles.md says."]
     for title, result in results.items():
         if len(result.table) > 1:
-            lines += ["", f"## {title}: {result.status}", "", *_table(result.table)]
+            lines += ["", f'## Figures for "{title}"', "", *_table(result.table)]
     return "\n".join(lines)
 
 

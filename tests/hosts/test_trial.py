@@ -192,7 +192,7 @@ def test_the_report_shows_a_wrong_gradient_a_dirty_audit_and_a_missing_step(tria
 
 
 def test_a_correct_run_with_the_readmes_options_prints_only_advice(trial, tmp_path):
-    """The run has --output-dir where the trial has --scratch-dir. Its only warning is the advice about its saves."""
+    """The run has --output-dir where the trial has --scratch-dir. Each warning names an option to change."""
     launch, scripts = LAUNCH_MILES.replace("--scratch-dir", "--output-dir"), trial.scripts
     if FRAMEWORK == "slime":
         script = scripts[0].with_name("readme.sh")
@@ -206,6 +206,7 @@ def test_a_correct_run_with_the_readmes_options_prints_only_advice(trial, tmp_pa
     output = log.read_text()
     assert status == 0, f"{log} ends with:\n{output[-3000:]}"
     warnings = our_warnings(output)
-    assert warnings and [line for line in warnings if "If the whole run restarts once a day" not in line] == []
+    advice = "--recovery-save-interval|the same gradient without --use-kl-loss"
+    assert warnings and [line for line in warnings if not re.search(advice, line)] == []
     assert output.count("Speculative decoding with n-gram drafts is on") == 1
     assert output.count(f"megatron-rollout view {run}\n") == 1

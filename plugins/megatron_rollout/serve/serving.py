@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import signal
 import threading
 import time
@@ -23,6 +24,8 @@ logger = logging.getLogger(__name__)
 
 #: Seconds between two checks of the ranks.
 _POLL_S = 0.1
+#: A drain that takes fewer seconds gets no message, since every run ends by sending SIGTERM to idle servers.
+_DRAIN_NOTICE_S = 5.0
 #: After SIGTERM, a node without the leader exits once its ranks have had no work for this many seconds.
 _QUIET_S = 5.0
 
@@ -67,12 +70,15 @@ class Serving:
         """Return once `stop` is set and the requests have finished. Raise CellEnded if a rank exits or hangs."""
         while not stop.is_set():
             self._check()
-        logger.warning("The server finishes its requests and then exits. Another SIGTERM ends it at once.")
         if 0 in self._ranks:
             with contextlib.suppress(ConnectionError):  # The next check reports the leader's end.
                 self._ranks[0].pipe.send(DRAIN)
+            notice_at = time.monotonic() + _DRAIN_NOTICE_S
             while not self._drained:
                 self._check()
+                if time.monotonic() > notice_at:
+                    logger.warning("The server finishes its requests and then exits. Another SIGTERM ends it at once.")
+                    notice_at = math.inf
         else:
             self._follow_drain()
 

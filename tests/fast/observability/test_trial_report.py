@@ -26,7 +26,10 @@ def write_output(path, norms=NORMS, differences=(0.03, 0.03, 0.03), cells=1, nam
 
 
 def write_events(run, kill=False, finished=True, trains_twice=False):
-    """Write two rollouts of 10 s. With `kill`, the second one's step fails after 4 s and is retried 1 s later."""
+    """Write two rollouts of 10 s. With `kill`, the second one's step fails after 4 s and is retried 1 s later.
+
+    The trainer then waits 2 s for the replacement.
+    """
     clock = SimpleNamespace(now=1_700_000_000.0)
     (run / "events.jsonl").unlink(missing_ok=True)
     with pytest.MonkeyPatch.context() as patch, log.EventLog(run / "events.jsonl") as events:
@@ -58,6 +61,7 @@ def write_events(run, kill=False, finished=True, trains_twice=False):
         if kill:
             say("cell_restarted", side="trainer", cell=1, incarnation=1)
             say("heal", 2.0, cell=1, incarnation=1, source=0, version=2)
+            say("phase", phase="train", seconds=17.0, at=clock.now)
         if finished:
             say("run_finished", rollouts=2)
 
@@ -117,7 +121,7 @@ def test_a_good_trial_passes_every_check_and_the_command_starts_nothing(trial, m
     assert (
         "| megatron | 40.0 s | 1.50 | 1.40 to 1.60 | 0.03 |" in page and "| actor 1 | 0.25 | 0.25 | 0.0e+00 |" in page
     )
-    assert "5.0 s went to discarded attempts" in page and "the replacement joined after 13.0 s" in page
+    assert "it lost 7.0 s" in page and "the replacement joined after 13.0 s" in page
 
 
 def damage(path):

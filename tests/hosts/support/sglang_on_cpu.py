@@ -17,7 +17,7 @@ from pathlib import Path
 import wrapt
 
 #: Names the fork server with SGLang's modules. That of the framework has stand-ins for CUDA, which SGLang would use.
-FORKS = "SGLANG_FORKS"
+FORKS = "TESTBED_SGLANG_FORKS"
 _SERVER = "sglang.srt.entrypoints.http_server"
 
 
