@@ -267,6 +267,8 @@ class Walk(Script):
             self.launch(f"--load {directory} --ckpt-step {self.wanted}", interrupts=self.rng.random() < 0.5)
             self.counts["rollbacks" if self.has_loaded else "interrupted rollbacks"] += 1
             self.wanted = None
+            if any(directory == backup for _, backup in self.backups):  # Only that --load has led to the backup.
+                self.is_disturbed = True
 
     def move(self):
         """Scripts name one directory twice, or name the initial model in --load."""
