@@ -16,7 +16,14 @@ Every schedule then goes on for a calm day, in which the clock skips the time be
 its full size, unless a GPU is broken and has no spare. Training may have ended only for bad samples, with its restarts used
 up, or without a checkpoint. A start, a first weight update or a write that fails may end the run, as it does without cells.
 
-A lost node closes no connection. A server may also go silent in a weight update, and two nodes may be cut from each other.
+A lost node closes no connection. A server may also go silent in a weight update, and no abort ends the first broadcast of a
+group. One schedule in eight has a network partition: between two nodes, or between one node and a random subset of the
+others.
+
+No driver may go without a commit for more than an hour, beyond the durations of the passing faults and a further hour with
+--on-cell-failure wait. `longest_stall_s` is the longest time between two commits, without the planned generation. It
+includes those durations, which reach 3.5 hours, and all restarts of the run. A restart for --recovery-timeout must lose no
+rollout that the cells could have saved.
 
 The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s. Nine
 schedules in ten skip the polls of the servers while all of those are well. A hung copy of a server's weights is given up
@@ -47,19 +54,23 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "tests/fast/support"))
 #: The results are written after this many schedules.
 PIECE = 100
 PLANTED_SCHEDULES = 300
+STALLS = "longest_stall_s", "longest_stall_with_a_partition_s"
 #: Of the nodes that crash every half hour, this share must head the closing message.
 MIN_LISTED_FIRST = 0.9
 
 
 def run(seeds: Sequence[int], default_timeouts: bool) -> dict[str, Any]:
     """Run the schedules of `seeds`, and return their summary."""
+    from simulation.cluster import CUTS
     from simulation.plan import draw
     from simulation.world import simulate
 
     parts = []
     for seed in seeds:
         began = time.process_time()
-        outcome = simulate(seed, plan=draw(seed, default_timeouts))
+        plan = draw(seed, default_timeouts)
+        outcome = simulate(seed, plan=plan)
+        has_partition = any(fault.kind in CUTS for fault in plan.faults)
         outcome.counts["lasting faults watched for hours"] += outcome.throughput is not None
         if outcome.violation:
             print(f"seed {seed}: {outcome.violation.strip().splitlines()[-1]}", file=sys.stderr, flush=True)
@@ -69,6 +80,9 @@ def run(seeds: Sequence[int], default_timeouts: bool) -> dict[str, Any]:
             "first_seed": seed,
             "failing_seeds": {str(seed): outcome.violation} if outcome.violation else {},
             "lowest_throughput": outcome.throughput,
+            "longest_stall_s": outcome.longest_stall_s,
+            "longest_stall_with_a_partition_s": outcome.longest_stall_s * has_partition,
+            "schedules_with_a_partition": int(has_partition),
             "schedules_by_cells": {outcome.cells: 1},
             "virtual_hours": outcome.virtual_s / 3600,
             "cpu_ms_per_schedule": 1000 * (time.process_time() - began),
@@ -96,6 +110,8 @@ def total(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
         "first_seed": parts[0]["first_seed"],
         "failing_seeds": failing,
         "lowest_throughput": round(min(throughputs), 3) if throughputs else None,
+        **{key: round(max(part.get(key, 0) for part in parts)) for key in STALLS},
+        "schedules_with_a_partition": sum(part.get("schedules_with_a_partition", 0) for part in parts),
         "schedules_by_cells": dict(sorted(by_cells.items())),
         "virtual_hours": round(sum(part["virtual_hours"] for part in parts), 1),
         "cpu_ms_per_schedule": round(cpu_ms / by_cells.total(), 1),

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import combinations
+from itertools import chain
 
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import HELD_UP, Phase
+
+#: The search for a partition ends after this many rounds with a failed probe, each of which waits for a timeout.
+_FAILING_ROUNDS = 12
 
 
 @dataclass(eq=False)
@@ -60,40 +65,45 @@ def probe_limit_s(collective_s: float) -> float:
 
 
 def largest_connected[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]]], Sequence[bool]]) -> list[K]:
-    """Return the largest part of `cells` that is found to be connected. In a tie, the earliest cell's part wins.
+    """Return the cells that can go on together after a network partition, in their given order.
+
+    This probes all pairs. Of the largest island, it leaves out the cell with the most failed pairs until none remains. In
+    a tie, the earlier cell or its island stays. All cells are returned if the network has recovered during the search.
 
     Args:
-        connect: Tries disjoint pairs at once, and returns whether each works. Every round merges the parts of those
-            that do, so the number of rounds is logarithmic.
+        connect: Probes disjoint pairs at once, and returns whether each works.
     """
-    parts = {cell: [cell] for cell in cells}  # By the cell that stands for each part.
-    tried: set[frozenset[K]] = set()
-    for _ in range(2 * len(cells).bit_length()):
-        pairs: list[tuple[K, K]] = []
-        free = set(parts)
-        for pair in combinations(sorted(parts, key=lambda cell: -len(parts[cell])), 2):
-            if free.issuperset(pair) and frozenset(pair) not in tried:
-                pairs.append(pair)
-                free.difference_update(pair)
-        tried.update(map(frozenset, pairs))
-        for (one, other), works in zip(pairs, connect(pairs), strict=True):
+    islands = {cell: {cell} for cell in cells}
+    failures_by_round: list[list[tuple[K, K]]] = []
+    for pairs in _tournament(cells):
+        failures_by_round.append([])
+        for (first, second), works in zip(pairs, connect(pairs), strict=True):
             if works:
-                parts[other] += parts.pop(one)
-                tried = {pair for pair in tried if other not in pair}  # Its own outage may have ended.
-    return max(parts.values(), key=len)
+                merged = islands[first] | islands[second]
+                islands.update(dict.fromkeys(merged, merged))
+            else:
+                failures_by_round[-1].append((first, second))
+        if sum(map(bool, failures_by_round)) == _FAILING_ROUNDS:
+            break
+    oldest_failures = next(filter(None, failures_by_round[:-1]), [])
+    if any(connect(oldest_failures)):
+        return list(cells)
+    largest_island = max(islands.values(), key=len)
+    kept = sorted(largest_island, key=cells.index)
+    failed_pairs = list(chain(*failures_by_round))
+    while failures := Counter(chain(*filter(set(kept).issuperset, failed_pairs))):
+        kept.remove(max(reversed(kept), key=failures.__getitem__))
+    return kept
 
 
-def without_cut_pairs[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]]], Sequence[bool]]) -> list[K]:
-    """Return `cells` without the later one of each pair that cannot connect, although both reach others.
+def _tournament[K](cells: Sequence[K]) -> Iterator[list[tuple[K, K]]]:
+    """Yield rounds of disjoint pairs, in which each cell meets every other once.
 
-    This tries all pairs in the rounds of a tournament, until a round has a failure. `largest_connected` describes `connect`.
+    The seats are shuffled, so that the first rounds already mix neighbors, who often share a node or a switch.
     """
-    circle = list(range(len(cells) + len(cells) % 2))
-    for _ in circle[1:]:
-        numbers = [sorted((circle[i], circle[-1 - i])) for i in range(len(circle) // 2)]
-        pairs = [(cells[one], cells[other]) for one, other in numbers if other < len(cells)]
-        if cut := [later for (_, later), works in zip(pairs, connect(pairs), strict=True) if not works]:
-            is_outage = len(cut) == len(pairs) > 1
-            return [cell for cell in cells if is_outage or cell not in cut]
-        circle.insert(1, circle.pop())
-    return list(cells)
+    seats = list(range(len(cells) + len(cells) % 2))
+    random.Random(0).shuffle(seats)
+    for _ in seats[1:]:
+        matches = [sorted((seats[table], seats[-1 - table])) for table in range(len(seats) // 2)]
+        yield [(cells[first], cells[second]) for first, second in matches if second < len(cells)]
+        seats.insert(1, seats.pop())

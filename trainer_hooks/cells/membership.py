@@ -7,32 +7,21 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells.connectivity import (
-    DeadlockWatch,
-    StallWatch,
-    largest_connected,
-    probe_limit_s,
-    without_cut_pairs,
-)
+from trainer_hooks.cells.connectivity import DeadlockWatch, StallWatch, largest_connected, probe_limit_s
 from trainer_hooks.cells.member_calls import MemberCalls
 from trainer_hooks.cells.quorum import Arbiter
+from trainer_hooks.cells.recovery_deadline import RecoveryDeadline
 from trainer_hooks.cells.supervision.calls import Call, Failed
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 from trainer_hooks.cells.supervision.errors import death_by, rank_of
 from trainer_hooks.cells.supervision.fleet import OF_LINKS, Cell, Fleet, State
-from trainer_hooks.cells.supervision.health import (
-    DeathCause,
-    DeathKind,
-    first_line,
-    is_interrupted,
-    is_link_error,
-)
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line, is_interrupted, is_link_error
 from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.pace import Pace
 from trainer_hooks.cells.supervision.save_watch import SaveWatch
@@ -106,6 +95,7 @@ class Membership(Fleet):
         self._stopwatch = Stopwatch(fleet["timeouts"].heartbeat_s)
         self.pace = Pace(fleet["timeouts"])
         self._save_watch = SaveWatch(self, fleet["timeouts"])
+        self._recovery = RecoveryDeadline(fleet["timeouts"].recovery_s, f"the {role}'s step")
         self._heals = itertools.count(1)
         #: By cell, the sets of nodes from which it has failed to link since its last heal. The latest failure is last.
         self._cannot_link: dict[int, set[frozenset[str]]] = {}
@@ -305,9 +295,14 @@ class Membership(Fleet):
 
     def form_quorum(self) -> None:
         """Connect the live cells in cross-cell process groups. Raises NoLiveCells."""
+        self._recovery.reset()
+        self._form_quorum()
+
+    def _form_quorum(self) -> None:
         failures = 0
         while True:
-            self.gather()
+            with self._recovery.paused():
+                self.gather()
             with self.changed:
                 live = self.live
                 if not live or any(cell.ending for cell in self.cells.values()):
@@ -320,16 +315,22 @@ class Membership(Fleet):
                 self.members, self._linked = live, True
                 if changed:  # Under the lock, so that no member's death is logged first.
                     self._log_quorum()
+            self._recovery.begin_attempt()
             if not (errors := self._form_link()):
                 return
             failures += 1
             own = [index for index, error in errors.items() if not is_link_error(error)]
             first = (own or list(errors))[0]
             cause = f"forming a quorum: {first_line(errors[first])}"
+            self._blame(self.cells[index] for index in own)
+            self._recovery.note_failure(cause)
             if not own and len(live) > 1:
                 failures = self._isolate(failures, cause)
             elif failures >= _TRIES and all(cell.alive for cell in live) and not is_interrupted(errors[first]):
                 self.mark_dead(self.cells[first], death_by(DeathKind.EXCEPTION, errors[first], cause))
+
+    def _blame(self, cells: Iterable[Cell]) -> None:
+        self._recovery.blame(f"{self._name} cell {cell.index} ({self.describe(cell)})" for cell in cells)
 
     def _log_quorum(self) -> None:
         inexact = self.wait and len(self.members) < len(self.cells)
@@ -363,11 +364,11 @@ class Membership(Fleet):
         with self._waiting_for(members), Threads(len(members)) as pool:
 
             def connect(pairs: Sequence[Sequence[Cell]]) -> list[bool]:
-                return list(pool.map(self._connects, pairs))
+                results = list(pool.map(self._connects, pairs))
+                self._blame(cell for pair, works in zip(pairs, results, strict=True) if not works for cell in pair)
+                return results
 
             kept = largest_connected(members, connect)
-            if len(kept) == len(members) > 2:
-                kept = without_cut_pairs(members, connect)
         # If all pairs work or none does, the cause may be an outage of the whole network.
         self._is_outage = len(kept) == 1 and len(members) > 2
         names_no_cell = len(kept) == len(members) or self._is_outage
@@ -375,7 +376,7 @@ class Membership(Fleet):
             return failures
         if len(kept) == len(members):
             kept = members[: (len(members) + 1) // 2]
-        detail = f"its link to cell {kept[0].index} keeps failing ({cause})"
+        detail = f"its links to other cells keep failing ({cause})"
         for cell in members:
             if cell not in kept and not self.needed_for(cell.index):
                 self.mark_dead(cell, DeathCause(DeathKind.CUT_OFF, detail))

@@ -22,6 +22,14 @@ class NoLiveCells(RuntimeError):
     """No cell holds the training state, so the run must restart from a checkpoint."""
 
 
+class StepFailed(RuntimeError):
+    """A step cannot be committed. The message holds the last cause, and names the samples if the error follows them."""
+
+
+class NoCellCanGoOn(StepFailed, NoLiveCells):
+    """The cells live, but the step fails on all of them. New processes that start from a checkpoint may take it."""
+
+
 class StepAlreadyApplied(RuntimeError):
     """The optimizer step is already committed. Repeating it would apply its gradient twice."""
 

@@ -25,6 +25,8 @@ from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.integrity import diverged
 from trainer_hooks.cells.membership import Membership, last_result
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
+from trainer_hooks.cells.quorum import NoCellCanGoOn as NoCellCanGoOn
+from trainer_hooks.cells.quorum import StepFailed as StepFailed
 from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.retries import Outcome, Retries
 from trainer_hooks.cells.stragglers import Stragglers
@@ -35,18 +37,6 @@ from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 
 logger = logging.getLogger(__name__)
-
-
-#: Discarded attempts at one batch after which the run restarts, whatever their causes.
-_ATTEMPTS = 30
-
-
-class StepFailed(RuntimeError):
-    """A step cannot be committed. The message holds the last cause, and names the samples if the error follows them."""
-
-
-class NoCellCanGoOn(StepFailed, NoLiveCells):
-    """The cells live, but the step fails on all of them. New processes that start from a checkpoint may take it."""
 
 
 @dataclass(frozen=True)
@@ -166,7 +156,7 @@ class TrainGroup(Membership):
 
         Raises:
             StepFailed: An error has followed the same samples to a second cell.
-            NoLiveCells: No cell holds the run's state, or none can go on (`NoCellCanGoOn`).
+            NoLiveCells: No cell holds the run's state, or none can go on (`NoCellCanGoOn`, `RecoveryTimeout`).
         """
         try:
             answers = self._train(steps, data, work)
@@ -180,27 +170,24 @@ class TrainGroup(Membership):
         left = list(steps)
         self._started_over = False
         waited = False
-        attempts = 0
+        self._recovery.reset()
         while True:
-            self.form_quorum()
+            self._form_quorum()
             shares = self.split(data)
             if len(left) == len(steps) and not waited and self._await_replacements(shares):
                 waited = True
-                self.form_quorum()
+                self._form_quorum()
                 shares = self.split(data)
             self.on_split()
+            self._recovery.begin_attempt()
             with self._waiting_for(self.members):
                 taken, answers, discard = self._attempt(left, shares, work, first=steps[0].step_index)
             if discard is None:
                 return answers
             del left[:taken]
             self.disconnect()
+            self._recovery.note_failure(f"{left[0]} was discarded: {discard.cause}")
             self._judge(left[0], discard)
-            awaits_replacement = self.wait and self._recently_lost()
-            if not awaits_replacement:  # `gather` limits that wait.
-                attempts += 1
-            if attempts >= _ATTEMPTS + len(steps):
-                raise NoCellCanGoOn(f"{left[0]} was discarded {attempts} times; last cause: {discard.cause}")
 
     def _judge(self, step: Step, discard: _Discard) -> None:
         """Take out the cells that a discarded attempt has shown to be unfit. Raises StepFailed."""
@@ -275,7 +262,9 @@ class TrainGroup(Membership):
                 self._link_failures = 0
             if cause := self.arbiter.decide(attempt, causes):
                 self._ask(members, False, None)
+                self._blame(cell for cell, cast in votes.items() if not cell.alive or any(map(_is_own_failure, cast)))
                 return taken, {}, _Discard(cause, votes, causes, samples)
+            self._recovery.note_success()
             unreliable = self._retries.note_commit(_not_finite(votes))
             self._unreliable.update(cell for cell in members if cell.index in unreliable)
             gradient = next((vote.gradient for vote in votes[members[0]] if vote.gradient is not None), None)
@@ -438,6 +427,11 @@ class TrainGroup(Membership):
         if not finished:
             raise NoLiveCells(f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}")
         return finished
+
+
+def _is_own_failure(vote: Vote) -> bool:
+    """Return whether a rank objects for another reason than a failed link, which all cells would report."""
+    return bool(vote.cause) and not vote.link_failed
 
 
 def _not_finite(votes: Mapping[Cell, list[Vote]]) -> list[int]:

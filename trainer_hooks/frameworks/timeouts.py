@@ -39,6 +39,7 @@ def cell_timeouts(args: Namespace) -> CellTimeouts:
         save_stall_s=save_s or _SAVE_S,
         progress_margin_s=_margin_s(args, args.cell_progress_timeout),
         save_margin_s=5 * _margin_s(args, save_s),  # Storage is far less regular than a GPU.
+        recovery_s=option(args, "recovery_timeout") or CellTimeouts.recovery_s,
     )
 
 

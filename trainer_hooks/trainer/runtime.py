@@ -133,6 +133,7 @@ class Runtime(RunBase[ModelGroup]):
             heartbeat_misses=args.heartbeat_misses,
             collective_s=args.cross_cell_timeout,
             configure_s=max(CellTimeouts.configure_s, args.cross_cell_timeout),
+            recovery_s=getattr(args, "recovery_timeout", CellTimeouts.recovery_s),
         )
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
         warm = args.use_fault_tolerance and args.max_cell_restarts > 0 and not getattr(args, "no_warm_spares", False)

@@ -243,26 +243,6 @@ def test_a_cell_without_gpus_takes_a_part_of_a_suspect_place(four_nodes, relocat
     assert nodes_of(table) == "aacc"
 
 
-@pytest.mark.parametrize(
-    ("left", "excluded", "expected"),
-    [([7, 3, 5, 4], [], "cc"), ([3, 4], [], "aa"), ([4, 5, 6, 7], [5], "dd")],
-    ids=["one node", "two nodes", "an excluded GPU"],
-)
-def test_a_cell_without_gpus_joins_the_places_that_servers_have_left(
-    four_nodes, relocation, monkeypatch, left, excluded, expected
-):
-    table = SlotTable(four_nodes[:2], 2, relocation.ledger.proved)
-    slots = hardware._locate(four_nodes, hardware.live_nodes())
-    table.idle = [[slots[index]] for index in left]
-    monkeypatch.setattr(relocation_module, "PATIENCE_S", 0.0)
-    nodes = dict(enumerate("aabbccdd"))
-    monkeypatch.setattr(ray.util, "placement_group_table", lambda one: {"bundles_to_node_id": {} if one.id else nodes})
-    relocation.exclude(CELL, place_of([slots[index] for index in (0, *excluded)]), "", "")
-    relocation.move(CELL, table, table.span(0), table.of_cell(0))
-    assert nodes_of(table) == expected and [slot.gpu for slot in table.slots] == [0, 1]
-    assert sum(map(len, table.idle)) == len(left)
-
-
 def test_the_frameworks_actors_are_created_in_the_groups_of_their_slots():
     slots = [Slot("first", 5), Slot("spare", 0)]
     spares = SimpleNamespace(create=lambda requests, size: [one.options["scheduling_strategy"] for one in requests])

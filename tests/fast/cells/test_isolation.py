@@ -12,7 +12,7 @@ from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
 from megatron_rollout.ray_utils import local_pids, own_host
-from trainer_hooks.cells.connectivity import largest_connected, without_cut_pairs
+from trainer_hooks.cells.connectivity import largest_connected
 from trainer_hooks.cells.quorum import Ballot, Vote
 from trainer_hooks.cells.supervision.health import DeathKind, death_of
 from trainer_hooks.cells.supervision.restarts import RestartBudget, StartLimit
@@ -24,22 +24,23 @@ def test_the_largest_connected_part_is_found_in_few_rounds(seed):
     cells = range(rng.choice((3, 4, 7, 16, 64)))
     cut_off = rng.sample(cells, rng.randint(0, min(3, (len(cells) - 1) // 2)))
     side = {cell: 0 for cell in cells} | {cell: rng.choice((1, 2 + cell)) for cell in cut_off}
-    rounds = []
+    failing_rounds = []
 
     def connect(pairs):
         assert len({cell for pair in pairs for cell in pair}) == 2 * len(pairs)
-        rounds.append(pairs)
-        return [side[one] == side[other] for one, other in pairs]
+        results = [side[first] == side[second] for first, second in pairs]
+        failing_rounds.append(not all(results))
+        return results
 
     assert set(largest_connected(cells, connect)) == set(cells) - set(cut_off)
-    assert len(rounds) <= 14
+    assert sum(failing_rounds) <= 13 and len(failing_rounds) <= len(cells) + 1
 
 
 def test_of_two_cells_that_cannot_connect_the_first_goes_on():
     assert largest_connected("ab", lambda pairs: [False] * len(pairs)) == ["a"]
 
 
-@pytest.mark.parametrize("count", [3, 4, 7])
+@pytest.mark.parametrize("count", [3, 4, 7, 8, 16])
 def test_a_cut_between_any_two_cells_costs_only_the_later_one(count):
     for cut in itertools.combinations(range(count), 2):
 
@@ -47,12 +48,46 @@ def test_a_cut_between_any_two_cells_costs_only_the_later_one(count):
             assert len({cell for pair in pairs for cell in pair}) == 2 * len(pairs)
             return [pair != cut for pair in pairs]
 
-        assert without_cut_pairs(range(count), connect) == [cell for cell in range(count) if cell != cut[1]]
+        assert largest_connected(range(count), connect) == [cell for cell in range(count) if cell != cut[1]]
 
 
-@pytest.mark.parametrize("works", [True, False])
-def test_neither_a_sound_network_nor_an_outage_names_a_pair(works):
-    assert without_cut_pairs("abcd", lambda pairs: [works] * len(pairs)) == list("abcd")
+@pytest.mark.parametrize(("works", "kept"), [(True, "abcd"), (False, "a")])
+def test_a_sound_network_costs_no_cell_and_an_outage_leaves_the_first(works, kept):
+    assert largest_connected("abcd", lambda pairs: [works] * len(pairs)) == list(kept)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_cell_that_cannot_reach_several_others_is_the_only_one_left_out(seed):
+    rng = random.Random(seed)
+    cells = list(range(rng.choice((3, 4, 8, 16, 64))))
+    partitioned, *unreachable = rng.sample(cells, rng.randint(3, len(cells)))
+    failing_rounds = []
+
+    def connect(pairs):
+        results = [partitioned not in pair or set(pair).isdisjoint(unreachable) for pair in pairs]
+        failing_rounds.append(not all(results))
+        return results
+
+    assert largest_connected(cells, connect) == [cell for cell in cells if cell != partitioned]
+    assert sum(failing_rounds) <= 13
+
+
+@pytest.mark.parametrize("first_of_second_rack", [8, 24, 32, 40])
+def test_the_larger_of_two_racks_goes_on(first_of_second_rack):
+    racks = list(range(first_of_second_rack)), list(range(first_of_second_rack, 64))
+    kept = largest_connected(range(64), lambda pairs: [(a in racks[0]) == (b in racks[0]) for a, b in pairs])
+    assert kept == max(racks, key=len)
+
+
+@pytest.mark.parametrize("rounds", range(1, 7))
+def test_an_outage_of_one_cell_that_ends_during_the_search_costs_no_cell(rounds):
+    outage = itertools.chain([True] * rounds, itertools.repeat(False))
+
+    def connect(pairs):
+        is_down = next(outage)
+        return [not (is_down and 0 in pair) for pair in pairs]
+
+    assert largest_connected(range(8), connect) == list(range(8))
 
 
 def test_two_stalls_give_a_cell_up_and_its_next_try_is_due_after_ten_times_the_cost():

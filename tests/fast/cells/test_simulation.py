@@ -8,22 +8,26 @@ import itertools
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import ANY
 
 import pytest
 from ray.exceptions import RayTaskError
+from simulation import lasting
 from simulation.lasting import CASES, COMMON, simulate_case
 from simulation.patching import simulated
-from simulation.plan import draw
+from simulation.plan import RARE_HEARTBEATS, draw
 from simulation.planted import BUGS
 from simulation.recovery_rules import LISTED_FIRST
-from simulation.world import simulate
+from simulation.stall_rules import LAST_RESORTS
+from simulation.world import World, simulate
 
 from trainer_hooks import run_base
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.retries import Retries
 from trainer_hooks.cells.supervision import calls, health
+from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
@@ -107,6 +111,38 @@ def test_a_fault_blames_only_its_cause_and_the_run_returns_to_full_size(name):
     kinds = "restarts", "gpus_excluded", "death by exit", "death by exception", "death by node_lost"
     expected = dict.fromkeys(kinds, 0) | EXPECTED.get(name, {})
     assert outcome.violation == "" and {kind: outcome.counts[kind] for kind in expected} == expected
+
+
+def stall_with_a_partition(cells, **options):
+    """Return the outcome of a run in which the oldest cell's node cannot reach a random subset of the others."""
+    plan = lasting._plan(lasting._fault("node_partitioned", 0.0), cells=cells, cell_size=1)
+    options = plan.options | RARE_HEARTBEATS | options
+    return simulate(
+        0, plan=replace(plan, options=options, servers=0, watched_s=0.0, samples_per_step=cells, rollouts=4)
+    )
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("cells", [8, 64])
+def test_a_partition_is_resolved_before_the_last_resort_with_any_number_of_cells(cells):
+    outcome = stall_with_a_partition(cells)
+    assert outcome.violation == "" and outcome.counts["death by cut_off"] and not outcome.counts["restarts"]
+    assert outcome.longest_stall_s < health.CellTimeouts.recovery_s
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("timeout_s", [None, 900.0])
+def test_a_recovery_that_never_succeeds_saves_restarts_and_then_ends_the_run(monkeypatch, timeout_s):
+    """No cell is ever left out. The operator repairs the network once the run has ended."""
+    endings = []
+    may_end_with = World._may_end_with
+    monkeypatch.setattr(World, "_may_end_with", lambda *given: endings.append(str(given[1])) or may_end_with(*given))
+    monkeypatch.setattr(Fleet, "mark_dead", lambda *_: None)
+    outcome = stall_with_a_partition(4, save_interval=100, recovery_timeout=timeout_s)
+    assert outcome.violation == "" and (outcome.counts[LAST_RESORTS], outcome.counts["restarts"]) == (4, 3)
+    (ending,) = endings
+    assert re.search(r"Most failures: trainer cell 0 \(GPU 0 of node-0\).*rollout 2, the limit of --max-run-", ending)
+    assert 0 < int(re.search(r"times in (\d+) s", ending)[1]) - (timeout_s or 1800) < 300
 
 
 def test_every_bug_can_still_be_planted():

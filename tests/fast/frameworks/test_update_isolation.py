@@ -8,6 +8,7 @@ import pytest
 import ray
 
 from trainer_hooks.cells.supervision.cell import Cell, State
+from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.weight_update import Pairing, Sender, WeightUpdate
 from trainer_hooks.frameworks.rank.engine_guard import EngineLost
@@ -26,6 +27,7 @@ class Hosts(Sender):
         self.failed_tries = 0
         self.dropped = []
         self.cells = MagicMock(version=1, live=[Cell(index, state=State.READY) for index in range(len(cells))])
+        self.cells.timeouts = CellTimeouts()
         self.pool = MagicMock(engines=self.engines, drop=self.drop)
         for name in ("call", "command", "await_death", "has_lost_a_server"):
             getattr(self.pool, name).return_value = None

@@ -52,6 +52,7 @@ class CellTimeouts:
             It is at most `attempt_s`.
         progress_margin_s: The margin of the learned limits below `progress_s`. Infinity turns them off.
         save_margin_s: The same for `save_stall_s`.
+        recovery_s: How long a step or a weight update may keep failing before the run restarts. See `RecoveryDeadline`.
     """
 
     start_s: float = 300.0
@@ -71,6 +72,7 @@ class CellTimeouts:
     outage_s: float = 14400.0
     progress_margin_s: float = math.inf
     save_margin_s: float = math.inf
+    recovery_s: float = 1800.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "outage_s", min(self.outage_s, self.attempt_s))

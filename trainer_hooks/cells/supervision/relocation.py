@@ -6,7 +6,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, describe_gpus, has_lost_node, is_placed, place_of
@@ -116,7 +115,7 @@ class Relocation:
             indices = span if ranks is None else table.suspect_part(span, () if tried else ranks)
             old = [slots[index] for index in indices]
             if must_leave:
-                self._fit_idle(table, old)
+                _divide_idle(table, old)
                 self._free_unused_spares()
 
             def may_use(other: Place) -> bool:
@@ -152,18 +151,11 @@ class Relocation:
             self.ledger.now = time.time()
             indices = table.suspect_part(span, [index - span.start for index in lost])
             old = [slots[index] for index in indices]
-            self._fit_idle(table, old)
+            _divide_idle(table, old)
             spare = self._next_place(owner, table, old, lambda place: True, may_request=False)
             if spare is not None:
                 _swap(table, indices, spare)
                 logger.warning("%s cell %d has lost its GPUs, and takes %s.", *owner, _name(spare))
-
-    def _fit_idle(self, table: SlotTable, like: Sequence[Slot]) -> None:
-        """Regroup the run's idle GPUs into a set as large as `like`, for a cell that has lost a node or a GPU."""
-        _divide_idle(table, like)
-        usable = [slots for slots in table.idle if self.ledger.is_free(place_of(slots)) and not has_lost_node(slots)]
-        if all(len(slots) != len(like) for slots in usable) and (parts := _parts_of_one_place(usable, like)):
-            table.idle = [slots for slots in table.idle if slots not in parts] + [list(chain(*parts))]
 
     def _next_place(
         self, owner: Owner, table: SlotTable, like: list[Slot], may_use: Callable[[Place], bool], may_request: bool
@@ -225,27 +217,6 @@ def _divide_idle(table: SlotTable, like: Sequence[Slot]) -> None:
         if all(len({slot.address for slot in part}) <= nodes for part in parts):
             table.idle.remove(slots)
             table.idle += parts
-
-
-def _parts_of_one_place(idle: Sequence[list[Slot]], like: Sequence[Slot]) -> list[list[Slot]]:
-    """Return small sets of idle GPUs that together can replace the GPUs `like`, or [].
-
-    They must lie in one Ray placement group, be consecutive on each node, and span no more nodes than `like`.
-    """
-    small = [slots for slots in idle if len(slots) < len(like) and slots[0].gpu is not None]
-    small.sort(key=lambda slots: (str(slots[0].group.id), slots[0].node, slots[0].gpu))
-    nodes = len({slot.address for slot in like})
-    for first in range(len(small)):
-        joined: list[Slot] = []
-        for last in range(first, len(small)):
-            joined += small[last]
-            if len(joined) >= len(like):
-                break
-        has_gap = any(one.node == other.node and (one.gpu or 0) + 1 != other.gpu for one, other in pairwise(joined))
-        is_compact = len({slot.group.id for slot in joined}) == 1 and len({slot.node for slot in joined}) <= nodes
-        if len(joined) == len(like) and is_compact and not has_gap:
-            return small[first : last + 1]
-    return []
 
 
 def _name(slots: Sequence[Slot]) -> str:

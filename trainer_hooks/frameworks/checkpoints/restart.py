@@ -18,6 +18,7 @@ from typing import NoReturn
 from megatron_rollout.patches import require
 from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.failures import save_traceback
@@ -57,7 +58,7 @@ def spares_trainers(error: BaseException | None) -> bool:
     loss = fatal_loss(error)
     while error is not None and not isinstance(error, NoLiveCells):
         error = getattr(error, "cause", None) or error.__cause__
-    return bool(loss) and error is None and "weights are not finite" not in loss
+    return bool(loss) and isinstance(error, RecoveryTimeout | None) and "weights are not finite" not in loss
 
 
 def restart(args: Namespace, error: Exception) -> NoReturn:

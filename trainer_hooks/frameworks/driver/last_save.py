@@ -21,7 +21,8 @@ class _CannotSave(RuntimeError):
 def save_live_state(error: Exception) -> None:
     """Complete the checkpoints that are being written, unless `error` is the loss of the cells or of their weights.
 
-    After the loss of the rollout manager or the servers, also save the last trained rollout. A failure is logged.
+    After the loss of the rollout manager or the servers, or a recovery that has timed out, also save the last trained
+    rollout. A failure is logged.
     """
     restarts = bool(fatal_loss(error))
     actor = live_groups.get("actor")

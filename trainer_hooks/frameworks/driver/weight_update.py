@@ -16,6 +16,7 @@ import ray
 
 from megatron_rollout.refit.checksums import combined
 from trainer_hooks.cells.connectivity import probe_limit_s
+from trainer_hooks.cells.recovery_deadline import RecoveryDeadline
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.errors import rank_of
 from trainer_hooks.cells.supervision.fleet import Cell
@@ -157,8 +158,7 @@ class WeightUpdate:
         self._updated: dict[int, Cell] = {}
         #: The version until which each cell sends only if no other can.
         self._avoided_until: WeakKeyDictionary[Cell, int] = WeakKeyDictionary()
-        #: Whether the current update was repeated because a failure seemed to have passed.
-        self._has_had_grace = False
+        self._recovery = RecoveryDeadline(cells.timeouts.recovery_s, "the weight update")
         self._has_lost_a_sender = False
         self._interrupted: set[Cell] = set()
         pool.on_outage = self._release_senders
@@ -190,7 +190,7 @@ class WeightUpdate:
         """Update all live servers, and retry if that fails. The same weights keep their version.
 
         Raises:
-            NoLiveCells: No trainer cell is left.
+            NoLiveCells: No trainer cell is left, or the update has kept failing for too long (`RecoveryTimeout`).
             NoLiveEngines: No server is left, or none can be updated any more.
             RuntimeError: No server can be updated, and no earlier update has worked.
         """
@@ -198,30 +198,40 @@ class WeightUpdate:
         self.version -= same_weights
         self._done.clear()
         self._updated.clear()
-        self._has_had_grace = False
+        self._recovery.reset()
         try:
             try_once, what = functools.partial(self._try, rollout_id), f"weight version {self.version + 1}"
             repeat_update(try_once, self._has_died, self._isolate, what, tries=_UNEXPLAINED)
         except BaseException:
             self.version = before
             raise
+        self._recovery.note_success()
         self._cells.version = self.version = self.version + 1
         self._pool.end_update(self.version)
 
     def _try(self, rollout_id: int, paused: bool) -> Exception | None:
         needs_all = self._args.colocate and not self._sender.is_independent
-        self._pool.repair(rollout_id, paused, wait_for_all=needs_all)
+        with self._recovery.paused():
+            self._pool.repair(rollout_id, paused, wait_for_all=needs_all)
         if needs_all and self._pool.given_up:
             raise NoLiveEngines(f"colocated rollout servers have used up their restarts: {self._pool.given_up}")
         self._senders = ()
         while not self._senders:
-            self._cells.gather(wait=False)
+            with self._recovery.paused():
+                self._cells.gather(wait=False)
             self._senders = self._cells.live
         self._failing = {}
         servers = self._pool.engines()
         if needs_all and self._pool.has_lost_a_server():
             return RuntimeError("a colocated server has died")
-        return self._send_to(self._senders, servers)
+        return self._timed(self._send_to, self._senders, servers)
+
+    def _timed(self, attempt: Callable[..., Exception | None], *arguments: object) -> Exception | None:
+        """Run an attempt under the recovery's deadline, and return its error. Raises RecoveryTimeout."""
+        self._recovery.begin_attempt()
+        if (error := attempt(*arguments)) is not None:
+            self._recovery.note_failure(first_line(error))
+        return error
 
     def _send_to(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
         """Try once, and return the first error. A retry involves only the cells that failed or have other servers."""
@@ -308,6 +318,8 @@ class WeightUpdate:
             if cell.index in failed:
                 self._updated = {n: sender for n, sender in self._updated.items() if n not in _live_numbers(own)}
                 self._cells.pace.note_failed_update(cell)
+                self._recovery.blame(f"rollout server {number}" for number in sorted(_live_numbers(own)))
+                self._recovery.blame([f"trainer cell {cell.index} ({self._cells.describe(cell)})"])
             else:
                 self._updated |= dict.fromkeys(_live_numbers(own), cell)
             self._log(cell.index, own, checksums.get(cell.index), failed.get(cell.index))
@@ -370,26 +382,25 @@ class WeightUpdate:
         rejections = {number: failure for number, failure in lacking.items() if not _is_the_trainers(failure)}
         for number, failure in rejections.items():
             self._pool.drop(number, failure)
-        return bool(faulty or rejections) or self._regroup(error)
+        if not (faulty or rejections):
+            self._regroup(error)
+        return True
 
-    def _regroup(self, error: Exception) -> bool:
-        """Each server works alone. Let the cells that have worked send, or else stop those that fail only in a group."""
+    def _regroup(self, error: Exception) -> None:
+        """Each server works alone. Let the cells that have worked send, or else stop servers that fail only in a group."""
         proven = set(self._updated.values())
         if not all(map(self._is_avoided, proven)):
             self._avoid(cell for cell in self._senders if cell not in proven)
-            return True
-        if groups := {cell: own for cell, own in self._failing.items() if len(own) > 1}:
-            for cell, own in groups.items():
-                self._drop_first_misfit(cell, sorted(own, key=lambda one: one.has_failed), error)
-            return True
-        may_have_passed, self._has_had_grace = not self._has_had_grace, True
-        return may_have_passed or self._give_up(error)
+            return
+        for cell, group in self._failing.items():
+            if len(group) > 1:
+                self._drop_first_misfit(cell, sorted(group, key=lambda server: server.has_failed), error)
 
     def _drop_first_misfit(self, cell: Cell, group: Sequence[RolloutServer], error: Exception) -> None:
         """Search by halves for the first server with which an update of those before it fails."""
 
         def fails(last: int) -> bool:
-            return self._has_lost_a_party() or self._send_only(cell, group[: last + 1]) is not None
+            return self._has_lost_a_party() or self._timed(self._send_only, cell, group[: last + 1]) is not None
 
         misfit = bisect_left(range(len(group) - 1), True, key=fails)
         if not self._has_lost_a_party():
@@ -413,7 +424,7 @@ class WeightUpdate:
         refusals: dict[int, Exception] = {}
         for server in servers:
             for sender in dict.fromkeys(senders):
-                if self._has_lost_a_party() or (failure := self._send_only(sender, [server])) is None:
+                if self._has_lost_a_party() or (failure := self._timed(self._send_only, sender, [server])) is None:
                     refusals.pop(server.number, None)
                     break
                 refusals[server.number] = failure

@@ -63,7 +63,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     between = "Also save every N rollouts. Such a checkpoint is not exported, and the next complete one replaces it"
     add("--recovery-save-interval", count, between)
     add = option_group(parser, "Advanced: trainer cells")
-    restarts = "Automatic restarts from the same checkpoint after losing all trainer cells or the rollout manager"
+    restarts = "Automatic restarts from the same checkpoint after a failure that the trainer cells cannot absorb"
     add("--max-run-restarts", natural, restarts, 3)
     wait = "Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and servers"
     add("--restart-gpu-wait", natural, wait, 120)

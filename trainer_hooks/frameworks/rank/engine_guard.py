@@ -28,8 +28,8 @@ from megatron_rollout.patches import Original, patch, patched, wrapper_of
 
 #: Seconds within which a rank that waits for engines notices that its update was ended.
 _POLL_S = 1.0
-#: Collects the engines' pending replies while a bucket is broadcast. The frameworks return them only afterwards.
-_bucket_replies: ContextVar[list[ray.ObjectRef]] = ContextVar("bucket_replies")
+#: Collects the engines' pending replies during a rendezvous or a broadcast. The frameworks read them only afterwards.
+_engine_replies: ContextVar[list[ray.ObjectRef]] = ContextVar("engine_replies")
 
 
 class _WeightUpdater(Protocol):
@@ -62,7 +62,7 @@ class EngineProxy:
         if self.handle is None or name == "continue_generation":
             return SimpleNamespace(remote=lambda *_, **__: ray.put(None))
         method = getattr(self.handle, name)
-        if (replies := _bucket_replies.get(None)) is None:
+        if (replies := _engine_replies.get(None)) is None:
             return method
 
         def remote(*args: object, **kwargs: object) -> ray.ObjectRef:
@@ -206,11 +206,17 @@ class EngineGuard:
         """Do not wait for a dead engine to join the trainer's process group."""
         deadline = time.monotonic() + self._timeout_s
         release_cached_memory()  # NCCL allocates outside torch's cache.
+        replies: list[ray.ObjectRef] = []
+
+        def connect() -> Any:
+            _engine_replies.set(replies)
+            return original(args, name, engines, **kwargs)
+
         with outlives_peers():
-            group = in_thread(lambda: original(args, name, engines, **kwargs))
+            group = in_thread(connect)
             while self.error is None and not wait([group], 1.0).done:
-                pings = [getattr(engine, self._ping).remote() for engine in engines]
-                self.get(ray.wait(pings, num_returns=len(pings), timeout=0.2)[0])
+                calls = replies + [getattr(engine, self._ping).remote() for engine in engines]
+                self.get(ray.wait(calls, num_returns=len(calls), timeout=0.2)[0])
                 if time.monotonic() > deadline:
                     self.fail(TimeoutError(f"the engines did not connect within {self._timeout_s:g} s"))
         if not wait([group], 1.0).done:
@@ -228,7 +234,7 @@ class EngineGuard:
         replies: list[ray.ObjectRef] = []
         is_sent = threading.Event()
         threading.Thread(target=self._watch_bucket, args=(replies, is_sent), daemon=True).start()
-        token = _bucket_replies.set(replies)
+        token = _engine_replies.set(replies)
         self._may_create_communicator = True
         try:
             return original(*args, **kwargs)
@@ -237,7 +243,7 @@ class EngineGuard:
             return []
         finally:
             self._may_create_communicator = False
-            _bucket_replies.reset(token)
+            _engine_replies.reset(token)
             is_sent.set()
 
     def _watch_bucket(self, replies: list[ray.ObjectRef], is_sent: threading.Event) -> None:

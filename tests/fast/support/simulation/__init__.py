@@ -5,7 +5,8 @@ event log, saves, the restart and the resume, and the servers' supervisor with i
 
 `kernel` runs their threads one at a time on a virtual clock. `cluster` stands in for Ray and the nodes, `storage` for the
 disks, `ranks` for Megatron, and `servers` for the rollout servers and the router. `patching` puts them in place.
-`plan` draws a layout and faults from a seed, `faults` injects those, `world` runs the schedule, and `rules` judges it.
+`plan` draws a layout and faults from a seed, `faults` injects those, `world` runs the schedule, and `rules` judges it
+with `recovery_rules` and `stall_rules`.
 `lasting` has named faults that last for twelve hours, and `planted` has bugs that the rules must notice.
 `timed` has a run with realistic times. `hangs` adds one hang to it, `slowness` drawn delays, `healthy` named ones, and
 `gains` a failure an hour.

@@ -11,7 +11,9 @@ from simulation import kernel
 from simulation.kernel import Future, Process
 
 #: The faults in which two nodes cannot reach each other, while both reach all others.
-CUTS = "cells_cut", "server_cut"
+CUT_PAIRS = "cells_cut", "server_cut"
+#: All network partitions. In the last, one node cannot reach a random subset of the others.
+CUTS = *CUT_PAIRS, "node_partitioned"
 
 
 def are_cut(nodes):

@@ -3,7 +3,7 @@
 from ray.exceptions import OutOfMemoryError
 
 from simulation import causes, kernel
-from simulation.cluster import CUTS
+from simulation.cluster import CUT_PAIRS
 from simulation.plan import LASTING
 
 
@@ -14,8 +14,10 @@ def inject(world, fault):
         world.kill_driver()
     elif fault.kind in causes.INJECT:
         causes.INJECT[fault.kind](world, fault)
-    elif fault.kind in CUTS:
+    elif fault.kind in CUT_PAIRS:
         _cut_two_nodes(world, fault)
+    elif fault.kind == "node_partitioned":
+        _partition_node(world, fault)
     elif fault.kind in LASTING:
         _break_node(world, fault)
     elif fault.kind in _ON_SERVERS:
@@ -48,6 +50,16 @@ def _cut_two_nodes(world, fault):
         for one, other in (own, others[0]), (others[0], own):
             one.faults[fault.kind] = kernel.now() + fault.duration_s
             one.cut_from.add(other)
+
+
+def _partition_node(world, fault):
+    """Cut the node of a cell or a server from a random subset of the other nodes, which may be spares."""
+    rng = kernel.current.rng
+    nodes = [node for node in world.cluster.machines if node.is_up]
+    if in_use := [node for node in nodes if node.reserved]:
+        nodes.remove(victim := in_use[int(fault.target * len(in_use))])
+        victim.faults[fault.kind] = kernel.now() + fault.duration_s
+        victim.cut_from.update(rng.sample(nodes, rng.randint(1, len(nodes))) if nodes else ())
 
 
 def _break_node(world, fault):

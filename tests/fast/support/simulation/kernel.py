@@ -251,6 +251,14 @@ class RLock:
         if not self.depth and self.waiters:
             current.wake(self.waiters)
 
+    def acquire(self, timeout):
+        if self.owner is not current.task and not current.wait_until(lambda: not self.depth, [self.waiters], timeout):
+            return False
+        self.__enter__()
+        return True
+
+    release = __exit__
+
 
 class Condition(RLock):
     def __init__(self, lock=None):

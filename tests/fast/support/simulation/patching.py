@@ -13,6 +13,7 @@ from unittest import mock
 import ray
 
 from megatron_rollout import ray_utils
+from megatron_rollout.distributed import cross_world
 from megatron_rollout.threads import Threads
 from simulation import cluster, kernel, links, servers
 from trainer_hooks import log, run_base
@@ -23,6 +24,7 @@ from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.frameworks import actor_start
 from trainer_hooks.frameworks.checkpoints import restart
 from trainer_hooks.frameworks.driver import cell_group, pool, run
+from trainer_hooks.frameworks.rank import engine_guard
 from trainer_hooks.frameworks.servers import manager, supervisor
 from trainer_hooks.frameworks.servers import service as service_module
 
@@ -62,7 +64,7 @@ def simulated(verbose=False):
     """Return the context in which `world.simulate` can be called."""
     real = {"time": time, "threading": threading, "queue": queue}
     packages = ("trainer_hooks.cells", "trainer_hooks.frameworks", "trainer_hooks.log", "trainer_hooks.run_health")
-    packages += ("megatron_rollout.threads",)
+    packages += ("megatron_rollout.threads", cross_world.__name__)
     with contextlib.ExitStack() as stack:
 
         def replace(owner, **values):
@@ -108,6 +110,8 @@ def simulated(verbose=False):
         )
         replace(service_module, ActorServer=servers.Server, _ROUND_S=3.0)
         replace(membership, _POLL_S=10.0)
+        replace(cross_world, _SUPERVISE_S=2.0, _with_caller_state=lambda work: work)
+        replace(engine_guard, _POLL_S=2.0, abort_group=lambda group: None)
         replace(pool, _POLL_S=5.0)
         replace(supervisor, _COPY_S=100.0)
         for module in (Fleet.__module__, service_module.__name__, pool.__name__):

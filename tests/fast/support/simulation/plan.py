@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 
-from simulation.cluster import CUTS
+from simulation.cluster import CUT_PAIRS, CUTS
 from simulation.ranks import INITIAL_WEIGHTS, gradient_of, stepped
 
 #: With these short timeouts, a schedule takes less time, and more of its faults outlast a timeout.
@@ -41,6 +41,8 @@ LASTING = *_OF_ONE_NODE, *CUTS
 #: The shares of the schedules in which a server goes silent in a weight update, and in which two nodes are cut for good.
 _SILENT = 0.08
 _CUT = 0.03
+#: The share of the remaining schedules in which a node cannot reach some of the others, for good.
+_PARTITIONED = 0.1
 #: Faults that all nodes share for a while, and faults that follow a cell or a server to any node.
 SHARED = "fabric_stalls", "fabric_fails", "storage_down", "storage_hangs"
 FOLLOWING = "cell_crashes", "cell_hangs", "cell_cannot_start", "servers_crash", "nan_in_turn"
@@ -273,9 +275,20 @@ def _draw(seed):
     if servers and rng.random() < _SILENT:
         plan = replace(plan, faults=(*plan.faults, replace(faults[0], kind="server_goes_silent")))
     if mode >= _OVERLAPPING and rng.random() < _CUT:
-        cut = replace(faults[0], kind=rng.choice(CUTS), duration_s=math.inf, target=rng.random())
+        cut = replace(faults[0], kind=rng.choice(CUT_PAIRS), duration_s=math.inf, target=rng.random())
         plan = replace(plan, faults=(*plan.faults, cut))
+    elif mode >= _OVERLAPPING and rng.random() < _PARTITIONED:
+        plan = with_partition(plan, rng)
     return plan
+
+
+def with_partition(plan, rng):
+    """Add a node that cannot reach some of the others. It begins with the first fault, but not before the first step."""
+    first = plan.faults[0]
+    occurrence = 1 if first.phase in ("start", "update") else first.occurrence
+    phase = "generate" if first.phase == "start" else first.phase
+    partition = Fault("node_partitioned", phase, occurrence, first.delay_s, math.inf, rng.random())
+    return replace(plan, faults=(*plan.faults, partition))
 
 
 def _watched(plan, fault, rng):

@@ -65,9 +65,33 @@ BUGS = {
     ),
     "the smallest connected part goes on": (
         "cells/connectivity.py",
-        "return max(parts.values(), key=len)",
-        "return min(parts.values(), key=len)",
+        "max(islands.values(), key=len)",
+        "min(islands.values(), key=len)",
         "link_stalls",
+    ),
+    "a partition costs the cell with the fewest failed pairs": (
+        "cells/connectivity.py",
+        "max(reversed(kept), key=failures.__getitem__)",
+        "min(failures, key=failures.__getitem__)",
+        "node_partitioned",
+    ),
+    "the search for a partition ends at its first failed pair": (
+        "cells/connectivity.py",
+        "_FAILING_ROUNDS = 12",
+        "_FAILING_ROUNDS = 1",
+        "node_partitioned",
+    ),
+    "a sender waits in its first broadcast until NCCL has connected": (
+        "frameworks/rank/engine_guard.py",
+        "if not self._may_create_communicator:",
+        "if True:",
+        "server_rejects",
+    ),
+    "the last resort saves nothing": (
+        "frameworks/checkpoints/restart.py",
+        "isinstance(error, RecoveryTimeout | None)",
+        "error is None",
+        "node_partitioned",
     ),
     "useful work does not clear the stalls": (
         "cells/supervision/restarts.py",

@@ -18,6 +18,7 @@ from trainer_hooks.frameworks.cell_data import CellData
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.driver.weight_update import Sender
+from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
 
 INITIAL_WEIGHTS = 1
 #: The longest micro-batch, in seconds.
@@ -90,6 +91,8 @@ class Rank(CellRank):
         self._unfinalized = None
         self._connected = []
         self._has_failed_to_send = False
+        self._has_communicator = False
+        self._guard = None
 
     @ray.method(concurrency_group="health")
     def identity(self):
@@ -179,6 +182,9 @@ class Rank(CellRank):
 
     def parallel_config(self):
         return {"dp_size": self.world.plan.dp}
+
+    def has_finite_weights(self):
+        return True
 
     def memory_use(self):
         return None
@@ -283,6 +289,7 @@ class Rank(CellRank):
         self.world.violate_if(self._connected, "a cell connects to servers without leaving its earlier ones")
         self._connected = servers
         self._has_failed_to_send = False
+        self._has_communicator = False
         for server in servers if self.rank == 0 else ():
             self.world.violate_if(server.is_connected and server.alive, "a server joins a second process group")
             server.is_connected = True
@@ -293,7 +300,7 @@ class Rank(CellRank):
             for server in servers:
                 server.is_paused = True
             self.work(1.0)
-            is_refused = not self._await_servers(servers) or not all(server.accepts_weights for server in servers)
+            is_refused = bool(servers) and not (self._broadcast(servers) and all(s.accepts_weights for s in servers))
             if self.in_cell("refit", is_refused or bool(servers and self.worker.node.has("server_pushes_fail"))):
                 self._has_failed_to_send = True
                 # The broadcast fails, or the call to the server's actor. Ray then passes that actor's death on.
@@ -302,18 +309,41 @@ class Rank(CellRank):
             for server in servers if self.rank == 0 else ():
                 server.receive(version, self.weights)
 
-    def _await_servers(self, servers):
-        """Wait as `EngineGuard` does, and return whether the servers have answered."""
+    def _broadcast(self, servers):
+        """Send a bucket through the product's `EngineGuard`, and return whether the servers have taken it."""
+        guard = self._guard = EngineGuard(None, 0.8 * self.timeouts.last_cell_s)
+        guard.abort = lambda: setattr(self, "_update_is_aborted", True)
         self._update_is_aborted = False
+
+        def send_bucket():
+            for server in servers:
+                EngineProxy(server).update_weights_from_distributed.remote()
+            if self._has_communicator:  # NCCL's launch returns at once, and the wait follows.
+                return self._await_servers(servers)
+            return guard.post_broadcast(self._await_servers, servers)
+
+        self._has_communicator = bool(guard.broadcast(send_bucket))
+        return self._has_communicator
+
+    def _await_servers(self, servers):
+        """Wait in a broadcast, and return whether it was completed. As with NCCL, no abort ends a group's first one."""
+        is_first = not self._has_communicator
+        guard = self._guard
         for server in servers:
             server.begin_command("update")
-        deadline = kernel.now() + 0.8 * self.timeouts.last_cell_s
         # Every member of a group connects to every other, and a broadcast does not notice that Ray has found one dead.
         is_cut = cluster.are_cut({self.cell_state.workers[0].node, *(server.node for server in servers)})
+        never_connects = is_first and (is_cut or not all(server.accepts_weights for server in servers))
         silent = [server for server in servers if server.is_silent]
         needless_s = 0.0
-        while silent or ((is_cut or any(one.hangs for one in servers)) and all(one.alive for one in servers)):
-            if self._update_is_aborted or kernel.now() > deadline:
+        while (
+            never_connects
+            or silent
+            or ((is_cut or any(server.hangs for server in servers)) and all(server.alive for server in servers))
+        ):
+            if never_connects and guard.error is not None:
+                kernel.sleep(None)
+            if self._update_is_aborted:
                 return False
             kernel.sleep(2.0)
             needless_s += 2.0 * any(not server.joined for server in silent)
@@ -322,12 +352,13 @@ class Rank(CellRank):
 
     @ray.method(concurrency_group="health")
     def abort_update(self, reason):
-        self._update_is_aborted = True
+        if self._guard is not None:
+            self._guard.fail(TimeoutError(reason))
 
     def _is_compiling(self):
         return False
 
-    def save_model(self, rollout_id, force_sync, keep_checkpoint=False):
+    def save_model(self, rollout_id, force_sync, keep_checkpoint=False, for_recovery=False):
         storage = self.world.storage
         weights = self.weights
         self.worker.stuck_until = self.world.writers_stuck_until
@@ -402,6 +433,11 @@ class Cells(UpdatingCells):
         self._world.rules.note_start(("trainer", index), state.places)
         made[:] = state.workers
         return RayWithThreads().get([worker.init.remote(args, self.role) for worker in made])
+
+    def take_gpus_from_servers(self):
+        if self.args.colocate and self.run.pool is not None:
+            self.run.pool.close()
+        return True
 
     def _sender(self):
         return Pushes(self, self._world.plan.independent_senders)

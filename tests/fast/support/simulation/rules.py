@@ -1,7 +1,9 @@
 """What must hold in every schedule. The rules judge by what the faults have done, not by what the product concludes."""
 
+from collections import Counter
+
 from simulation import kernel
-from simulation.cluster import CUTS, are_cut
+from simulation.cluster import are_cut
 from simulation.links import LINK_FAULTS
 from trainer_hooks.cells.train_group import NoCellCanGoOn
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
@@ -11,6 +13,20 @@ from trainer_hooks.frameworks.driver import run
 MIN_THROUGHPUT = 0.8
 #: For this long after its end, a fault of a link can still be the reason of a decision.
 _LINK_MEMORY_S = 200.0
+
+
+def _has_most_failed_pairs(state, members):
+    """Return whether a cell cannot reach some member that itself fails to reach no more members than the cell does."""
+
+    def unreachable_from(cell):
+        return [
+            other
+            for other in members
+            if any(are_cut({ours.node, theirs.node}) for ours, theirs in zip(cell.workers, other.workers, strict=True))
+        ]
+
+    partners = unreachable_from(state)
+    return any(len(unreachable_from(partner)) <= len(partners) for partner in partners)
 
 
 class Rules:
@@ -133,7 +149,7 @@ class Rules:
         """Return whether the cell has a broken link, or belongs to a part that has no majority against those that do."""
         members = [cell.actors[0].actor.cell_state for cell in self.world.group.cells.members]
         broken = [one for one in members if one.lies_on(*LINK_FAULTS, within_s=self._link_memory_s)]
-        return state in broken or 2 * len(broken) >= len(members)
+        return state in broken or 2 * len(broken) >= len(members) or _has_most_failed_pairs(state, members)
 
     def _has_moved(self, state):
         return [(slot.node, slot.gpu) for slot in self.world.group.run.slots.of_cell(state.index)] != state.places
@@ -151,7 +167,7 @@ class Rules:
         could_not_start = is_hindered and not server.joined
         senders = [state for state in world.cell_states.values() if state.holds_state]
         had_no_sender = any(state.lies_on("server_pushes_fail") for state in senders) and world.supervisor._updating
-        had_no_sender |= server.node.has(*CUTS)
+        had_no_sender |= any(are_cut({server.node, node}) for node in world.cluster.machines)
         self._violate_if(
             not (has_fault or could_not_start or had_no_sender), f"the healthy server {server.number} is stopped"
         )
@@ -167,6 +183,8 @@ class Rules:
     def check_loss(self, error):
         """Live cells cause a restart only if none can take the step, and lost servers only if none can be replaced."""
         world = self.world
+        if "--recovery-timeout" in str(error):
+            return  # `StallRules` judges the last resort.
         if isinstance(error, NoCellCanGoOn) and world.bad_row is None and world.bad_input is None:
             states = [cell.actors[0].actor.cell_state for cell in world.group.cells.members]
             is_unfit = all(state.harmed for state in states) or "InjectedError" in str(error)
@@ -183,6 +201,7 @@ class Rules:
     # Hardware is excluded only on evidence.
 
     def check_event(self, event):
+        self.world.stalls.check_event(event)
         self.world.recovery.check_event(event, lambda: self._run().log.flush())
         places = set(map(tuple, event.get("places", ())))
         if event.kind == "cell_dead" and event["side"] == "trainer":
@@ -295,9 +314,11 @@ class Rules:
         used = {slot.node for slot in table.slots}
         spares = [node for node in nodes.values() if node.is_up and node.id not in used and not node.past_faults]
         sound = [node for node in spares if not any(map(node.was_faulty, range(node.gpus)))]
-        # The GPUs that a server has left are not joined with the free ones of their node.
+        # The GPUs that servers have left are joined neither with each other nor with the free ones of their node.
         needed = min(self.plan.cell_size, self.plan.gpus_per_node)
-        whole = [node for node in sound if max(len(node.reserved), node.gpus - len(node.reserved)) >= needed]
+        pieces = Counter(slot.node for slots in table.idle if len(slots) < needed for slot in slots)
+        reserved = {node: len(node.reserved) - pieces[node.id] for node in sound}
+        whole = [node for node in sound if max(reserved[node], node.gpus - len(node.reserved)) >= needed]
         return len(whole) < self.plan.nodes_per_cell
 
     def watch(self, fault):

@@ -9,7 +9,7 @@ import random
 from types import SimpleNamespace
 
 import httpx
-from ray.exceptions import ActorDiedError
+from ray.exceptions import ActorDiedError, RayError
 
 from megatron_rollout.serve.args import WATCHDOG_S
 from simulation import kernel
@@ -81,6 +81,7 @@ class Server:
         self.is_connected = False
         self.is_paused = False
         self.destroy_weights_update_group = SimpleNamespace(remote=lambda name: self._clear("is_connected"))
+        self.update_weights_from_distributed = SimpleNamespace(remote=self._take_bucket)
         self.continue_generation = SimpleNamespace(remote=lambda: self._clear("is_paused", "resume"))
         self._actor_id = SimpleNamespace(hex=lambda: self.url)
         servers.by_url[self.url] = self
@@ -140,6 +141,11 @@ class Server:
         while self.hangs and self.alive:
             kernel.current.block([self._requests], 30.0)
         return self.alive and (not self.computes_nan or self.generate(0.0))
+
+    def _take_bucket(self):
+        """Return the reply that a sender can see during its broadcast, which is an error or none at all."""
+        is_refused = self.node.has("server_rejects") or (self.killed and not self.is_silent)
+        return Future().finish(error=RayError("the server has not taken the bucket")) if is_refused else Future()
 
     def _clear(self, flag, step=""):
         return self.answer(work=lambda: setattr(self, flag, False), step=step)

@@ -18,6 +18,7 @@ from simulation.patching import Restart
 from simulation.plan import BROKEN_GPU, LASTING, draw
 from simulation.recovery_rules import RecoveryRules
 from simulation.rules import Rules
+from simulation.stall_rules import StallRules
 from simulation.storage import InjectedError, Storage
 from trainer_hooks import log
 from trainer_hooks.audit import audit
@@ -27,6 +28,7 @@ from trainer_hooks.frameworks import timeouts
 from trainer_hooks.frameworks.checkpoints import restart, resume
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
 from trainer_hooks.frameworks.driver import run
+from trainer_hooks.frameworks.driver.last_save import save_live_state
 from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
 
@@ -55,6 +57,7 @@ class Outcome:
     virtual_s: float
     counts: Counter
     throughput: float | None
+    longest_stall_s: float
 
 
 class World:
@@ -62,6 +65,7 @@ class World:
         self.plan = plan = plan or draw(seed)
         self.recovery = RecoveryRules(self)
         self.rules = Rules(self)
+        self.stalls = StallRules(self)
         self.kernel = kernel.Kernel(random.Random(seed))
         if plan.skips_polls:
             self.kernel.is_quiet = self._servers_are_quiet
@@ -150,6 +154,7 @@ class World:
     def _launcher(self):
         self.counts["drivers"] += 1
         self.rules.note_driver()
+        self.stalls.note_driver()
         run.run_of.cache_clear()
         resume._resumed.clear()
         self._phase = "launch"
@@ -169,6 +174,9 @@ class World:
                 if not restart.fatal_loss(error):
                     raise
                 self.rules.check_loss(error)
+                if "--recovery-timeout" in str(error):
+                    save_live_state(error)
+                    self.stalls.check_last_resort(error)
                 if all(state.lies_on(*LASTING) for state in self.cell_states.values()):  # No restart would help.
                     self._repair()
                 self._phase = "exit"
@@ -276,6 +284,7 @@ class World:
     def _pass_calm_hours(self):
         self._calm_rollouts += 1
         self.kernel.skip(self.plan.calm_s / CALM_ROLLOUTS)
+        self.stalls.excuse(self.plan.calm_s / CALM_ROLLOUTS)
         self.calm_at = kernel.now()
         kernel.sleep(1.0)  # Everything that polls sees the new time.
 
@@ -286,10 +295,12 @@ class World:
             self.generate_s = 1.0
         elif rollout >= plan.rollouts and not plan.watched_s:  # A run that only waits would otherwise take many steps.
             self.generate_s = max(30.0, self.calm_at - kernel.now(), min(300.0, (kernel.now() - self.calm_at) / 2))
+        began, planned_s = kernel.now(), self.generate_s
         if manager is None:
-            kernel.sleep(self.generate_s)
+            kernel.sleep(planned_s)
         else:
             manager.generate(rollout)
+        self.stalls.excuse(min(planned_s, kernel.now() - began))
 
     def _start(self, args):
         plan = self.plan
@@ -394,6 +405,8 @@ class World:
             limit_s = due_s
             self.kernel.run(limit_s)
         self.rules.check_checkpoint()
+        if self.finished:
+            self.stalls.end_stall()
         if (error := self.kernel.error) is not None:
             return str(error) if type(error) is AssertionError else "".join(traceback.format_exception(error))
         if not self.finished:
@@ -437,4 +450,5 @@ def simulate(seed, show=None, plan=None):
         f"death by {event['cause']}" for event in events if event.kind == "cell_dead" and "detail" in event.fields
     )
     world.counts["steps that started over"] += sum("starting over" in str(event.get("votes")) for event in events)
-    return Outcome(seed, violation, digest, world.plan.cells, world.kernel.now, world.counts, world.rules.throughput)
+    figures = world.kernel.now, world.counts, world.rules.throughput, world.stalls.longest_s
+    return Outcome(seed, violation, digest, world.plan.cells, *figures)

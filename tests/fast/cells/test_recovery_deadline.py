@@ -1,0 +1,72 @@
+"""The last resort ends a recovery that keeps failing, and never work that is only slow or waits for GPUs."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from trainer_hooks.cells import recovery_deadline
+from trainer_hooks.cells.recovery_deadline import RecoveryDeadline, RecoveryTimeout
+from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, spares_trainers
+
+HOUR = 3600.0
+
+
+class Work:
+    """Runs attempts under a deadline of 30 minutes, on a clock of its own."""
+
+    def __init__(self, monkeypatch):
+        self.now = 0.0
+        monkeypatch.setattr(recovery_deadline, "time", SimpleNamespace(monotonic=lambda: self.now))
+        self.deadline = RecoveryDeadline(1800.0, "the step")
+
+    def attempt(self, seconds, *, fails, failing=()):
+        self.deadline.begin_attempt()
+        self.now += seconds
+        if fails:
+            self.deadline.blame(failing)
+            self.deadline.note_failure("the link is down")
+        else:
+            self.deadline.note_success()
+
+    def fail_until_timeout(self, seconds, failing=()):
+        """Return the error, and the time from the first failure until it."""
+        first_failure = self.now + seconds
+        with pytest.raises(RecoveryTimeout) as raised:
+            for _ in range(1000):
+                self.attempt(seconds, fails=True, failing=failing)
+        return raised.value, self.now - first_failure
+
+
+@pytest.fixture
+def work(monkeypatch):
+    return Work(monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("usual_s", "failed_s", "timeout_s"), [(60.0, 100.0, 1900.0), (HOUR, 100.0, 10900.0), (60.0, HOUR, 4 * HOUR)]
+)
+def test_the_timeout_is_30_minutes_or_three_times_an_attempt(work, usual_s, failed_s, timeout_s):
+    work.attempt(usual_s, fails=False)
+    assert work.fail_until_timeout(failed_s)[1] == timeout_s
+
+
+def test_slow_attempts_and_waits_for_gpus_do_not_time_out(work):
+    work.attempt(60.0, fails=False)
+    for _ in range(10):
+        work.attempt(10.0, fails=True)
+        with work.deadline.paused():
+            work.now += 5 * HOUR
+    work.attempt(8 * HOUR, fails=True)
+    work.attempt(24 * HOUR, fails=False)
+    work.attempt(60.0, fails=False)
+    assert work.fail_until_timeout(100.0)[1] == 1900.0, "a success starts the count anew"
+
+
+def test_the_error_names_the_failing_parties_and_leads_to_a_save_and_a_restart(work):
+    work.attempt(1.0, fails=True, failing=["trainer cell 0"])
+    error, _ = work.fail_until_timeout(500.0, ["trainer cell 1", "rollout server 3", "rollout server 3"])
+    assert fatal_loss(error) == (
+        "the step has failed 5 times in 2000 s, which exceeds --recovery-timeout. Most failures: rollout server 3: 8; "
+        "trainer cell 1: 4; trainer cell 0: 1. Last error: the link is down"
+    )
+    assert spares_trainers(error)

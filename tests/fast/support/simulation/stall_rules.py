@@ -1,0 +1,60 @@
+"""How long a run may go without a commit, and when it may use the last resort, which is a restart."""
+
+import math
+
+from simulation import kernel
+
+#: How long each driver may go without a commit, beyond the duration of the schedule's passing faults.
+STALL_S = 3600.0
+LAST_RESORTS = "last resorts"
+
+
+class StallRules:
+    """A stall is the time between two commits, without the generation that the schedule plans and its calm hours.
+
+    Attributes:
+        longest_s: The longest stall so far.
+    """
+
+    def __init__(self, world):
+        self._world = world
+        self._plan = plan = world.plan
+        self.longest_s = 0.0
+        self._began = 0.0
+        #: The drivers that have run since the last commit.
+        self._drivers = 0
+        self._faults_s = sum(fault.duration_s for fault in plan.faults if fault.duration_s < math.inf)
+
+    def note_driver(self):
+        self._drivers += 1
+
+    def excuse(self, seconds):
+        """Leave out time that the schedule itself spends."""
+        self._began += seconds
+
+    def check_event(self, event):
+        if event.kind == "committed":
+            self.end_stall()
+
+    def end_stall(self):
+        stall_s = kernel.now() - self._began
+        self.longest_s = max(self.longest_s, stall_s)
+        allowed_s = STALL_S
+        if self._plan.options["on_cell_failure"] == "wait":
+            allowed_s += self._plan.args(self._world.storage).cell_start_timeout
+        is_too_long = stall_s > self._drivers * allowed_s + self._faults_s
+        has_faults = bool(self._plan.faults)  # The worlds of `timed` have steps of any length.
+        self._world.violate_if(has_faults and is_too_long, f"the run commits no step for {stall_s:.0f} s")
+        self._began = kernel.now()
+        self._drivers = 1
+
+    def check_last_resort(self, error):
+        """The last resort needs a fault, and must not lose a trained rollout that the cells could have saved."""
+        world = self._world
+        world.counts[LAST_RESORTS] += 1
+        world.violate_if(not self._plan.faults, f"a run without faults uses the last resort: {error}")
+        group = world.group
+        is_lost = group.trained is not None and world.storage.newest != group.trained
+        world.counts["last resorts that lose a rollout"] += is_lost
+        could_save = group.cells.live and not group.is_within_rollout and not any(world.storage.until.values())
+        world.violate_if(is_lost and could_save, f"the last resort loses rollout {group.trained}")
