@@ -212,6 +212,15 @@ def script_counts() -> str:
     )
 
 
+def death_causes() -> Iterator[str]:
+    """Yield the lines of the tables of the causes of death."""
+    causes = runpy.run_path(str(DOCS / "death_causes.py"))
+    yield "\n| A cell's `cause` | Meaning | Remedy |\n| --- | --- | --- |"
+    yield from (_row(f"`{kind.value}`", *texts) for kind, texts in causes["OF_CELLS"].items())
+    yield "\n| A server's `cause` contains | Meaning | Remedy |\n| --- | --- | --- |"
+    yield from (_row(f'"{phrase}"', *texts) for phrase, texts in causes["OF_SERVERS"].items())
+
+
 def _row(*cells: str) -> str:
     return "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |"
 
@@ -221,6 +230,7 @@ def pages() -> dict[Path, str]:
     tables = options, rejected_options, patches, metrics, sglang_differences
     generated = {DOCS / f"reference/{lines.__name__}.md": lines() for lines in tables}
     generated[DOCS / "compatibility.md"] = gpu_runs()
+    generated[DOCS / "troubleshooting.md"] = death_causes()
     texts = {
         path: path.read_text().partition(MARKER)[0] + MARKER + "\n".join(lines) + "\n"
         for path, lines in generated.items()

@@ -189,7 +189,8 @@ class Membership(Fleet):
             with self._waiting_for(waiting), Threads(len(waiting)) as pool:
                 list(pool.map(self._heal, waiting, sources))
             if all(cell.cause and cell.cause.kind is DeathKind.FAILED_HEAL for cell in waiting[: len(sources)]):
-                cause = DeathCause(DeathKind.FAILED_HEAL, "other cells could not link", Diagnosis(may_be_gpu=False))
+                detail = "its earlier heal failed, and other replacements still cannot reach a live cell"
+                cause = DeathCause(DeathKind.FAILED_HEAL, detail, Diagnosis(may_be_gpu=False))
                 for cell in self._empty():
                     if cell.index in turns:
                         self.mark_dead(cell, cause)

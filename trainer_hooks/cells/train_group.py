@@ -214,7 +214,7 @@ class TrainGroup(Membership):
         for cell in self.members:
             if cell.index in decision.proved:
                 cell.faulty_ranks = [rank for rank, vote in enumerate(discard.votes[cell]) if vote.nonfinite]
-                detail = "other cells computed finite ones from the same samples"
+                detail = "its gradients were NaN or infinite, but another cell's were finite on the same samples"
                 self.mark_dead(cell, DeathCause(DeathKind.NON_FINITE, detail))
             elif cell.index in decision.replace:
                 self.mark_dead(cell, discard.death_of(cell))
@@ -225,7 +225,10 @@ class TrainGroup(Membership):
             return
         for cell in self.members:
             if cell in self._unreliable and not self.needed_for(cell.index):
-                self.mark_dead(cell, DeathCause(DeathKind.NON_FINITE, "those of the retry were finite"))
+                detail = (
+                    "its gradients were NaN or infinite, but finite when the step was retried; a GPU may be unreliable"
+                )
+                self.mark_dead(cell, DeathCause(DeathKind.NON_FINITE, detail))
 
     def stays_out(self, index: int) -> bool:
         return index in self._retries.left_out
@@ -355,7 +358,7 @@ class TrainGroup(Membership):
         by_trust = sorted(votes, key=lambda cell: (cell.index in not_finite, cell.ready_at))
         objections = {index: causes[index] or "a gradient is not finite" for index in self._retries.doubts(not_finite)}
         for cell in diverged({cell: tuple(vote.fingerprint for vote in votes[cell]) for cell in by_trust}):
-            death = DeathCause(DeathKind.DIVERGED, f"its weights differ from the others' at {step}")
+            death = DeathCause(DeathKind.DIVERGED, f"its weights differ from the other cells' at {step}")
             self.mark_dead(cell, death)
             objections[cell.index] = str(death)
         return causes | objections
@@ -422,7 +425,7 @@ class TrainGroup(Membership):
                 self.was_useful(cell)
                 finished.append(cell)
             else:
-                why = causes[cell.index] or f"it has not applied {attempt.step}"
+                why = causes[cell.index] or f"it has not applied the committed {attempt.step}"
                 self.mark_dead(cell, blame(DeathKind.FAILED_COMMIT, why, dict(enumerate(found))))
         if not finished:
             raise NoLiveCells(f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}")

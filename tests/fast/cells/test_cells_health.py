@@ -44,7 +44,7 @@ def test_a_cell_with_heartbeats_but_no_progress_is_declared_hung() -> None:
     stuck, waits = Pulse(TIMES), Pulse(TIMES)
     turn, cause = deaths(stuck, 15, (7, "working", "backward"))[0]
     assert (turn, cause.kind) == (11, DeathKind.HANG)
-    assert "'backward'" in cause.detail and "beyond 7" in cause.detail
+    assert cause.detail == "no progress in phase 'backward' for 10 s"
     assert deaths(waits, 15, (7, "waiting", "backward")) == [], "it waits for the other and is not the one to blame"
 
 

@@ -24,7 +24,7 @@ def test_cells_that_pause_together_survive_and_the_last_cell_has_its_own_timeout
         wait_for(lambda: not group.live)
         with pytest.raises(NoLiveCells):
             group.gather()
-        assert all("silent for" in detail for (detail,) in logged(log, "cell_dead", "detail"))
+        assert all("sent no heartbeat for" in detail for (detail,) in logged(log, "cell_dead", "detail"))
 
 
 def test_missed_heartbeats_count_only_while_another_cell_responds():

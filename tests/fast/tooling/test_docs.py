@@ -35,6 +35,13 @@ def test_each_page_stays_within_the_word_limit():
     assert too_long == {}, "shorten or split the page, or move its details into the code's docstrings"
 
 
+def test_troubleshoot_explains_every_cause_of_death():
+    causes = runpy.run_path(str(ROOT / "docs/death_causes.py"))
+    assert list(causes["OF_CELLS"]) == list(causes["DeathKind"])
+    source = "".join(path.read_text() for path in (ROOT / "trainer_hooks").rglob("*.py"))
+    assert [phrase for phrase in causes["OF_SERVERS"] if phrase not in source] == []
+
+
 def test_every_page_can_be_reached_from_the_readme():
     reached = [ROOT / "README.md"]
     for page in reached:

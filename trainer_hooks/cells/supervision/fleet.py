@@ -333,7 +333,7 @@ class Fleet:
         for cell, error in errors.items():
             self._start_failed(cell, error)
         for cell in [cell for cell in cells if cell not in starting]:
-            self._set_dead(cell, DeathCause(DeathKind.NEVER_STARTED, "its GPUs were taken out before the restart"))
+            self._set_dead(cell, DeathCause(DeathKind.NEVER_STARTED, "its GPUs were excluded before the run restarted"))
             cell.failed_on = self._places.next_slots(cell)
             cell.suspect = True
             self._give_up(cell, self._policy.retry_s)

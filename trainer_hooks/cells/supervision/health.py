@@ -116,7 +116,10 @@ def limits_by_phase(timeouts: CellTimeouts) -> dict[str, LearnedLimit]:
 
 
 class DeathKind(Enum):
-    """How a cell's death was detected. The event log stores the value as `cause`."""
+    """How a cell's death was detected. The event log stores the value as `cause`.
+
+    docs/troubleshooting.md#why-a-cell-or-server-died explains each kind.
+    """
 
     EXIT = "exit"
     OUT_OF_MEMORY = "out_of_memory"
@@ -290,18 +293,18 @@ class Pulse:
         else:
             self._misses, self.silent_s = 0, 0.0
             self._last = beat
-        counter, activity, phase = self._last
+        _, activity, phase = self._last
         if activity == "working" and phase != Phase.SAVE:
             self.still_s += elapsed_s
             limit = min(self._limits.get(phase, self._timeouts.progress_s), patience_s)
             if last:
                 limit = max(limit, self._timeouts.last_cell_s)
             if self.still_s > limit:
-                return DeathCause(DeathKind.HANG, f"no progress in phase {phase!r} beyond {counter} for {limit:.0f} s")
+                return DeathCause(DeathKind.HANG, f"no progress in phase {phase!r} for {limit:.0f} s")
         if self._misses >= self._timeouts.heartbeat_misses:
             return DeathCause(DeathKind.NO_HEARTBEAT, f"{self._misses} heartbeats in a row were missed")
         if last and self.silent_s > max(self._timeouts.last_cell_s, self._timeouts.detection_s):
-            return DeathCause(DeathKind.NO_HEARTBEAT, f"it was silent for {self.silent_s:.0f} s")
+            return DeathCause(DeathKind.NO_HEARTBEAT, f"it sent no heartbeat for {self.silent_s:.0f} s")
         return None
 
 

@@ -162,4 +162,4 @@ class RolloutFleet(Fleet):
                 cell.misses = cell.misses + 1 if cell.state is State.EMPTY else 0
                 cell.retry_at = self._clock() + 2.0**cell.misses
             if cell.misses >= _REFITS:
-                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, f"it missed {cell.misses} refits in a row"))
+                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, f"{cell.misses} weight updates in a row failed"))

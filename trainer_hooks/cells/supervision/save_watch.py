@@ -130,7 +130,7 @@ class SaveWatch:
             else:
                 is_stalled = silent.read() > timeouts.save_stall_s or own.read() > limit_s
             if is_stalled:
-                return f"it wrote nothing for {silent.read():.0f} s"
+                return f"it wrote nothing to its checkpoint for {silent.read():.0f} s"
         if cell.alive:
             self._limit.observe(slowest_s)
         return ""
