@@ -30,8 +30,8 @@ logger = logging.getLogger(__name__)
 
 #: How often forming a quorum or healing a cell may fail before a cell is killed.
 _TRIES = 3
-#: Failures of a quorum's links after which its cells are probed in pairs, and after which it shrinks in any case.
-_PROBE_AFTER = 2
+#: A quorum's cells are probed in pairs at every second failure of its links. At the fourth, it shrinks in any case.
+_PROBE_EVERY = 2
 _SHRINK_AFTER = 4
 #: Seconds between two looks at the clock while a step waits for replacements. Any news ends such a pause.
 _POLL_S = 0.5
@@ -360,7 +360,7 @@ class Membership(Fleet):
             `failures`, or 0 if the quorum has shrunk.
         """
         members = sorted(self.members, key=lambda cell: cell.ready_at)
-        if failures < _PROBE_AFTER or not all(cell.alive for cell in members):
+        if failures % _PROBE_EVERY or not all(cell.alive for cell in members):
             return failures
         with self._waiting_for(members), Threads(len(members)) as pool:
 

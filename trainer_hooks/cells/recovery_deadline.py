@@ -58,7 +58,9 @@ class RecoveryDeadline:
             self._paused_s += time.monotonic() - began
 
     def begin_attempt(self) -> None:
-        """Start timing an attempt."""
+        """Start timing an attempt. A failed one lasts until the next begins, so it includes the search for its cause."""
+        if self._failed_at:
+            self._longest_s = max(self._longest_s, self._now() - self._attempt_began)
         self._attempt_began = self._now()
 
     def note_success(self) -> None:

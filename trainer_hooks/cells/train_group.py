@@ -179,6 +179,7 @@ class TrainGroup(Membership):
                 self._form_quorum()
                 shares = self.split(data)
             self.on_split()
+            had_started_over = self._started_over
             self._recovery.begin_attempt()
             with self._waiting_for(self.members):
                 taken, answers, discard = self._attempt(left, shares, work, first=steps[0].step_index)
@@ -186,7 +187,8 @@ class TrainGroup(Membership):
                 return answers
             del left[:taken]
             self.disconnect()
-            self._recovery.note_failure(f"{left[0]} was discarded: {discard.cause}")
+            if self._started_over == had_started_over:  # Starting over with a replacement is no failure.
+                self._recovery.note_failure(f"{left[0]} was discarded: {discard.cause}")
             self._judge(left[0], discard)
 
     def _judge(self, step: Step, discard: _Discard) -> None:

@@ -131,7 +131,7 @@ def test_a_partition_is_resolved_before_the_last_resort_with_any_number_of_cells
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("timeout_s", [None, 900.0])
+@pytest.mark.parametrize("timeout_s", [None, 2700.0])
 def test_a_recovery_that_never_succeeds_saves_restarts_and_then_ends_the_run(monkeypatch, timeout_s):
     """No cell is ever left out. The operator repairs the network once the run has ended."""
     endings = []
@@ -142,7 +142,7 @@ def test_a_recovery_that_never_succeeds_saves_restarts_and_then_ends_the_run(mon
     assert outcome.violation == "" and (outcome.counts[LAST_RESORTS], outcome.counts["restarts"]) == (4, 3)
     (ending,) = endings
     assert re.search(r"Most failures: trainer cell 0 \(GPU 0 of node-0\).*rollout 2, the limit of --max-run-", ending)
-    assert 0 < int(re.search(r"times in (\d+) s", ending)[1]) - (timeout_s or 1800) < 300
+    assert 0 < int(re.search(r"times in (\d+) s", ending)[1]) - (timeout_s or 1800) < 700
 
 
 def test_every_bug_can_still_be_planted():
