@@ -22,8 +22,8 @@ others.
 
 No driver may go without a commit for more than an hour, beyond the durations of the passing faults and a further hour with
 --on-cell-failure wait. `longest_stall_s` is the longest time between two commits, without the planned generation. It
-includes those durations, which reach 3.5 hours, and all restarts of the run. A restart for --recovery-timeout must lose no
-rollout that the cells could have saved.
+includes those durations, which reach 3.5 hours, and all restarts of the run. A restart for --recovery-timeout needs a
+lasting fault, and must lose no rollout that the cells could have saved.
 
 The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s. Nine
 schedules in ten skip the polls of the servers while all of those are well. A hung copy of a server's weights is given up

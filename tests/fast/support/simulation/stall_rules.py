@@ -3,6 +3,7 @@
 import math
 
 from simulation import kernel
+from simulation.plan import LASTING
 
 #: How long each driver may go without a commit, beyond the duration of the schedule's passing faults.
 STALL_S = 3600.0
@@ -49,10 +50,11 @@ class StallRules:
         self._drivers = 1
 
     def check_last_resort(self, error):
-        """The last resort needs a fault, and must not lose a trained rollout that the cells could have saved."""
+        """The last resort needs a lasting fault, and must not lose a trained rollout that the cells could have saved."""
         world = self._world
         world.counts[LAST_RESORTS] += 1
-        world.violate_if(not self._plan.faults, f"a run without faults uses the last resort: {error}")
+        has_lasting_fault = self._plan.cause or any(fault.kind in LASTING for fault in self._plan.faults)
+        world.violate_if(not has_lasting_fault, f"a needless restart, since no fault lasts: {error}")
         group = world.group
         is_lost = group.trained is not None and world.storage.newest != group.trained
         world.counts["last resorts that lose a rollout"] += is_lost
