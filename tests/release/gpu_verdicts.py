@@ -28,12 +28,12 @@ COVERS = {
     "sglang-qwen3.5": "Qwen3.5-4B beside SGLang",
     "sglang-fp8": "FP8 weights beside SGLang",
     "sglang-4b-tp2": "The shapes of one rank of two beside SGLang",
-    "speculation": "The speed of MTP drafts",
-    "engine": "Kernels, generation, CUDA graphs, sleep, FP8 weights, drafts, LoRA, images and structured output",
+    "speculation": "The speed of speculative decoding with MTP",
+    "engine": "Kernels, generation, CUDA graphs, sleep, FP8 weights, speculative decoding, LoRA, images and structured output",
     "engine-alone": "The engine's tests that measure the whole device",
     "devices": "Each rank's use of its own GPU, and prompt logprobs",
     "doctor": "`doctor --gpu`",
-    "draft-kernels": "The kernels of drafts, and a server's check of them at its start",
+    "draft-kernels": "The kernels of speculative decoding, and a server's check of them at its start",
     "newest-torch": "The NCCL backend of torch 2.15 and later",
     "node": "Several servers and trainer cells on one node",
     "sparse-attention": "Sparse attention",
@@ -98,7 +98,7 @@ def add(summary: Mapping[str, Mapping[str, Any]]) -> None:
 def section() -> Iterator[str]:
     """Yield the lines of the manual's table, and those of the list of what has never run."""
     verdicts = read()
-    yield "\n| What ran | Verdict | Commit | Note |\n| --- | --- | --- | --- |"
+    yield "\n| What ran | Result | Commit | Note |\n| --- | --- | --- | --- |"
     for name, found in verdicts.items():
         verdict, covers = found["status"].capitalize(), COVERS.get(name) or found.get("covers")
         if found["status"] not in _PASSES:
@@ -109,7 +109,7 @@ def section() -> Iterator[str]:
         device = "" if found["device"] == _USUAL_DEVICE else f" on {found['device']}"
         yield f"| {covers} | {verdict}{device} | `{found['commit']}` | {limit} |"
     if never_run := [step.name for step in STEPS if step.name not in verdicts]:
-        yield "\nThese have no verdict:\n"
+        yield "\nThese have no result on a GPU:\n"
         yield from (f"- {COVERS[name]}" for name in never_run if name in COVERS)
         if others := sum(name not in COVERS for name in never_run):
             yield f"- {others} other steps, most of which measure speed"

@@ -46,14 +46,14 @@ OF_SERVER = {
         ),
         Difference(
             "`top_k` with `top_p` and speculative decoding",
-            "`top_p` becomes a share of the `top_k` tokens",
-            "It stays a share of the whole distribution",
+            "`top_p` becomes a fraction of the `top_k` tokens",
+            "It stays a fraction of the whole distribution",
             "Drafts never change the distribution here. This was read from SGLang's GPU code.",
         ),
         Difference(
             "`top_k` with `top_p` and `min_p`",
-            "`top_p` is a share of the `top_k` tokens on a GPU, for the whole batch. On a CPU and in the nuclei that it "
-            "reports, it is a share of the whole distribution.",
+            "`top_p` is a fraction of the `top_k` tokens on a GPU, for the whole batch. On a CPU and in the nuclei that it "
+            "reports, it is a fraction of the whole distribution.",
             "As on SGLang's GPU, for that request alone, and the nuclei are the sampled ones",
             "A trainer must mask the tokens that the sampler has removed.",
             "nucleus: .* min_p 0.001",
