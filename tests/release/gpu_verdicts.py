@@ -29,7 +29,7 @@ COVERS = {
     "sglang-fp8": "FP8 weights beside SGLang",
     "sglang-4b-tp2": "The shapes of one rank of two beside SGLang",
     "speculation": "The speed of speculative decoding with MTP",
-    "engine": "Kernels, generation, CUDA graphs, sleep, FP8 weights, speculative decoding, LoRA, images and structured output",
+    "engine": "Kernels, generation, CUDA graphs, sleep, FP8 weights, speculative decoding, LoRA, images and grammars",
     "engine-alone": "The engine's tests that measure the whole device",
     "devices": "Each rank's use of its own GPU, and prompt logprobs",
     "doctor": "`doctor --gpu`",
