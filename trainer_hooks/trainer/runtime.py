@@ -53,7 +53,7 @@ _NOTICE_S = 60.0
 def _place_cells(
     args: argparse.Namespace, spares: WarmSpares, faulty: Iterable[Gpu] = ()
 ) -> tuple[Callable[[str, int], list[Any]], dict[str, SlotTable]]:
-    """Reserve resources for all ranks. Return a function that starts a cell's actors, and each role's hardware."""
+    """Reserve resources for all ranks. Return a function that starts a cell's actors, and each role's GPU slots."""
     span = args.tensor_model_parallel_size * args.context_parallel_size
     cells = {"actor": Cells(args.num_trainer_cells, args.trainer_cell_size, span)}
     if args.use_critic:
@@ -62,8 +62,8 @@ def _place_cells(
         cells["rollout"] = Cells(args.num_rollout_cells, rollout_ranks(args), args.rollout_tensor_model_parallel_size)
     gpus = args.num_gpus_per_actor if on_gpu() else 0
     hardware = {}
-    for role, places in place_cells(cells, gpus=gpus).items():
-        slots = [Slot(rank.placement_group, rank.placement_group_bundle_index) for cell in places for rank in cell]
+    for role, placements in place_cells(cells, gpus=gpus).items():
+        slots = [Slot(rank.placement_group, rank.placement_group_bundle_index) for cell in placements for rank in cell]
         hardware[role] = SlotTable(slots, cells[role].ranks, faulty, block_size=1)
     declared = dict(num_cpus=1, num_gpus=gpus, max_concurrency=8, max_restarts=0, concurrency_groups=CONCURRENCY)
     environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
@@ -71,10 +71,12 @@ def _place_cells(
     def make_actors(role: str, cell: int) -> list[Any]:
         if role == "rollout" and args.rollout_backend == "sglang":
             return [external_engine(args.rollout_external_engine_addrs[cell])]
-        places = [slot.strategy for slot in hardware[role].of_cell(cell)]
-        options = [dict(runtime_env=environment, scheduling_strategy=place) for place in places]
+        strategies = [slot.strategy for slot in hardware[role].of_cell(cell)]
+        options = [dict(runtime_env=environment, scheduling_strategy=strategy) for strategy in strategies]
         process = dict(threads=1, deterministic=args.deterministic)
-        return spares.create([ActorRequest(TrainerWorker, declared, one, (), process) for one in options], len(places))
+        return spares.create(
+            [ActorRequest(TrainerWorker, declared, per_rank, (), process) for per_rank in options], len(strategies)
+        )
 
     return make_actors, hardware
 
@@ -163,9 +165,9 @@ class Runtime(RunBase[ModelGroup]):
             generation = None if args.colocate else pool.submit(self._start_generation, make_rollouts, started)
             critic = pool.submit(start_trainers, critic_spec(args)) if args.use_critic else None
             self.group = start_trainers(train_spec(args))
-            for other in (critic, generation):
-                if other is not None:
-                    other.result()
+            for future in (critic, generation):
+                if future is not None:
+                    future.result()
         if args.colocate:
             self._start_generation(lambda i: self.group.cells[i].actors, started)
         self.fleet = RolloutFleet(
@@ -196,7 +198,7 @@ class Runtime(RunBase[ModelGroup]):
         started.callback(self.generation.dispatcher.close)
 
     def _owner(self, side: str) -> Fleet:
-        """Return the fleet that manages a side. A colocated rollout cell is managed through its trainer cell."""
+        """Return the fleet that manages `side`, "trainer" or "rollout". A colocated server belongs to its trainer cell."""
         return self.fleet if side == "rollout" and not self.args.colocate else self.group
 
     def _rollout_status(self) -> dict[str, Any]:
@@ -205,15 +207,15 @@ class Runtime(RunBase[ModelGroup]):
         pairs = {cell: trainer for trainer, cells in owners.items() for cell in cells}
 
         def row(cell: Cell) -> dict[str, Any]:
-            there = self.generation.cells.get(cell.index)
-            version, pids = (None, []) if there is None else (there.version, list(there.pids))
+            server = self.generation.cells.get(cell.index)
+            version, pids = (None, []) if server is None else (server.version, list(server.pids))
             return {**shown(cell), "version": version, "pair": pairs.get(cell.index), "pids": pids}
 
         return {"tokens_per_s": self.tokens_per_s, "rollout": [row(cell) for cell in tuple(self.fleet.cells.values())]}
 
     def _actors_of(self, side: str, cell: int) -> Sequence[Any]:
-        found = self.generation.cells.get(cell) if side == "rollout" else None
-        return super()._actors_of(side, cell) if found is None else found.actors
+        server = self.generation.cells.get(cell) if side == "rollout" else None
+        return super()._actors_of(side, cell) if server is None else server.actors
 
     def _await_replacements(self) -> None:
         """With fault injection, wait until the previous rollout's faults are detected and repaired."""
@@ -230,7 +232,7 @@ class Runtime(RunBase[ModelGroup]):
             time.sleep(0.1)
 
     def begin(self, rollout_id: int) -> None:
-        """Prepare for a rollout. Raises NoLiveCells."""
+        """Before a rollout, bring replaced cells back and arm its injected faults. Raises NoLiveCells."""
         self.rollout_id = rollout_id
         self.profile.reached(rollout_id, self.groups, self.generation.cells)
         self._await_replacements()
@@ -239,7 +241,10 @@ class Runtime(RunBase[ModelGroup]):
         self.faults.arm()
 
     def maintain(self, *, wait: bool = False) -> None:
-        """Heal and refit restarted cells. With `wait`, also wait for those that are starting. Raises NoLiveCells."""
+        """Heal restarted trainer cells, and send the current weights to servers that lack them.
+
+        With `wait`, also wait for trainer cells that are still starting. Raises NoLiveCells.
+        """
         if not self.args.use_fault_tolerance:
             return
         for group in self.groups.values():
@@ -281,7 +286,7 @@ class Runtime(RunBase[ModelGroup]):
             }
 
     def finish_generation(self) -> None:
-        """Offload colocated engines until the next refit."""
+        """Offload colocated engines until the next weight update."""
         if self.args.colocate:
             self.generation.finish_generation()
 
@@ -291,7 +296,7 @@ class Runtime(RunBase[ModelGroup]):
         return self._refit(None)
 
     def _refit(self, only: list[int] | None) -> list[PairResult]:
-        """Refit the cells in `only`, or all. `maintain` retries those that fail."""
+        """Update the weights of the servers in `only`, or of all if it is None. `maintain` retries failed updates."""
         if self.args.colocate:
             self.generation.prepare_for_generation(["weights"])
         results = self.sync.sync(self.group.version, only)
@@ -309,7 +314,7 @@ class Runtime(RunBase[ModelGroup]):
         """Log every cell's weight checksum for the audit."""
         served = self.generation.call_all("checksum", cells=rollout_cells).items()
         held = [("trainer", role, group.weight_checksums()) for role, group in self.groups.items()]
-        held += [("rollout", "actor", {i: combined(found) for i, found in served if not isinstance(found, Exception)})]
+        held += [("rollout", "actor", {i: combined(reply) for i, reply in served if not isinstance(reply, Exception)})]
         for side, model, checksums in held:
             where = dict(side=side, model=model, version=self.group.version)
             for cell, checksum in checksums.items():
