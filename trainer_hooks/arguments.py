@@ -49,7 +49,7 @@ def add_engine_arguments(
     for flag in ENGINE_FLAGS:
         flag.add_to(parser, "Megatron rollouts" if flag.basic else "Advanced: Megatron rollouts", entry_point)
     if entry_point != "custom":  # A training loop has to implement it.
-        later = "Later rollouts that generate while one finishes, and thus the most updates that a token is old"
+        later = "Later rollouts that may generate while one finishes; also a token's maximum age in weight updates"
         option_group(parser, "Rollouts ahead")("--max-rollouts-ahead", natural, later, 0)
     return parser
 
@@ -61,7 +61,7 @@ def add_skipping_argument(parser: argparse.ArgumentParser) -> None:
 
 
 def ahead_problems(args: argparse.Namespace) -> list[str]:
-    """Return one message for each option with which no trainer can run ahead."""
+    """Return one message for each option that rules out `--max-rollouts-ahead` in every trainer."""
     problems = []
     if not (args.use_tis or args.use_rollout_logprobs):
         problems.append("tokens of older weights need a correction; add --use-tis or --use-rollout-logprobs")
@@ -92,7 +92,7 @@ def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
     failing = "Seconds for which a step or a weight update may keep failing before the run restarts"
     add("--recovery-timeout", positive, f"{failing}; at least three times as long as one attempt", 1800.0)
     add("--heartbeat-interval", positive, "Seconds between heartbeats", 0.5)
-    add("--heartbeat-misses", count, "Consecutive missed heartbeats after which a silent cell is replaced", 120)
+    add("--heartbeat-misses", count, "Consecutive missed heartbeats after which an unresponsive cell is replaced", 120)
     checksums = "Log a checksum of every cell's weights at every version, for the audit"
     add("--check-weights", None, checksums, needs="--rollout-backend megatron")
     add("--enable-fault-injection", None, "Allow --inject-fault and fault injection through the control API")
