@@ -36,6 +36,7 @@ class RecoveryDeadline:
         self._what = what
         self._usual_s = 0.0
         self._paused_s = 0.0
+        self._attempt_began: float = 0.0
         self.reset()
 
     def _now(self) -> float:

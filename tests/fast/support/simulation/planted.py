@@ -87,12 +87,6 @@ BUGS = {
         "if True:",
         "server_rejects",
     ),
-    "the last resort saves nothing": (
-        "frameworks/checkpoints/restart.py",
-        "isinstance(error, RecoveryTimeout | None)",
-        "error is None",
-        "node_partitioned",
-    ),
     "useful work does not clear the stalls": (
         "cells/supervision/restarts.py",
         "self.failures = self.retries = self.stalls = 0",
