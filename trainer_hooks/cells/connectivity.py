@@ -17,9 +17,10 @@ _FAILING_ROUNDS = 12
 
 @dataclass(eq=False)
 class StallWatch:
-    """Aborts a rendezvous or a transfer in which all `cells` wait and nothing moves.
+    """Aborts a rendezvous or a state transfer in which all `cells` are waiting and none makes progress.
 
-    The ranks' own timeouts have to allow for a peer that is still busy. Only the driver sees that none is.
+    The ranks' own timeouts are long, because they must allow for a peer that is still busy. Only the driver can see
+    that no cell is busy.
     """
 
     cells: Sequence[Cell]
@@ -28,7 +29,10 @@ class StallWatch:
     _since: float = 0.0
 
     def check(self, now: float, limit_s: float) -> None:
-        """Call this after each round of heartbeats. A probe moves next to no data, and gets a shorter limit."""
+        """Abort if the cells have been stalled for `limit_s`. Call this after each round of heartbeats.
+
+        A connection probe transfers almost no data, so it gets a shorter timeout.
+        """
         beats = [cell.heartbeat.beat if cell.heartbeat else None for cell in self.cells]
         if all(beat and beat[2] == Phase.PROBE for beat in beats):
             limit_s = probe_limit_s(limit_s)
@@ -42,13 +46,16 @@ class StallWatch:
 
 @dataclass(eq=False)
 class DeadlockWatch:
-    """Aborts the cross-cell groups if their members only hold each other up. Those that hang then show themselves."""
+    """Aborts the cross-cell process groups if the cells do nothing but wait for each other.
+
+    After the abort, the healthy cells return, and the heartbeats can identify the cells that hang.
+    """
 
     abort: Callable[[str], None]
     _since: float | None = None
 
     def check(self, members: Sequence[Cell], now: float, limit_s: float) -> None:
-        """Call this after each round of heartbeats."""
+        """Abort if the members have only waited for each other for `limit_s`. Call this after each round of heartbeats."""
         activities = {cell.heartbeat.activity for cell in members if cell.heartbeat is not None and cell.alive}
         if HELD_UP not in activities or "working" in activities:
             self._since = None
@@ -60,15 +67,16 @@ class DeadlockWatch:
 
 
 def probe_limit_s(collective_s: float) -> float:
-    """Return how long two cells may take for a probe, which includes the creation of their communicator."""
+    """Return the timeout for a connection probe between two cells, which includes creating their communicator."""
     return max(collective_s / 4, min(collective_s, 30.0))
 
 
 def largest_connected[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]]], Sequence[bool]]) -> list[K]:
-    """Return the cells that can go on together after a network partition, in their given order.
+    """Return the largest group of cells that can all still reach each other after a network partition.
 
-    This probes all pairs. Of the largest island, it leaves out the cell with the most failed pairs until none remains. In
-    a tie, the earlier cell or its island stays. All cells are returned if the network has recovered during the search.
+    This probes all pairs, and takes the largest connected component. From that, it removes the cell with the most
+    failed pairs until no failed pair remains. In a tie, the earlier cell or its component stays. The result keeps the
+    order of `cells`. All cells are returned if the network has recovered during the search.
 
     Args:
         connect: Probes disjoint pairs at once, and returns whether each works.
@@ -97,7 +105,7 @@ def largest_connected[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]
 
 
 def _tournament[K](cells: Sequence[K]) -> Iterator[list[tuple[K, K]]]:
-    """Yield rounds of disjoint pairs, in which each cell meets every other once.
+    """Yield the rounds of a round-robin tournament: each has disjoint pairs, and each cell meets every other once.
 
     The seats are shuffled, so that the first rounds already mix neighbors, who often share a node or a switch.
     """

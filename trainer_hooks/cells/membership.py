@@ -33,7 +33,7 @@ _TRIES = 3
 #: A quorum's cells are probed in pairs at every second failure of its links. At the fourth, it shrinks in any case.
 _PROBE_EVERY = 2
 _SHRINK_AFTER = 4
-#: Seconds between two looks at the clock while a step waits for replacements. Any news ends such a pause.
+#: Seconds between two checks while a step waits for replacements. Any change in a cell's state ends the wait earlier.
 _POLL_S = 0.5
 
 
@@ -57,7 +57,7 @@ class Membership(Fleet):
         version: The weight version.
         members: The cells of the current quorum.
         quorum_id: Grows whenever the membership changes, also across restarts of the driver.
-        pace: Learns limits on a standstill that are shorter than `timeouts.progress_s`.
+        pace: Adapts the cells' hang timeouts, which are at most `timeouts.progress_s`.
         on_heal: Called with (cell, source) before each state transfer.
         on_up: Called when a cell has received the run's state.
         on_down: Called with (cell, reason) before a cell is killed.
@@ -97,7 +97,8 @@ class Membership(Fleet):
         self._save_watch = SaveWatch(self, fleet["timeouts"])
         self._recovery = RecoveryDeadline(fleet["timeouts"].recovery_s, f"the {role}'s step")
         self._heals = itertools.count(1)
-        #: By cell, the sets of nodes from which it has failed to link since its last heal. The latest failure is last.
+        #: For each cell, the sets of nodes from which it has failed to connect to other cells since its last heal. The
+        #: cell with the latest failure comes last.
         self._cannot_link: dict[int, set[frozenset[str]]] = {}
         self._is_outage = False  # Whether no pair of several cells could connect, and no cell has healed since.
         self._served: Counter[int] = Counter()
@@ -151,7 +152,7 @@ class Membership(Fleet):
         return () if len(responsive) > 1 else responsive or live
 
     def inspect(self) -> None:
-        """Revise the cells' limits, and abort the exchanges that have stalled."""
+        """Update the cells' hang timeouts, and abort the exchanges between cells that have stalled."""
         self.pace.update(self.live)
         for cell in self._awaited:
             self._charge(cell, self.timeouts.heartbeat_s)
@@ -162,7 +163,7 @@ class Membership(Fleet):
 
     @contextmanager
     def _waiting_for(self, cells: Sequence[Cell]) -> Iterator[None]:
-        """Add the time to the `cost_s` of these cells, because the run does nothing else meanwhile."""
+        """Charge the block's duration to these cells' `cost_s`, because the run does nothing but wait for them meanwhile."""
         self._awaited = cells
         try:
             yield
@@ -172,15 +173,18 @@ class Membership(Fleet):
     def holds_state(self, cell: Cell, source: Cell | None = None, **transfer: Any) -> None:
         """Admit a cell to the next quorum. `source` is the cell that it healed from, if any."""
         if self.set_ready(cell):
-            giver = None if source is None else source.index
-            self._note("heal", cell, source=giver, version=self.version, start_seconds=cell.start_seconds, **transfer)
+            source_index = None if source is None else source.index
+            self._note(
+                "heal", cell, source=source_index, version=self.version, start_seconds=cell.start_seconds, **transfer
+            )
             self.on_up(cell)
 
     def heal_replacements(self) -> None:
         """Heal all empty cells in parallel, each from a different live cell. Call this only between steps.
 
-        A round in which every link fails is taken for an outage. It also counts for the waiting cells whose link has
-        failed before, so that an outage costs one probe however many cells are out.
+        If every heal of a round fails, that is treated as a network outage. The waiting cells whose heal has failed
+        before are then marked dead without another attempt, so that an outage costs one probe however many cells are
+        out.
         """
         while (waiting := self._empty()) and (sources := self.live):
             sources.sort(key=lambda cell: self._served[cell.index])
@@ -207,7 +211,7 @@ class Membership(Fleet):
         assert cell.heartbeat is not None
         cell.heartbeat.patience_s = (
             self.pace.heals.seconds()
-        )  # The source holds the run's state, so `pace` sets its own.
+        )  # The source holds the training state, so `pace` sets its timeout.
         moved, errors = self._in_pair([source, cell], transfer)
         cell.heartbeat.patience_s = math.inf
         if not errors:
@@ -230,9 +234,9 @@ class Membership(Fleet):
             cell.cost_s = earlier_cost_s
         stalled = source.alive and time.monotonic() - began > probe_limit_s(self.timeouts.collective_s)
         if stalled or cell.misses >= _TRIES:
-            own, other = (diagnose(errors.get(one.index)) for one in (cell, source))
-            diagnosis = own._replace(may_be_gpu=own.may_be_gpu and other.may_be_gpu)
-            rank = rank_of(errors[cell.index]) if own.proves_gpu_faulty else None
+            of_cell, of_source = (diagnose(errors.get(side.index)) for side in (cell, source))
+            diagnosis = of_cell._replace(may_be_gpu=of_cell.may_be_gpu and of_source.may_be_gpu)
+            rank = rank_of(errors[cell.index]) if of_cell.proves_gpu_faulty else None
             self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause, diagnosis, rank))
 
     def _in_pair(
@@ -251,7 +255,7 @@ class Membership(Fleet):
     def _exchange(
         self, cells: Sequence[Cell], call: Call, timeout_s: float, abort: Callable[[str], None]
     ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
-        """Like `by_cell` for cells that wait for each other. They are aborted if one fails, or if all are stalled."""
+        """Like `by_cell`, for a call in which the cells wait for each other. It aborts all if one fails or all stall."""
         self._watches.append(watch := StallWatch(cells, abort))
         try:
             return self.by_cell(cells, call, timeout_s, lambda cell, cause: abort(f"cell {cell.index}: {cause}"))
@@ -262,9 +266,9 @@ class Membership(Fleet):
         """Heal the replacements that have started.
 
         Args:
-            wait: Also wait for replacements that are still starting, and for `start_s` seconds after a death even for
-                a cell that has no hardware or is given up. Defaults to the group's setting.
-            soon: Do not wait for the latter.
+            wait: Also wait for replacements that are still starting and, until `start_s` seconds after its death, even
+                for a cell that has no hardware or is out of restarts. Defaults to the group's setting.
+            soon: Do not wait for the cells that have no hardware or are out of restarts.
 
         Raises:
             NoLiveCells: No cell holds the run's state.
@@ -279,7 +283,7 @@ class Membership(Fleet):
                 awaited = [] if soon else self._recently_lost()
                 if not ((missing or awaited) and (self.wait if wait is None else wait)):
                     return
-                # A try costs nothing while the step would wait for that cell anyway.
+                # A restart attempt costs nothing while the step would wait for that cell anyway.
                 with self._waiting_for([cell for cell in missing if cell not in awaited]):
                     self.changed.wait(_POLL_S)
 
@@ -320,12 +324,12 @@ class Membership(Fleet):
             if not (errors := self._form_link()):
                 return
             failures += 1
-            own = [index for index, error in errors.items() if not is_link_error(error)]
-            first = (own or list(errors))[0]
+            local_errors = [index for index, error in errors.items() if not is_link_error(error)]
+            first = (local_errors or list(errors))[0]
             cause = f"forming a quorum: {first_line(errors[first])}"
-            self._blame(self.cells[index] for index in own)
+            self._blame(self.cells[index] for index in local_errors)
             self._recovery.note_failure(cause)
-            if not own and len(live) > 1:
+            if not local_errors and len(live) > 1:
                 failures = self._isolate(failures, cause)
             elif failures >= _TRIES and all(cell.alive for cell in live) and not is_interrupted(errors[first]):
                 self.mark_dead(self.cells[first], death_by(DeathKind.EXCEPTION, errors[first], cause))
@@ -354,10 +358,10 @@ class Membership(Fleet):
             return self._exchange(self.members, configure, limit_s, self._abort)[1]
 
     def _isolate(self, failures: int, cause: str) -> int:
-        """Go on with the part of the quorum that works, if its links have failed repeatedly although all its cells live.
+        """If the quorum's links have failed repeatedly although all cells are alive, kill the cells that are unreachable.
 
         Returns:
-            `failures`, or 0 if the quorum has shrunk.
+            The new count of link failures: `failures`, or 0 if the quorum has shrunk.
         """
         members = sorted(self.members, key=lambda cell: cell.ready_at)
         if failures % _PROBE_EVERY or not all(cell.alive for cell in members):
@@ -390,8 +394,9 @@ class Membership(Fleet):
     def exclude_unreachable(self) -> bool:
         """Return whether the run should restart without the live cells' GPUs, which no replacement can reach.
 
-        Two sides cannot tell which of them is cut off, so it may be the one that has gone on. The state can then leave
-        it only through a checkpoint. An outage looks the same, so this names no GPU, and waits twice as long each time.
+        In a network partition, the live cells may be the isolated side. No replacement can then heal from them, so the
+        run must restart elsewhere from a checkpoint. A cluster-wide outage looks the same, so no GPU is marked faulty,
+        and the wait doubles each time.
         """
         live = self.live
         wait_s = self.timeouts.outage_s if self._is_outage else self.timeouts.start_s
@@ -399,7 +404,8 @@ class Membership(Fleet):
         lost = [cell for cell in tuple(self.cells.values()) if len(self._cannot_link.get(cell.index, ())) > 1]
         if not any(cell.down_since < since for cell in lost) or len(set(map(self._nodes_of, live))) != 1:
             return False
-        if self._relocation.avoids(slots := self.hardware.slots_of(live[0].index)):  # The last restart found no others.
+        # The last restart found no other GPUs.
+        if self._relocation.avoids(slots := self.hardware.slots_of(live[0].index)):
             return False
         self._announce(live[0], f"cannot be reached from other nodes, so the run leaves {self.describe(live[0])}.")
         self._relocation.note(self._named(live[0]), slots, "unreachable")
@@ -440,8 +446,8 @@ class Membership(Fleet):
     ) -> dict[int, list[Any]]:
         """Run a call on all ranks of `cells`, and return the results of the cells that survived it.
 
-        An error that is not a death is raised, because it would recur on every cell. A CUDA error or a lack of memory
-        counts as a death, and raises NoLiveCells if it takes the last live cell. A cell whose connection breaks gets
+        An error that is not a death is raised, because it would recur on every cell. A CUDA or out-of-memory error
+        counts as a death, and raises NoLiveCells if it kills the last live cell. A cell whose connection breaks gets
         the call `again`, by default the same one.
         """
         return self._calls.work(cells, call, timeout_s, again or call)
@@ -460,8 +466,8 @@ class Membership(Fleet):
         Raises NoLiveCells if none is left.
         """
         while live := self.live:
-            if found := self.work(live[:1], lambda _, actor: call(actor), timeout_s):
-                return live[0], found[live[0].index]
+            if results := self.work(live[:1], lambda _, actor: call(actor), timeout_s):
+                return live[0], results[live[0].index]
         raise self._calls.lost_state()
 
     def save_on_one(
@@ -477,7 +483,8 @@ class Membership(Fleet):
         Args:
             begin: Starts the save on a cell, and returns one call per rank.
             prefer: The cell to use while it lives.
-            settle: Ends a save whose connection has broken, and which may still be running. The save is then repeated.
+            settle: The call that waits for a save whose connection broke, and which may still run. The save is then
+                repeated.
 
         Raises:
             NoLiveCells: No cell is left.

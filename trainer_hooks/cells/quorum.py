@@ -27,7 +27,7 @@ class StepFailed(RuntimeError):
 
 
 class NoCellCanGoOn(StepFailed, NoLiveCells):
-    """The cells live, but the step fails on all of them. New processes that start from a checkpoint may take it."""
+    """The cells are alive, but the step fails on all of them. Restarting the run from a checkpoint may help."""
 
 
 class StepAlreadyApplied(RuntimeError):
@@ -56,7 +56,7 @@ class Step:
 
 @dataclass(frozen=True, order=True)
 class Attempt:
-    """One try at a step by one quorum. `attempt` counts from 0 within the step and only grows."""
+    """One execution of a step by one quorum. `attempt` counts from 0 within the step and only grows."""
 
     step: Step
     quorum_id: int
@@ -143,7 +143,8 @@ class Ballot:
         Once the work has ended, every call returns the closing vote. Raises TimeoutError if no vote arrives.
 
         Args:
-            turn: The number of earlier questions. A question that is repeated gets the same vote, and delivers nothing.
+            turn: The number of earlier requests for a vote. A repeated request gets the same vote, and delivers no
+                decision.
         """
         votes = self._votes
         with self._changed:
@@ -212,7 +213,7 @@ class Arbiter:
         version: int,
         lost_rollouts: Sequence[int] = (),
     ) -> None:
-        """Record a rollback to `checkpoint`. Later steps are void and may be committed again.
+        """Record a rollback to `checkpoint`. The steps after it are undone, and may be committed again.
 
         `steps` holds each role's last step in the checkpoint, or None if the role had taken none. Raises ValueError
         if it lacks a role that has commits.
@@ -224,4 +225,4 @@ class Arbiter:
         self._go_back(steps)
 
     def _go_back(self, steps: Mapping[str, Sequence[int] | None]) -> None:
-        self.committed = {role: (at[0], at[1]) for role, at in steps.items() if at is not None}
+        self.committed = {role: (step[0], step[1]) for role, step in steps.items() if step is not None}

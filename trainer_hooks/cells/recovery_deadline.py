@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from trainer_hooks.cells.quorum import NoCellCanGoOn
 from trainer_hooks.cells.supervision.limits import SLOWEST
 
-#: How many of the failing cells and servers the error names.
+#: How many of the failing cells and servers the error message names.
 _NAMED = 5
 
 
@@ -70,7 +70,7 @@ class RecoveryDeadline:
         self.reset()
 
     def blame(self, parties: Iterable[str]) -> None:
-        """Count one failure for each of these cells or servers, given by their names for an operator."""
+        """Count one failure for each of these cells or servers, by name. The timeout's message lists the most frequent."""
         self._failures.update(parties)
 
     def note_failure(self, cause: str) -> None:

@@ -41,15 +41,16 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Share:
-    """One cell's part of a batch.
+    """One cell's shard of a batch.
 
     Attributes:
         data: What the cell's ranks receive.
         samples: The IDs of the samples that it trains, one list per step.
         tokens: The total number of tokens, for straggler detection. 0 if unknown.
-        stop_points: How often the cell can abandon its share while it trains on it (see `early_stop`). 0 if unknown.
-        skipped: The IDs of samples that belong to each step, but that no cell trains because they have no gradient. Only
-            one share lists them.
+        stop_points: How many times the cell can abandon its shard while training on it (see `early_stop`). 0 if
+            unknown.
+        skipped: The IDs of samples that belong to each step, but that no cell trains because they have no gradient.
+            Only one shard lists them.
     """
 
     data: Any
@@ -81,8 +82,8 @@ class TrainGroup(Membership):
     Args:
         make_actors: Creates the `CellRank` actors of a cell.
         split: `split(data, cells)` returns one `Share` per cell.
-        rebalance: Let measured speeds change the shares. Stragglers get smaller ones, whose relative sizes `split` gets
-            as a third argument, and a batch waits for a replacement or starts over with one if it then ends sooner.
+        rebalance: Let measured speeds change the shards. Stragglers get smaller ones, whose relative sizes `split` gets
+            as a third argument. A batch also waits for a replacement, or starts over with one, if it then ends sooner.
         **fleet: See `Membership`, which also describes the other arguments, and `Fleet`.
 
     Attributes:
@@ -112,18 +113,18 @@ class TrainGroup(Membership):
         #: The start time and the shares of an attempt that may still start over with more cells.
         self._may_start_over: tuple[float, list[Share]] | None = None
         self._started_over = False
-        #: Since when a batch could have used a replacement that has not come up yet.
+        #: Since when a batch has been waiting for, or training without, a replacement that is still starting.
         self._missed_since: float | None = None
         self._retries = Retries()
-        #: The cells to replace after this batch. Their replacements are other objects.
+        #: The cells to replace after this batch. A replacement is a new `Cell` object, and so is not in this set.
         self._unreliable: set[Cell] = set()
         self._attempts = 0
-        self._turn = 0  # The number of questions for votes in this attempt.
+        self._turn = 0  # How many times the driver has requested votes in this attempt.
         self._link_failures = 0
         super().__init__(role, make_actors, num_cells=num_cells, arbiter=arbiter, store=store, wait=wait, **fleet)
 
     def split(self, data: Any) -> dict[int, tuple[Share, Any]]:
-        """Split `data` among the quorum and return {cell: (share, [object reference])}.
+        """Split `data` among the quorum, and return {cell: (its shard, [Ray reference to the shard's data])}.
 
         The list keeps Ray from resolving the reference, so that a rank can report a failed fetch in its vote.
         """
@@ -131,11 +132,13 @@ class TrainGroup(Membership):
         weights = self._stragglers.weights(self.members) if self._rebalance else None
         shares = self._split(data, count) if weights is None else self._split(data, count, weights)
         self._retries.begin(self.quorum_id, [cell.index for cell in self.members])
-        own = {cell.index: shares[self._retries.share_of(cell.index)] for cell in self.members}
-        return {index: (share, [ray.put(share.data)]) for index, share in own.items()}
+        by_cell = {cell.index: shares[self._retries.share_of(cell.index)] for cell in self.members}
+        return {index: (share, [ray.put(share.data)]) for index, share in by_cell.items()}
 
     def on_shares(self, data: Any, call: Callable[[Any, Any], Any]) -> list[tuple[Share, list[Any]]]:
-        """Run `call(actor, shard)` on each member's share, and return (share, results by rank) per cell.
+        """Split `data` among the quorum, and run `call(actor, shard)` on each rank.
+
+        Return (shard, results by rank) per cell.
 
         If a cell dies, the data is split again among the survivors. Raises NoLiveCells.
         """
@@ -156,7 +159,7 @@ class TrainGroup(Membership):
 
         Raises:
             StepFailed: An error has followed the same samples to a second cell.
-            NoLiveCells: No cell holds the run's state, or none can go on (`NoCellCanGoOn`, `RecoveryTimeout`).
+            NoLiveCells: No cell holds the run's state, or the step keeps failing (`NoCellCanGoOn`, `RecoveryTimeout`).
         """
         try:
             answers = self._train(steps, data, work)
@@ -192,9 +195,9 @@ class TrainGroup(Membership):
             self._judge(left[0], discard)
 
     def _judge(self, step: Step, discard: _Discard) -> None:
-        """Take out the cells that a discarded attempt has shown to be unfit. Raises StepFailed."""
-        for cell, cast in discard.votes.items():
-            if any(vote.diagnosis.needs_new_process for vote in cast):  # It would fail every attempt.
+        """After a discarded attempt, kill the cells that caused it. Raises StepFailed if no retry can succeed."""
+        for cell, cell_votes in discard.votes.items():
+            if any(vote.diagnosis.needs_new_process for vote in cell_votes):  # It would fail every attempt.
                 self.mark_dead(cell, discard.death_of(cell))
         if self._link_failures:
             self._link_failures = self._isolate(self._link_failures, discard.cause)
@@ -222,7 +225,10 @@ class TrainGroup(Membership):
                 self.mark_dead(cell, discard.death_of(cell))
 
     def _replace_unreliable(self) -> None:
-        """Count a non-finite gradient that did not repeat as an ordinary failure, so that the ledger weighs it."""
+        """Replace the cells whose gradients were non-finite once but finite in the retry.
+
+        This counts as an ordinary failure in the ledger, and not as a confirmed GPU fault.
+        """
         if not self.replaces:
             return
         for cell in self.members:
@@ -238,7 +244,7 @@ class TrainGroup(Membership):
     def _attempt(
         self, steps: Sequence[Step], shares: Mapping[int, tuple[Share, Any]], work: Work, *, first: int
     ) -> tuple[int, dict[int, list[Any]], _Discard | None]:
-        """Run one attempt. Return the number of committed steps, and the results or else the discard."""
+        """Run one attempt. Return (committed steps, results, None), or (committed steps, {}, the discard) if one fails."""
         self._attempts += 1
         self._turn = 0
         members = self.members
@@ -248,26 +254,33 @@ class TrainGroup(Membership):
         whole_batch = steps[0].step_index == first
         with self._open_to_replacements([share for share, _ in shares.values()]) if whole_batch else nullcontext():
             votes, causes = self._ask(members, None, steps[0])
-        self.results = {cell.index: [vote.result for vote in found] for cell, found in votes.items()}
+        self.results = {cell.index: [vote.result for vote in cell_votes] for cell, cell_votes in votes.items()}
         finished = members
         seconds = dict.fromkeys(members, 0.0)
         for taken, step in enumerate(steps):
             samples = {c.index: list(shares[c.index][0].samples[step.step_index - first]) for c in members}
             causes = self._check_integrity(step, votes, causes)
-            for member, cast in votes.items():  # The others also count the time in which a peer waited for other cells.
-                seconds[member] += min((vote.compute_s for vote in cast), default=0.0)
+            # The higher times include waiting for a peer that itself waited for other cells.
+            for member, member_votes in votes.items():
+                seconds[member] += min((vote.compute_s for vote in member_votes), default=0.0)
             for cell, trained in samples.items():
                 if not causes[cell]:
                     self.log.append("trained", **attempt.to_dict(), cell=cell, samples=trained)
             # After any other failure, the driver aborts the links itself.
-            only_links = {vote.link_failed for cast in votes.values() for vote in cast if vote.cause} == {True}
+            only_links = {vote.link_failed for cell_votes in votes.values() for vote in cell_votes if vote.cause} == {
+                True
+            }
             if only_links and len(members) > 1 and all(cell.alive for cell in members):
                 self._link_failures += 1
             else:
                 self._link_failures = 0
             if cause := self.arbiter.decide(attempt, causes):
                 self._ask(members, False, None)
-                self._blame(cell for cell, cast in votes.items() if not cell.alive or any(map(_is_own_failure, cast)))
+                self._blame(
+                    cell
+                    for cell, cell_votes in votes.items()
+                    if not cell.alive or any(map(_is_own_failure, cell_votes))
+                )
                 return taken, {}, _Discard(cause, votes, causes, samples)
             self._recovery.note_success()
             unreliable = self._retries.note_commit(_not_finite(votes))
@@ -290,14 +303,17 @@ class TrainGroup(Membership):
         answers = self.work(finished, lambda _, actor: running[actor], self.timeouts.progress_s, again=last_result)
         if not answers:
             raise NoLiveCells(f"{attempt} was committed, and then every cell died")
-        if whole_batch:  # Otherwise the times cover only part of the shares.
+        if whole_batch:  # Otherwise the times cover only part of each shard.
             tokens = {cell: shares[cell.index][0].tokens for cell in members}
             self._rejoin.observe(sum(tokens.values()), sum(seconds.values()))
             self._report_stragglers(tokens, seconds)
         return len(steps), answers, None
 
     def _await_replacements(self, shares: Mapping[int, tuple[Share, Any]]) -> bool:
-        """Wait briefly for the replacements that are starting if the batch then ends sooner. Return whether it may."""
+        """Wait briefly for starting replacements, if the batch would then end sooner.
+
+        Return whether waiting was worthwhile.
+        """
         with self.changed:
             if not self._rebalance or self._missed_since is not None:  # An earlier attempt has waited in vain.
                 return False
@@ -314,7 +330,10 @@ class TrainGroup(Membership):
 
     @contextmanager
     def _open_to_replacements(self, shares: list[Share]) -> Iterator[None]:
-        """Let a replacement make the running attempt start over. Once per batch bounds the cost of one that keeps dying."""
+        """Within the block, let a newly started replacement make the attempt start over with more cells.
+
+        This is allowed once per batch, which bounds the cost of a replacement that keeps dying.
+        """
         if self._rebalance and not self._started_over:
             self._may_start_over = time.monotonic(), shares
         try:
@@ -333,7 +352,7 @@ class TrainGroup(Membership):
 
     def _start_over_if_faster(self) -> None:
         with self.changed:
-            # A cell that was given up will probably fail again.
+            # A cell that has run out of restarts before will probably fail again.
             joining = [cell for cell in self._empty() if not self.restarts[cell.index].retries]
             if self._may_start_over is None or not self._linked or not joining:
                 return
@@ -353,8 +372,14 @@ class TrainGroup(Membership):
                 self._abort(reason)
 
     def _check_integrity(self, step: Step, votes: Mapping[Cell, list[Vote]], causes: dict[int, str]) -> dict[int, str]:
-        """Kill cells with diverged weights, and return `causes` with the objections to them and to doubtful gradients."""
-        if any([vote.position for vote in cast] != [step.position] * len(cell.actors) for cell, cast in votes.items()):
+        """Check a step's votes for diverged weights and non-finite gradients, and return `causes` plus those objections.
+
+        Cells with diverged weights are killed.
+        """
+        if any(
+            [vote.position for vote in cell_votes] != [step.position] * len(cell.actors)
+            for cell, cell_votes in votes.items()
+        ):
             return causes  # The step is discarded anyway.
         not_finite = _not_finite(votes)
         by_trust = sorted(votes, key=lambda cell: (cell.index in not_finite, cell.ready_at))
@@ -407,8 +432,8 @@ class TrainGroup(Membership):
             repeat=True,
         )
         self._turn += 1
-        votes = {cell: [vote for vote in found if isinstance(vote, Vote)] for cell, found in answers.items()}
-        self._relaying.update(cell for cell, cast in votes.items() if len(cast) > 1)
+        votes = {cell: [vote for vote in replies if isinstance(vote, Vote)] for cell, replies in answers.items()}
+        self._relaying.update(cell for cell, cell_votes in votes.items() if len(cell_votes) > 1)
         return votes, causes | {cell.index: "" for cell in members if cell.index not in causes}
 
     def _applied(
@@ -419,38 +444,41 @@ class TrainGroup(Membership):
         After the `last` step, a cell whose work ended with an error is killed as well.
         """
         finished = []
-        for cell, found in votes.items():
-            everywhere = len(found) == len(cell.actors) and all(
-                vote.applied is not None and vote.applied >= attempt.step.position for vote in found
+        for cell, cell_votes in votes.items():
+            everywhere = len(cell_votes) == len(cell.actors) and all(
+                vote.applied is not None and vote.applied >= attempt.step.position for vote in cell_votes
             )
             if everywhere and not (last and causes[cell.index]):
                 self.was_useful(cell)
                 finished.append(cell)
             else:
                 why = causes[cell.index] or f"it has not applied the committed {attempt.step}"
-                self.mark_dead(cell, blame(DeathKind.FAILED_COMMIT, why, dict(enumerate(found))))
+                self.mark_dead(cell, blame(DeathKind.FAILED_COMMIT, why, dict(enumerate(cell_votes))))
         if not finished:
             raise NoLiveCells(f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}")
         return finished
 
 
 def _is_own_failure(vote: Vote) -> bool:
-    """Return whether a rank objects for another reason than a failed link, which all cells would report."""
+    """Return whether a rank votes against a step for a reason of its own.
+
+    A failed link, which all cells report, is not one.
+    """
     return bool(vote.cause) and not vote.link_failed
 
 
 def _not_finite(votes: Mapping[Cell, list[Vote]]) -> list[int]:
     """Return the cells whose own gradients are not finite."""
-    return [cell.index for cell, cast in votes.items() if any(vote.nonfinite for vote in cast)]
+    return [cell.index for cell, cell_votes in votes.items() if any(vote.nonfinite for vote in cell_votes)]
 
 
 def _outcomes(step: Step, votes: Mapping[Cell, list[Vote]]) -> dict[int, Outcome]:
     """Return how each cell's attempt has ended."""
     not_finite = _not_finite(votes)
     outcomes = {}
-    for cell, cast in votes.items():
-        errors = [vote for vote in cast if vote.objection(step.position) and not vote.link_failed]
-        if not_finite:  # The all-reduce has spread them, so every rank that got as far objects.
+    for cell, cell_votes in votes.items():
+        errors = [vote for vote in cell_votes if vote.objection(step.position) and not vote.link_failed]
+        if not_finite:  # The all-reduce has spread the NaNs, so every rank that reached the vote objects.
             errors = [vote for vote in errors if vote.position != step.position]
         if cell.index in not_finite:
             outcomes[cell.index] = Outcome.NOT_FINITE
@@ -458,7 +486,7 @@ def _outcomes(step: Step, votes: Mapping[Cell, list[Vote]]) -> dict[int, Outcome
             outcomes[cell.index] = Outcome.OUT_OF_MEMORY
         elif errors:
             outcomes[cell.index] = Outcome.RAISED
-        elif all(vote.position == step.position for vote in cast):
+        elif all(vote.position == step.position for vote in cell_votes):
             outcomes[cell.index] = Outcome.FINISHED
         else:
             outcomes[cell.index] = Outcome.STOPPED

@@ -1,4 +1,4 @@
-"""The time limits of a slime or Miles run, from its options. A limit that the user has set is never shortened."""
+"""The timeouts of a slime or Miles run, from its options. A timeout that the user has set is never shortened."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from trainer_hooks.cells.supervision.limits import LearnedLimit
 from trainer_hooks.cells.supervision.restarts import StartLimit
 from trainer_hooks.frameworks.settings import option
 
-#: The margin of the learned limits, in seconds.
+#: The margin of the adaptive timeouts, in seconds.
 MARGIN_S = 120.0
 #: The default of --rollout-manager-timeout. A reward function may keep the GIL for many minutes.
 MANAGER_S = 1500.0
-#: The long limits on work without progress, and on a save that writes nothing.
+#: The long timeouts for work without progress, and for a save that writes nothing.
 _PROGRESS_S = 1200.0
 _SAVE_S = 3600.0
 
@@ -44,18 +44,18 @@ def cell_timeouts(args: Namespace) -> CellTimeouts:
 
 
 def command_limit(args: Namespace) -> LearnedLimit:
-    """Return a new limit for one kind of call to the servers, such as an offload."""
+    """Return a new adaptive timeout for one kind of call to the servers, such as an offload."""
     given_s = args.cell_progress_timeout
     is_external = option(args, "rollout_external")  # Nothing could restart such a server after a false alarm.
     return LearnedLimit(math.inf if is_external else _margin_s(args, given_s), given_s or _PROGRESS_S)
 
 
 def start_limit(args: Namespace) -> StartLimit:
-    """Return a new limit for the starts of a role's cells."""
+    """Return a new adaptive timeout for starting a role's cells."""
     return StartLimit(MARGIN_S, args.cell_start_timeout)
 
 
 def _margin_s(args: Namespace, given_s: float | None) -> float:
-    if given_s or not args.max_cell_restarts:  # Without replacements, a false alarm would cost a cell for good.
+    if given_s or not args.max_cell_restarts:  # Without replacements, a false alarm would lose a cell permanently.
         return math.inf
     return MARGIN_S

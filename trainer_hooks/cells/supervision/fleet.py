@@ -4,10 +4,8 @@
                    |          |
                    +----------+--> dead --> starting (the next incarnation), suspended or given up
 
-A cell that was given up moves to other GPUs if `relocation.py` finds any. Otherwise it is retried where it is, unless
-a GPU there was proved faulty (`places.py`).
-A cell is empty until a heal (trainer) or a refit (rollout) gives it the run's state. Each incarnation is a separate
-`Cell` object, so a late report about an old one has no effect. Any thread may report a death.
+A cell that is given up (out of restarts) moves to other GPUs if `relocation.py` finds any. Otherwise it is retried
+where it is, unless a GPU there is confirmed faulty (`places.py`).
 """
 
 from __future__ import annotations
@@ -43,14 +41,14 @@ from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 
-#: These deaths have two sides, and either may be at fault.
+#: These deaths involve a connection between two cells, and either cell may be at fault.
 OF_LINKS = DeathKind.FAILED_HEAL, DeathKind.CUT_OFF
 
 
 @old_arguments(consumed=["trials"], finish=own_exclusions)
 @old_members("recovery:FleetMembers", "moving", "report_exclusion")
 class Fleet:
-    """All cells of one side ("trainer" or "rollout") and role.
+    """Starts, monitors, kills and replaces all cells of one side ("trainer" or "rollout") and role.
 
     Args:
         make_actors: Creates the actors of a cell, given its index.
@@ -114,7 +112,7 @@ class Fleet:
         return ""
 
     def stays_out(self, index: int) -> bool:
-        """Return whether the run neither admits nor waits for this cell's replacements for now."""
+        """Return whether this cell is left out for now, so that the run neither admits nor waits for its replacements."""
         return False
 
     def irreplaceable(self) -> Sequence[Cell]:
@@ -243,7 +241,7 @@ class Fleet:
         self._note("cell_dead", cell, cause=cause.kind.value, detail=cause.detail, **recorded)
 
     def _end(self, cell: Cell, why: str) -> None:
-        """Kill a cell and decide its future, whatever fails on the way."""
+        """Kill a cell and schedule its restart, even if the `leaving` hook raises."""
         gone = False
         try:
             try:
@@ -286,7 +284,7 @@ class Fleet:
         self.gone(index)
 
     def _spend_restart(self, cell: Cell) -> tuple[bool, float]:
-        """See `RestartBudget.note_failure`."""
+        """Charge a cell's death to its restart budget. Return (whether it is out of restarts, seconds until its restart)."""
         if cell.faulty_ranks or self.hardware.known_faulty(cell.index):
             return True, math.inf
         place = place_of(cell.failed_on)
@@ -297,7 +295,7 @@ class Fleet:
         return self.restarts[cell.index].note_failure(self._step(), cost_s=cell.cost_s, stalled=stalled)
 
     def _charge(self, cell: Cell, seconds: float) -> None:
-        """Add to the cost of a cell's try. The others may still wait for it after it has died."""
+        """Add `seconds` to the time that other cells have waited for this one, which can go on after its death."""
         cell.cost_s += seconds
         if cell.state is State.GIVEN_UP and cell.down_since < cell.died_at:
             cell.retry_at = max(cell.retry_at, cell.died_at + cell.cost_s / self._policy.lost_share)
@@ -318,8 +316,8 @@ class Fleet:
         if partial and all(map(self._places.is_avoided, cells)):
             self._await_spares(cells[0])
         preferred = [cell for cell in cells if not self._places.is_avoided(cell)]
-        sound = [cell for cell in cells if not self.hardware.known_faulty(cell.index)]
-        starting = (preferred or sound or cells) if partial else cells  # The state has to be loaded somewhere.
+        not_faulty = [cell for cell in cells if not self.hardware.known_faulty(cell.index)]
+        starting = (preferred or not_faulty or cells) if partial else cells  # The state has to be loaded somewhere.
         for cell in starting:
             if cell not in preferred:
                 self._relocation.note(self._named(cell), self._places.next_slots(cell), "cleared")
@@ -347,7 +345,7 @@ class Fleet:
         raise NoLiveCells(f"no {self._name} cell could start: {first_line(error)}") from error
 
     def _await_spares(self, cell: Cell) -> None:
-        """Move a cell before its first start, if Ray has free GPUs."""
+        """Before a cell's first start, wait a limited time for Ray to provide other GPUs, and move the cell to them."""
         cell.failed_on = self._places.next_slots(cell)
         cell.suspect = True
         began = self._clock()
@@ -421,11 +419,11 @@ class Fleet:
         if self.replaces:
             self._find_places()
         if self.hardware.table is not None and self._due():
-            self.hardware.table.refresh(force=True)  # The routine view may still have a node that was just lost.
+            self.hardware.table.refresh(force=True)  # The cached view may still list a node that was just lost.
         with self.changed:
             if self._closed.is_set():
                 return
-            launched = [Cell(one.index, one.incarnation + 1, down_since=one.down_since) for one in self._due()]
+            launched = [Cell(dead.index, dead.incarnation + 1, down_since=dead.down_since) for dead in self._due()]
             self.cells.update({cell.index: cell for cell in launched})
             self.changed.notify_all()
             for cell in launched:
@@ -437,7 +435,7 @@ class Fleet:
             return [cell for cell in due if not (self._blocked(cell) or (cell.starter and cell.starter.is_alive()))]
 
     def _retry_kills(self) -> None:
-        """A process that survives SIGKILL for `start_s` holds up its cell no longer. The next starts show if it matters."""
+        """Kill lingering processes again. If one survives SIGKILL for `start_s`, restart its cell regardless."""
         for cell in list(self._lingering):
             is_stuck = self._clock() - cell.died_at > self.timeouts.start_s
             if is_stuck and cell.cause is not None:  # It waits in the GPU's driver, or for storage.
@@ -449,7 +447,7 @@ class Fleet:
                 self._decide(cell)
 
     def _find_places(self) -> None:
-        """Move the cells that have lost a node or are given up, and resume those that have moved or are due."""
+        """Move the cells that have lost a node or are out of restarts, and restart those that have moved or are due."""
         for cell in self.those(State.DEAD, State.GIVEN_UP):
             self._places.replace_lost(cell)
         for cell in self.those(State.GIVEN_UP):
@@ -472,7 +470,7 @@ class Fleet:
         """Stop monitoring and kill all cells, including those that are starting."""
         self.close()
         if starting := [actor for cell in self.those(State.STARTING) for actor in cell.actors]:
-            ray_utils.kill_actors(starting, [], self.timeouts.kill_s)  # Their starts then fail, and do the rest.
+            ray_utils.kill_actors(starting, [], self.timeouts.kill_s)  # Their start threads then fail and clean up.
         for cell in self.those(State.EMPTY, State.READY):
             self._kill(cell, self.timeouts.kill_s)
             self._set(cell, State.DEAD)

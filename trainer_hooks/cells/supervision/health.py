@@ -1,7 +1,7 @@
-"""Failure detection for cells: timeouts, causes of death, and the judge of heartbeats and progress.
+"""Failure detection for cells: timeouts, causes of death, and the checks of heartbeats and progress.
 
-Each phase has one judge. During a save it is the files (`save_watch.py`), during other work the progress counter, and
-otherwise the heartbeats. No deadline ends work that advances.
+One signal decides in each phase whether a cell is alive: the growth of its files during a save (`save_watch.py`), its
+progress counter during other work, and otherwise its heartbeats. No timeout ends work that is making progress.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from trainer_hooks.cells.supervision.limits import LearnedLimit, without_pause
 
 #: The timeout in seconds for fetching a finished heartbeat.
 _BEAT_S = 1.0
-#: How long Ray gets to say why a process is gone.
+#: Seconds that Ray gets to report why a process has exited.
 _CAUSE_S = 0.2
 #: (host name, process id)
 Identity = tuple[str, int]
@@ -40,7 +40,8 @@ class CellTimeouts:
         progress_s: How long a working cell's progress counter may stand still.
         configure_s: Forming a cross-cell process group, including the wait for late members.
         collective_s: One bucket of a cross-cell all-reduce that all cells have entered.
-        attempt_s: A rank's own waits within a step. The driver ends them after a hang, so this only outlasts any step.
+        attempt_s: A rank's own waits within a step. The driver detects hangs, so this only has to be longer than any
+            step.
         heal_s: Transferring a cell's whole state.
         transfer_stall_s: The longest silence of the peer during that transfer.
         refit_s: Refitting the rollout cells of one trainer cell.
@@ -48,9 +49,9 @@ class CellTimeouts:
         kill_s: From SIGKILL until the process is gone.
         last_cell_s: How long a cell may be silent or stalled when no responsive cell could take over its state.
         save_stall_s: How long a save may write nothing before its cell is killed.
-        outage_s: How long an outage of the storage or the network is waited out, and a step in which no cell advances.
-            It is at most `attempt_s`.
-        progress_margin_s: The margin of the learned limits below `progress_s`. Infinity turns them off.
+        outage_s: How long the run waits for a storage or network outage to end, and for a step in which no cell makes
+            progress. It is at most `attempt_s`.
+        progress_margin_s: The margin of the adaptive timeouts below `progress_s`. Infinity turns them off.
         save_margin_s: The same for `save_stall_s`.
         recovery_s: How long a step or a weight update may keep failing before the run restarts. See `RecoveryDeadline`.
     """
@@ -84,7 +85,7 @@ class CellTimeouts:
 
 
 class Phase(StrEnum):
-    """What a rank works on. A trainer may name further phases, which get `progress_s`."""
+    """The kind of work that a rank is doing, which selects its hang timeout. Other phase names get `progress_s`."""
 
     START = "start"
     TRAIN = "train"
@@ -99,7 +100,7 @@ class Phase(StrEnum):
 
 
 def limits_by_phase(timeouts: CellTimeouts) -> dict[str, LearnedLimit]:
-    """Return new limits on how long each phase may stand still. Those with an infinite margin are fixed."""
+    """Return new timeouts for how long a cell may make no progress in each phase. An infinite margin makes one fixed."""
     progress_s = timeouts.progress_s
     margin_s = timeouts.progress_margin_s
     return {
@@ -142,7 +143,7 @@ class DeathCause:
 
     Attributes:
         rank: The rank whose error points to its own GPU, if any.
-        seen_in: The rank that was first seen to fail, if known. It may only be a victim of another.
+        seen_in: The rank that was first seen to fail, if known. Another rank may have caused its failure.
     """
 
     kind: DeathKind
@@ -153,13 +154,13 @@ class DeathCause:
 
     @property
     def may_be_gpu(self) -> bool:
-        """Whether other GPUs could help against such a death."""
+        """Whether the cell's GPUs may have caused this death, so that moving to other GPUs could help."""
         unrelated = DeathKind.OUT_OF_MEMORY, DeathKind.NODE_LOST, DeathKind.STALLED_SAVE
         return self.diagnosis.may_be_gpu and self.kind not in unrelated
 
     @property
     def has_stalled(self) -> bool:
-        """Whether the processes are still there, so that their stacks may show why."""
+        """Whether the cell died by hanging, so that its processes still exist and their stacks may show why."""
         return self.kind in (DeathKind.HANG, DeathKind.NO_HEARTBEAT, DeathKind.STALLED_SAVE)
 
     def __str__(self) -> str:
@@ -168,7 +169,7 @@ class DeathCause:
 
 
 class Hung(TimeoutError):
-    """Processes have run into a limit. `stacks` shows where they were."""
+    """Processes did not finish within their timeout. `stacks` holds their Python stacks at that time."""
 
     def __init__(self, message: str, stacks: str = "") -> None:
         super().__init__(message)
@@ -176,7 +177,7 @@ class Hung(TimeoutError):
 
 
 def death_of(error: BaseException) -> DeathCause | None:
-    """Return the cause of death that `error` indicates, or None if it proves none. A timeout is a hang."""
+    """Return the cause of death that `error` indicates, or None if it does not show a death. A timeout is a hang."""
     text = first_line(error)
     if isinstance(error, TimeoutError):
         return DeathCause(DeathKind.HANG, text)
@@ -195,7 +196,7 @@ def death_of(error: BaseException) -> DeathCause | None:
 
 
 def is_interrupted(answer: object) -> bool:
-    """Return whether a call has lost its connection. The actor may be alive, and the call may have run."""
+    """Return whether a Ray call's result is a lost connection. The actor may be alive, and the call may have run."""
     passed_on = isinstance(answer, ray.exceptions.RayTaskError)
     return isinstance(answer, ray.exceptions.ActorUnavailableError) and not passed_on
 
@@ -237,9 +238,10 @@ class Pulse:
     collective still sends them. A cell that waits for other cells does not have to make progress.
 
     Attributes:
-        still_s: For how long the cell has worked without progress.
-        has_moved: Whether the latest heartbeat has started that count anew.
-        is_saving: Set while the driver watches the files that the cell writes. A writer may keep the GIL meanwhile.
+        still_s: For how long the cell has been working without progress.
+        has_moved: Whether the latest heartbeat has reset `still_s`.
+        is_saving: Set while the driver watches the cell's checkpoint files instead of its heartbeats, which a writer
+            that holds the GIL can block.
     """
 
     is_saving = False
@@ -268,19 +270,20 @@ class Pulse:
     def judge(
         self, beat: Beat | None, elapsed_s: float, *, last: bool = False, patience_s: float = math.inf
     ) -> DeathCause | None:
-        """Return why the cell is dead, or None if it is alive.
+        """Process one heartbeat interval, and return why the cell is dead, or None if it is alive.
 
         Args:
             beat: The heartbeat that arrived since the previous call, if any.
             elapsed_s: Seconds since that call. The driver's own pauses do not count.
             last: No responsive cell could take over from this one, so `last_cell_s` applies.
-            patience_s: A shorter limit for work without progress, where earlier work has shown how long it takes.
+            patience_s: An adaptive timeout for work without progress, which applies if it is shorter than the phase's.
         """
         elapsed_s = without_pause(elapsed_s, self._timeouts.heartbeat_s)
         self.has_moved = beat is not None and (beat != self._last or beat[1] != "working")
         if self.has_moved:
             self.still_s = 0.0
-        is_moving_memory = beat is not None and beat[2] == Phase.OFFLOAD  # The files say nothing about that.
+        # The checkpoint's files show no progress of an offload.
+        is_moving_memory = beat is not None and beat[2] == Phase.OFFLOAD
         if self.is_saving and not is_moving_memory:
             self._misses = 0
             self.silent_s = elapsed_s if beat is None else 0.0
@@ -312,8 +315,8 @@ class Heartbeat:
     """Polls the ranks of a started cell in turn, so that the cost per interval does not depend on the cell's size.
 
     Attributes:
-        pulse: Judges the heartbeats, with `patience_s`.
-        round_s: The time in which each rank is polled once, and so the error of what is measured.
+        pulse: Decides from the heartbeats whether the cell is dead, using the adaptive timeout `patience_s`.
+        round_s: The time in which each rank is polled once, and so the resolution of all measured durations.
         moved_at: When the progress counter of a rank has last changed.
     """
 
@@ -322,7 +325,11 @@ class Heartbeat:
         self.round_s = len(actors) * timeouts.heartbeat_s
         self._actors = actors
         #: The processes that the driver can watch directly, by rank.
-        self._pids = {rank: one[1] for rank, one in enumerate(identities) if local_pids([one]) and process_stat(one[1])}
+        self._pids = {
+            rank: identity[1]
+            for rank, identity in enumerate(identities)
+            if local_pids([identity]) and process_stat(identity[1])
+        }
         self.pulse = Pulse(timeouts)
         self._beats: list[Beat] = [(0, "idle", "")] * len(actors)
         self._turn = 0
@@ -341,7 +348,7 @@ class Heartbeat:
 
     @property
     def beat(self) -> Beat | None:
-        """The cell's latest heartbeat, or None if it has missed that."""
+        """The cell's latest heartbeat, combined over its ranks, or None if it has missed the latest one."""
         return _of_cell(self._beats) if self.responsive else None
 
     def check(self, *, last: bool = False) -> DeathCause | None:
@@ -379,8 +386,9 @@ class Heartbeat:
 def _of_cell(beats: Sequence[Beat]) -> Beat:
     """Combine the ranks' heartbeats. A cell is working, or has made progress, if any of its ranks has.
 
-    A rank that is blocked in a collective of its own cell looks as if it worked. So while a rank waits for another
-    cell, its cell is only held up. The ranks of a cell that hangs are never ahead of their peers in other cells.
+    A rank that is blocked in a collective of its own cell appears to be working. So while any rank waits for another
+    cell, the cell counts as "held up" and not as working. This hides no hang, because the ranks of a cell that hangs
+    are never ahead of their peers in other cells.
     """
     counters, activities, phases = zip(*beats, strict=True)
     if "working" not in activities:

@@ -1,4 +1,4 @@
-"""Move cells and servers that keep failing to other GPUs, in the order that the ledger gives them."""
+"""Move cells and servers that keep failing to other GPUs, which are chosen by their failure history in the ledger."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 
-#: How many other places a cell tries within a day.
+#: How many other GPU sets a cell tries within a day.
 _OTHER_PLACES = 2
-#: Seconds for which a request for new GPUs is preferred to idle ones that have had failures.
+#: Seconds to wait for Ray to provide new GPUs, before falling back to idle ones that have had failures.
 PATIENCE_S = 30.0
 
 #: The fields that name a cell or server in the event log.
@@ -27,15 +27,15 @@ class _Request(NamedTuple):
     table: SlotTable
     slots: list[Slot]
     time: float
-    #: The GPUs that it replaces. The cells and servers that share them also share the request.
+    #: The GPUs that the requested ones will replace. The cells and servers that share them also share the request.
     instead_of: list[Slot]
 
 
 class Relocation:
-    """Keeps the ledger of a run, and acts on it for all its cells and servers. It is thread-safe and has no threads.
+    """Keeps a run's ledger up to date, and moves its failing cells and servers. It is thread-safe and has no threads.
 
     Args:
-        ledger: That of the run's earlier drivers.
+        ledger: The ledger from the run's earlier launches, if any.
     """
 
     def __init__(self, log: EventLog, ledger: Ledger | None = None) -> None:
@@ -45,21 +45,23 @@ class Relocation:
         self._lock = threading.RLock()
         self._requests: dict[Owner, _Request] = {}
         self._stuck: set[Owner] = set()
-        #: Since when a bundle has had no node although there are idle places, by its group, its index and its last node.
+        #: When each bundle was first seen without a node while idle GPUs existed, by its group, its index and its last
+        #: node.
         self._lost_at: dict[tuple[object, int, str], float] = {}
-        self._movers: dict[tuple[SlotTable, range], set[Owner]] = {}  # Those who share slots share their tries.
+        # The cells and servers that share a range of slots also share their count of moves.
+        self._movers: dict[tuple[SlotTable, range], set[Owner]] = {}
 
     def _append(self, kind: str, named: Named, place: Place, **fields: Any) -> None:
         with self._lock:
             self.ledger.see(self._log.append(kind, **named, places=sorted(place, key=str), **fields))
 
     def note(self, named: Named, slots: Sequence[Slot], outcome: str) -> None:
-        """Record what has happened to a cell on these GPUs, if they are known. See the event `place`."""
+        """Log a `place` event with the `outcome` for a cell or server on these GPUs, if the GPUs are known."""
         if place := place_of(slots):
             self._append("place", named, place, gpus=_name(slots), outcome=outcome)
 
     def exclude(self, named: Named, place: Place, gpus: str, evidence: str) -> None:
-        """Take out GPUs that `evidence` proves faulty, and name them to the operator."""
+        """Exclude GPUs that `evidence` shows to be faulty from the run, and warn the operator."""
         side, cell = named["side"], named["cell"]
         logger.warning("%s cell %d no longer uses %s (%s). Check this hardware.", side, cell, gpus, evidence)
         self._append("gpus_excluded", named, place, gpus=gpus, cause=evidence)
@@ -70,13 +72,13 @@ class Relocation:
         self._append("cell_resumed", named, place_of(slots) & self.ledger.proved)
 
     def avoids(self, slots: Sequence[Slot]) -> bool:
-        """See `Ledger.avoids`."""
+        """Return whether a restarted run should avoid these GPUs, because they are faulty or were unreachable."""
         with self._lock:
             self.ledger.now = time.time()
             return self.ledger.avoids(place_of(slots))
 
     def note_useful_work(self, named: Named, *, still_wants_spare: bool) -> None:
-        """Withdraw a cell's request for other GPUs, unless it still wants them."""
+        """Record that a cell has done useful work, and cancel its request for other GPUs unless `still_wants_spare`."""
         if not still_wants_spare:
             with self._lock:
                 self._stuck.discard(owner_of(named))
@@ -85,12 +87,15 @@ class Relocation:
     def move(
         self, named: Named, table: SlotTable, span: range, failed_on: Sequence[Slot], ranks: Sequence[int] | None = None
     ) -> None:
-        """Give a cell that is given up the best free place, if it should move and one is there. Call this repeatedly.
+        """Move a cell that is out of restarts to the best free GPU set, if it should move and one is available.
+
+        Call this repeatedly, because Ray may need time to provide new GPUs.
 
         Args:
             span: The slots of `table` that move together.
-            failed_on: The GPUs on which it was given up. Those who share them may have moved it since.
-            ranks: The ranks that the failure names. If given, the first move may leave only the suspect nodes.
+            failed_on: The GPUs on which it ran out of restarts. Another cell or server that shares them may have moved
+                it since.
+            ranks: The ranks that the failure points to. If given, the first move may replace only the suspect nodes.
         """
         owner, ledger = owner_of(named), self.ledger
         with self._lock:
@@ -104,7 +109,7 @@ class Relocation:
             ledger.now = time.time()
             movers = self._movers.setdefault((table, span), set())
             movers.add(owner)
-            tried = [other for one in movers for other in ledger.left_lately(one) if other != place_of(failed_on)]
+            tried = [gpus for mover in movers for gpus in ledger.left_lately(mover) if gpus != place_of(failed_on)]
             may_request = len(tried) < _OTHER_PLACES
             if not (may_request or must_leave or owner in self._stuck):
                 logger.warning(
@@ -121,11 +126,12 @@ class Relocation:
             def may_use(other: Place) -> bool:
                 if must_leave:
                     return True
-                if may_request and not any(other & one for one in tried):
+                if may_request and not any(other & gpus for gpus in tried):
                     return True
                 return ledger.may_return(owner, place_of(failed_on), other)
 
-            # Ray replaces all lost GPUs at once, so a single one that is taken on suspicion can keep whole cells out.
+            # Ray replaces all lost GPUs at once, so taking a single GPU for a merely suspect cell can keep whole cells
+            # waiting.
             is_its_turn = must_leave or not any(slot.address and not slot.node for slot in slots)
             spare = self._next_place(owner, table, old, may_use, may_request and is_its_turn)
             if spare is not None:
@@ -134,7 +140,10 @@ class Relocation:
                 self.note(named, failed_on if is_there else (), "abandoned")
 
     def replace_lost(self, named: Named, table: SlotTable, span: range) -> None:
-        """Give a cell the best idle place, however suspect, if Ray has no node for it. Call this repeatedly."""
+        """Move a cell that has lost its node to the best idle GPU set, however suspect, if Ray finds no new node for it.
+
+        Call this repeatedly.
+        """
         owner = owner_of(named)
         with self._lock:
             slots = table.slots
@@ -160,16 +169,20 @@ class Relocation:
     def _next_place(
         self, owner: Owner, table: SlotTable, like: list[Slot], may_use: Callable[[Place], bool], may_request: bool
     ) -> list[Slot] | None:
-        """Prefer an idle place without failures, then new GPUs from Ray, and then the best other idle place."""
+        """Return slots to replace those in `like`, or None if there are none yet.
+
+        This prefers an idle GPU set without failures, then new GPUs from Ray, and then the best other idle GPU set.
+        """
         ranked = []
         for slots in table.idle:
             if len(slots) == len(like) and is_placed(slots):
-                place = frozenset() if has_lost_node(slots) else place_of(slots)  # Ray has given it other GPUs.
+                # After a node loss, Ray has given these slots other GPUs.
+                place = frozenset() if has_lost_node(slots) else place_of(slots)
                 if self.ledger.is_free(place) and may_use(place):
                     ranked.append((self.ledger.sort_key(place), slots))
         (is_doubtful, failure_rate), best = min(ranked, key=lambda entry: entry[0], default=((True, 0.0), None))
         if (is_doubtful or failure_rate) and may_request:
-            request = next((one for one in self._requests.values() if one.instead_of == like), None)
+            request = next((pending for pending in self._requests.values() if pending.instead_of == like), None)
             if request is None or request is not self._requests.get(owner):
                 self._withdraw(owner)
                 request = request or _Request(table, table.reserve(like), time.monotonic(), like)
@@ -177,7 +190,9 @@ class Relocation:
             if is_placed(request.slots):
                 if self.ledger.proved.isdisjoint(place_of(like)) and table.has_new_node(request.slots):
                     return None  # If a node turns out to be lost, `_free_unused_spares` gives these GPUs back.
-                self._requests = {other: one for other, one in self._requests.items() if one is not request}
+                self._requests = {
+                    requester: pending for requester, pending in self._requests.items() if pending is not request
+                }
                 return request.slots
             if time.monotonic() < request.time + PATIENCE_S:
                 return None
@@ -187,7 +202,7 @@ class Relocation:
         return best
 
     def _free_unused_spares(self) -> None:
-        """Give back the GPUs that Ray has found for merely suspect places or lost ones, because a cell has none at all."""
+        """Release the unused GPUs that Ray has reserved to replace suspect or lost ones, because a cell has none at all."""
         for owner, request in list(self._requests.items()):
             is_suspect = self.ledger.proved.isdisjoint(place_of(request.instead_of))
             if (is_suspect or has_lost_node(request.instead_of)) and is_placed(request.slots):
@@ -196,12 +211,12 @@ class Relocation:
     def _withdraw(self, owner: Owner) -> None:
         with self._lock:
             request = self._requests.pop(owner, None)
-            if request and all(one is not request for one in self._requests.values()):
+            if request and all(pending is not request for pending in self._requests.values()):
                 request.table.release(request.slots)
 
 
 def _swap(table: SlotTable, indices: Sequence[int], spare: Sequence[Slot]) -> None:
-    """Move the ranks at `indices`, and keep their GPUs as an idle place."""
+    """Move the ranks at `indices` to the slots `spare`, and keep their old GPUs as an idle set."""
     slots = table.slots
     old = [slots[index] for index in indices]
     table.occupy(indices, spare)

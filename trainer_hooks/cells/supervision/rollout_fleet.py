@@ -41,10 +41,10 @@ class RolloutFleet(Fleet):
         if trainers is not None:
             trainers.on_down = lambda cell, why: self.died(cell.index, why)
             trainers.on_up, trainers.on_gone = self.replaced, self.write_off
-        for index, there in generation.cells.items():
+        for index, rollout_cell in generation.cells.items():
             cell = self.cells[index]
             if trainers is None:
-                cell.actors = list(there.actors)
+                cell.actors = list(rollout_cell.actors)
                 self._identify(cell)
                 cell.heartbeat = Heartbeat(cell.actors, cell.identities, self.timeouts)
             self._set(cell, State.EMPTY)
@@ -70,7 +70,7 @@ class RolloutFleet(Fleet):
             self._trainers.mark_dead(self._trainers.cells[index], DeathCause(DeathKind.EXIT, cause))
 
     def _fail_if_weights_are_broken(self, index: int) -> None:
-        """Fail the rollout if no replacement could generate either."""
+        """Record a cell's exit on non-finite logits, and fail the rollout if the weights themselves are at fault."""
         with self.changed:
             if not self.cells[index].alive:  # This death has been counted.
                 return
@@ -81,9 +81,9 @@ class RolloutFleet(Fleet):
 
     def leaving(self, cell: Cell, why: str) -> None:
         """Reassign the cell's requests, unless the dispatcher has already done so."""
-        there = self.generation.cells.get(cell.index)
-        if there is not None:
-            self.generation.dispatcher.cell_died(there, why)
+        rollout_cell = self.generation.cells.get(cell.index)
+        if rollout_cell is not None:
+            self.generation.dispatcher.cell_died(rollout_cell, why)
             self.generation.remove(cell.index)
 
     def _announce(self, cell: Cell, news: str) -> None:
@@ -105,7 +105,10 @@ class RolloutFleet(Fleet):
             )
 
     def inspect(self) -> None:
-        """With --deterministic, requests wait for their own cell. Let another take them while that one has no node."""
+        """Reassign the requests that wait for a cell that is out of restarts or has no node, if another cell is ready.
+
+        With --deterministic, each request otherwise waits for its own cell.
+        """
         if self.those(State.READY):
             for cell in self.those(State.DEAD, State.GIVEN_UP):
                 if cell.state is State.GIVEN_UP or not self._has_hardware(cell):
@@ -115,12 +118,12 @@ class RolloutFleet(Fleet):
         return (self._trainers or self).hardware.available(cell.index)
 
     def write_off(self, index: int) -> None:
-        """Give up a colocated cell together with its trainer cell."""
+        """Mark a colocated rollout cell as out of restarts, because its trainer cell is."""
         self._set(self.cells[index], State.GIVEN_UP)
         self.gone(index)
 
     def needed_for(self, index: int) -> str:
-        """Protect the last cell that generates or will generate."""
+        """Return a reason to keep the cell if it is the last one that generates or will generate, and otherwise ""."""
         coming = self.those(State.STARTING, State.EMPTY, State.READY, State.DEAD)
         return "one that generates" if [cell.index for cell in coming] == [index] else ""
 
@@ -139,8 +142,8 @@ class RolloutFleet(Fleet):
         """Mark the cells with the latest weight version as ready, and the others as empty."""
         with self.changed:
             for cell in self.those(State.EMPTY, State.READY):
-                there = self.generation.cells.get(cell.index)
-                if there is not None and there.version == self.generation.newest_version:
+                rollout_cell = self.generation.cells.get(cell.index)
+                if rollout_cell is not None and rollout_cell.version == self.generation.newest_version:
                     if not cell.ready_at:
                         self.set_ready(cell)
                     self.was_useful(cell)

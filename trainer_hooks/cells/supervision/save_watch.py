@@ -28,7 +28,7 @@ from trainer_hooks.cells.supervision.limits import Stopwatch
 if TYPE_CHECKING:
     from ray import ObjectRef
 
-#: Seconds between two looks at the files, and for the storage to take a byte from the driver.
+#: Seconds between two checks of the files' size, and the timeout of the driver's own test write to the storage.
 _POLL_S = 10.0
 
 
@@ -50,13 +50,15 @@ class _Members(Protocol):
 
 
 class SaveWatch:
-    """Lets one cell of a group write at a time, and another take over if it dies or hangs.
+    """Runs a save on one cell of a group at a time, and lets another cell take over if that one dies or hangs.
 
-    A save may take any time while its files grow. If they do not, its cell is killed after a learned limit. The last cell
-    gets `save_stall_s` instead, but at least `last_cell_s`, and only that if it sends no heartbeats either.
+    A save may take any time while its files grow. If they stop growing, the cell is killed after an adaptive timeout.
+    The last cell gets `save_stall_s` instead, but at least `last_cell_s`. If it sends no heartbeats either, it gets
+    only `last_cell_s`.
 
-    Storage that does not answer is waited out for `outage_s`. The driver tries it itself before it kills the last cell.
-    It also blames the storage if the cell that has taken a stalled save over stalls too.
+    If the storage itself is unresponsive, the save waits for up to `outage_s`. To find that out, the driver makes a
+    test write before it kills the last cell. It also suspects the storage if the cell that took over a stalled save
+    stalls too.
     """
 
     def __init__(self, cells: _Members, timeouts: CellTimeouts) -> None:
@@ -68,7 +70,7 @@ class SaveWatch:
     def on_one(
         self, begin: Callable[[Cell], Sequence[Any]], directories: Sequence[str], prefer: Cell | None, settle: Call
     ) -> tuple[Cell, list[Any]]:
-        """See `Membership.save_on_one`."""
+        """Let one live cell save, or the next if it dies or hangs. See `Membership.save_on_one`."""
         cells = self._cells
         interrupted = None
         while live := cells.live:
@@ -89,10 +91,10 @@ class SaveWatch:
                 interrupted = prefer = cell
             elif cell is interrupted:
                 interrupted = None
-            elif found := cells.work([cell], lambda _, actor: calls[actor], self._timeouts.progress_s):  # noqa: B023
+            elif results := cells.work([cell], lambda _, actor: calls[actor], self._timeouts.progress_s):  # noqa: B023
                 if self._storage_is_suspect and _storage_answers(directories):  # Only the stalled cell was at fault.
                     self._stalled_at = -math.inf
-                return cell, found[cell.index]
+                return cell, results[cell.index]
         raise NoLiveCells(f"no {cells.role} cell holds the run's state any more")
 
     @property
@@ -100,35 +102,35 @@ class SaveWatch:
         return time.monotonic() - self._stalled_at < self._timeouts.outage_s
 
     def _await(self, cell: Cell, calls: Sequence[ObjectRef], directories: Sequence[str]) -> str:
-        """Wait until the calls have ended, and return "". Return why if the cell hangs instead."""
+        """Wait for a cell's save calls. Return "" when they have ended, or a cause of death if the cell hangs."""
         timeouts = self._timeouts
         learned_s = self._limit.seconds()
         outage_s = max(timeouts.save_stall_s, timeouts.outage_s)
         last_cell_s = max(timeouts.save_stall_s, timeouts.last_cell_s)  # A false alarm would restart the run.
         poll_s = min(_POLL_S, learned_s / 4)
         silent = Stopwatch(poll_s)
-        own = Stopwatch(poll_s)  # The part of the silence that the storage does not explain.
-        frozen = Stopwatch(poll_s)  # The part of it without heartbeats.
+        unexplained = Stopwatch(poll_s)  # The part of the time without writes that the storage does not explain.
+        frozen = Stopwatch(poll_s)  # The part of the time without writes in which the cell also sent no heartbeats.
         slowest_s = 0.0
         for has_grown in _looks(calls, directories, poll_s):
-            slowest_s = max(slowest_s, own.read())
+            slowest_s = max(slowest_s, unexplained.read())
             if has_grown or (cell.heartbeat is not None and cell.heartbeat.responsive):
                 frozen.restart()
             is_frozen = frozen.read() > timeouts.last_cell_s
             if has_grown:
                 silent.restart()
-                own.restart()
+                unexplained.restart()
                 continue
             is_last_cell = cell in self._cells.irreplaceable()
             limit_s = last_cell_s if is_last_cell else learned_s
-            if own.read() > limit_s / 2 and not _storage_answers(directories):
-                own.restart()
+            if unexplained.read() > limit_s / 2 and not _storage_answers(directories):
+                unexplained.restart()
             if self._storage_is_suspect:
                 is_stalled = silent.read() > outage_s or is_frozen
             elif is_last_cell:
-                is_stalled = silent.read() > outage_s or is_frozen or own.read() > limit_s
+                is_stalled = silent.read() > outage_s or is_frozen or unexplained.read() > limit_s
             else:
-                is_stalled = silent.read() > timeouts.save_stall_s or own.read() > limit_s
+                is_stalled = silent.read() > timeouts.save_stall_s or unexplained.read() > limit_s
             if is_stalled:
                 return f"it wrote nothing to its checkpoint for {silent.read():.0f} s"
         if cell.alive:
@@ -137,10 +139,10 @@ class SaveWatch:
 
 
 def await_writes(calls: Iterable[ObjectRef], directories: Sequence[str], limit_s: Callable[[], float]) -> bool:
-    """Wait until all `calls` have returned or one has failed.
+    """Wait until all `calls` have returned or one has failed, for as long as the files in `directories` keep growing.
 
     Returns:
-        False if the size of `directories` has not changed for `limit_s()` seconds before that.
+        False if the wait ended because the size of `directories` had not changed for `limit_s()` seconds.
     """
     poll_s = min(_POLL_S, limit_s() / 4)
     silent = Stopwatch(poll_s)
@@ -178,7 +180,7 @@ def _size(directories: Sequence[str]) -> int:
 
 
 def _storage_answers(directories: Sequence[str]) -> bool:
-    """Return whether the driver can write beside the directories. If not, any other cell would stall there too."""
+    """Return whether the driver can write a file next to `directories`. If it cannot, any cell would stall there too."""
 
     def write() -> None:
         for parent in {os.path.dirname(os.path.abspath(directory)) for directory in directories}:

@@ -36,7 +36,7 @@ class NoLiveEngines(RuntimeError):
 
 
 def fatal_loss(error: BaseException | None) -> str:
-    """Describe the loss of processes behind `error`. Return "" for other errors, which a restart would only repeat."""
+    """If `error` comes from losing processes, so that a restart can help, describe that loss. Otherwise return ""."""
     while error is not None:
         if isinstance(error, NoLiveCells | NoLiveEngines):
             return first_line(error).partition(": ")[2]
@@ -54,7 +54,7 @@ def fatal_loss(error: BaseException | None) -> str:
 
 
 def spares_trainers(error: BaseException | None) -> bool:
-    """Return whether the `fatal_loss` behind `error` has spared the trainer cells and was not caused by their weights."""
+    """Return whether the trainer cells survived the `fatal_loss` behind `error`, and their weights did not cause it."""
     loss = fatal_loss(error)
     while error is not None and not isinstance(error, NoLiveCells):
         error = getattr(error, "cause", None) or error.__cause__
@@ -100,7 +100,7 @@ def _restarts_from(rollout: int) -> int:
 
 
 def grow() -> NoReturn:
-    """Run the command of a reduced run again, so that it resumes on more GPUs. This does not count as a restart."""
+    """Restart a run that had resumed on too few GPUs, so that it can use more. --max-run-restarts does not count this."""
     print("The run can use more GPUs now. Restarting from the checkpoint that was just saved.", file=sys.stderr)
     _replace_process([sys.executable, *sys.orig_argv[1:]], {})
 

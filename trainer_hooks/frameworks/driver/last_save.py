@@ -1,4 +1,4 @@
-"""Save what the live cells can before an error ends or restarts the run."""
+"""Save the live cells' progress before an error ends or restarts the run."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class _CannotSave(RuntimeError):
 
 
 def save_live_state(error: Exception) -> None:
-    """Complete the checkpoints that are being written, unless `error` is the loss of the cells or of their weights.
+    """After `error`, finish the checkpoints that are being written, unless the cells or their weights are lost.
 
     After the loss of the rollout manager or the servers, or a recovery that has timed out, also save the last trained
     rollout. A failure is logged.
@@ -63,17 +63,17 @@ def _save(actor: FrameworkCells, restarts: bool) -> None:
 
 
 def _prepare(actor: FrameworkCells, groups: list[FrameworkCells]) -> None:
-    """Give the cells their GPUs, and raise _CannotSave if their weights are not worth it."""
+    """Free the GPUs for the cells' last save, and raise _CannotSave if that fails or their weights are not finite."""
     if not actor.take_gpus_from_servers():
         raise _CannotSave("the colocated servers outlive their rollout manager, and keep the GPUs' memory")
     for group in groups:
-        group.saver.stop_pruning()  # The servers may have died of these weights after all.
+        group.saver.stop_pruning()  # These weights may be what killed the servers, so keep the earlier checkpoints.
         if not group.has_finite_weights():
             raise _CannotSave(f"the {group.role}'s weights are not finite")
 
 
 def _check(due: list[FrameworkCells], rollout: int) -> None:
-    """Raise _CannotSave if a role lacks its checkpoint of `rollout`, and the run could not resume from one."""
+    """Raise _CannotSave if a role still needs a checkpoint of `rollout`, but the run could not resume from one saved now."""
     if all(group.saver.latest == rollout for group in due):
         return
     if not all(group.trained == rollout and not group.is_within_rollout for group in due):

@@ -32,11 +32,11 @@ from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
 
-#: Failed tries without any death, after which one of the parties is left out.
+#: After this many failed attempts in which nothing died, the cell or server at fault is searched for and left out.
 _UNEXPLAINED = 2
-#: For this many updates after that, the other cells send in place of the one that has failed.
+#: For this many updates after that, the other cells send instead of the one that has failed.
 _AVOIDED_UPDATES = 100
-#: Seconds within which a server gives up a broadcast whose sender has vanished.
+#: Seconds within which a server abandons a broadcast whose sender has vanished.
 LEAVE_BROADCAST_S = 150.0
 
 #: Each cell's servers, with their GPU offsets within that cell.
@@ -65,15 +65,15 @@ class Pairing(NamedTuple):
         The other servers go to the `adopters` in turn, which by default are all live cells.
         """
         adopters = adopters or live
-        places = dict(enumerate(zip(counts, offsets, strict=True)))
-        own = {cell: [i for i, place in places.items() if self.offset(cell, *place) < self.cell_size] for cell in live}
-        for turn, server in enumerate(sorted(set(places).difference(*own.values()))):
-            own[adopters[turn % len(adopters)]].append(server)
-        return own
+        spans = dict(enumerate(zip(counts, offsets, strict=True)))
+        by_cell = {cell: [i for i, span in spans.items() if self.offset(cell, *span) < self.cell_size] for cell in live}
+        for turn, server in enumerate(sorted(set(spans).difference(*by_cell.values()))):
+            by_cell[adopters[turn % len(adopters)]].append(server)
+        return by_cell
 
 
 class Sender:
-    """A framework's part of a weight update."""
+    """The framework-specific part of a weight update, which sends the tensors."""
 
     #: The name of its process group with the servers. Without colocation, each pipeline stage adds a suffix.
     group_name: str
@@ -88,7 +88,7 @@ class Sender:
         raise NotImplementedError
 
     def check_retry(self, cells: Iterable[Cell], error: Exception) -> None:
-        """Raise if the update must not be repeated after these cells have failed."""
+        """Raise an exception if the weight update must not be retried after it has failed on these cells."""
 
 
 def repeat_update(
@@ -99,12 +99,13 @@ def repeat_update(
     *,
     tries: int = 3,
 ) -> None:
-    """Try an update until it succeeds. Raise RuntimeError if it keeps failing and nothing can be taken out.
+    """Retry a weight update until it succeeds. Raise RuntimeError if it keeps failing and no culprit can be removed.
 
     Args:
-        send: Tries once and returns the error, if any. It is told whether an earlier try may have left servers paused.
-        has_died: Returns whether a death explains the last failure. A restart budget must bound how often one does.
-        isolate: Takes out what keeps failing, and returns whether there was anything.
+        send: Makes one attempt, and returns its error or None. Its argument says whether an earlier attempt may have
+            left servers paused.
+        has_died: Returns whether a death explains the last failure. A restart budget must bound how often that happens.
+        isolate: Removes the cell or server that keeps failing, and returns whether it found one.
         what: Names the update in messages.
         tries: The failures without a death after which `isolate` is called.
     """
@@ -120,20 +121,23 @@ def repeat_update(
 
 
 def _is_the_trainers(error: Exception) -> bool:
-    """Return whether a trainer rank has raised an error that is about neither a server nor the connection to one."""
+    """Return whether a trainer rank raised this error itself, and it concerns neither a server nor a connection to one."""
     about_a_server = isinstance(error, EngineLost | ConnectionError | ray.exceptions.RayActorError)
     return rank_of(error) is not None and not about_a_server
 
 
 def _live_numbers(servers: Iterable[RolloutServer]) -> set[int]:
-    return {one.number for one in servers if one.handle is not None}
+    return {server.number for server in servers if server.handle is not None}
 
 
 class WeightUpdate:
-    """Assigns servers to cells, reconnects them, counts versions, takes out what keeps failing, and logs each try.
+    """Sends the trainer cells' weights to the servers, and retries after failures.
+
+    It assigns servers to cells, reconnects them, counts versions, removes cells and servers that keep failing, and logs
+    each attempt.
 
     Attributes:
-        version: That of the last complete update.
+        version: The weight version of the last complete update.
     """
 
     def __init__(
@@ -147,16 +151,16 @@ class WeightUpdate:
         self._pairing = pairing
         self._sender = sender
         self._senders: Sequence[Cell] = ()
-        #: The cells whose servers have received the current update, and those that failed in the last try.
+        #: The cells whose servers have received the current update, and those that failed in the last attempt.
         self._done: set[Cell] = set()
         self._failing: Assignment = {}
         self._errors: dict[int, Exception] = {}
         #: Each cell's incarnation and servers in its last update, or None if that failed.
         self._connections: dict[int, list[tuple[int, str]] | None] = {}
-        #: The try that is under way, and by server the cell from which it has received the current update.
+        #: The attempt that is under way, and for each server the cell from which it has received the current update.
         self._sending: Assignment = {}
         self._updated: dict[int, Cell] = {}
-        #: The version until which each cell sends only if no other can.
+        #: For each cell that has failed, the weight version until which it sends only if no other cell can.
         self._avoided_until: WeakKeyDictionary[Cell, int] = WeakKeyDictionary()
         self._recovery = RecoveryDeadline(cells.timeouts.recovery_s, "the weight update")
         self._has_lost_a_sender = False
@@ -166,20 +170,25 @@ class WeightUpdate:
             cells.pace.interrupt_update = self._interrupt
 
     def _release_senders(self) -> None:
-        """Interrupt the cells that send to a dead server. If its node has gone silent, no connection tells them.
+        """Interrupt the cells that are sending to a dead server. If its node is unreachable, they would not notice.
 
-        This is repeated until their try ends, because a rank that has not begun the update ignores it.
+        This is repeated until their attempt ends, because a rank that has not begun the update ignores the
+        interruption.
         """
         if not (sending := self._sending):
             return
-        live = {one.handle._actor_id.hex() for one in self._pool.engines() if one.handle is not None}
-        for cell, own in sending.items():
-            dead = [one.number for one in own if one.handle is not None and one.handle._actor_id.hex() not in live]
+        live = {server.handle._actor_id.hex() for server in self._pool.engines() if server.handle is not None}
+        for cell, servers in sending.items():
+            dead = [
+                server.number
+                for server in servers
+                if server.handle is not None and server.handle._actor_id.hex() not in live
+            ]
             if dead and cell.alive and self._sending is sending:
                 self._interrupt(cell, f"rollout server {dead[0]} is dead")
 
     def _interrupt(self, cell: Cell, why: str) -> None:
-        """Make a cell give up its try. The next one stops those of its servers that do not answer."""
+        """Make a cell abort its attempt at the weight update. The next attempt stops its servers that do not answer."""
         if cell not in self._interrupted:
             logger.warning("The weight update of trainer cell %d is interrupted: %s.", cell.index, why)
         self._interrupted.add(cell)
@@ -187,7 +196,7 @@ class WeightUpdate:
             actor.abort_update.remote(why)
 
     def send(self, rollout_id: int, *, same_weights: bool = False) -> None:
-        """Update all live servers, and retry if that fails. The same weights keep their version.
+        """Send the weights to all live servers, and retry if that fails. With `same_weights`, the version stays the same.
 
         Raises:
             NoLiveCells: No trainer cell is left, or the update has kept failing for too long (`RecoveryTimeout`).
@@ -227,34 +236,45 @@ class WeightUpdate:
         return self._timed(self._send_to, self._senders, servers)
 
     def _timed(self, attempt: Callable[..., Exception | None], *arguments: object) -> Exception | None:
-        """Run an attempt under the recovery's deadline, and return its error. Raises RecoveryTimeout."""
+        """Run one attempt under the recovery deadline, and return its error or None. Raises RecoveryTimeout."""
         self._recovery.begin_attempt()
         if (error := attempt(*arguments)) is not None:
             self._recovery.note_failure(first_line(error))
         return error
 
     def _send_to(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
-        """Try once, and return the first error. A retry involves only the cells that failed or have other servers."""
+        """Make one attempt, and return its first error. A retry involves only cells that failed or whose servers changed."""
         all_send = self._sender.is_independent or self._args.colocate
         assigned = self._assign(cells if all_send else self._trusted(cells)[:1], servers)
         changed = self._note_connections({cell: assigned.get(cell, ()) for cell in cells})
         if changed and (error := self._disconnect(changed, [s for cell in changed for s in assigned.get(cell, ())])):
             self._connections.update(dict.fromkeys(cell.index for cell in changed))
             return error
-        due = {cell: own for cell, own in assigned.items() if cell not in self._done}
+        due = {cell: cell_servers for cell, cell_servers in assigned.items() if cell not in self._done}
         self._errors = failed = self._send(due, reconnect=changed is None or bool(changed))
         self._done.update(cell for cell in due if cell.index not in failed)
-        numbers = {cell: _live_numbers(own) for cell, own in due.items() if cell.index in failed}
-        self._failing = {cell: [one for one in servers if one.number in own] for cell, own in numbers.items()}
+        numbers = {cell: _live_numbers(cell_servers) for cell, cell_servers in due.items() if cell.index in failed}
+        self._failing = {
+            cell: [server for server in servers if server.number in failed_numbers]
+            for cell, failed_numbers in numbers.items()
+        }
         if failed:
             return next(iter(failed.values()))
         return self._pool.command(servers, "continue_generation")
 
     def _assign(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Assignment:
-        """A dead colocated server keeps its place, because the groups that gather weights for it are fixed."""
-        kept = [one for one in servers if one.handle is not None or any(self._is_on(cell, one) for cell in cells)]
+        """Assign each server to the cell that sends its weights.
+
+        A dead colocated server stays in its cell's list, because the process groups that gather weights for it are
+        fixed.
+        """
+        kept = [
+            server
+            for server in servers
+            if server.handle is not None or any(self._is_on(cell, server) for cell in cells)
+        ]
         indices = [cell.index for cell in cells]
-        gpus = [one.gpu_count for one in kept], [one.gpu_offset for one in kept]
+        gpus = [server.gpu_count for server in kept], [server.gpu_offset for server in kept]
         pairs = self._pairing.pairs(indices, *gpus, adopters=[cell.index for cell in self._trusted(cells)])
         return {cell: [self._seen_from(cell, kept[i]) for i in pairs[cell.index]] for cell in cells}
 
@@ -274,10 +294,12 @@ class WeightUpdate:
         return self._seen_from(cell, server).gpu_offset < self._pairing.cell_size
 
     def _note_connections(self, assigned: Assignment) -> list[Cell] | None:
-        """Return the cells whose process groups are out of date, or None in a run's first update."""
+        """Record each cell's servers, and return the cells that must reconnect, or None in a run's first update."""
         current = {
-            cell.index: [(cell.incarnation, one.handle._actor_id.hex()) for one in own if one.handle is not None]
-            for cell, own in assigned.items()
+            cell.index: [
+                (cell.incarnation, server.handle._actor_id.hex()) for server in servers if server.handle is not None
+            ]
+            for cell, servers in assigned.items()
         }
         # External servers outlive a driver, and may still be in the previous one's groups.
         is_first = not self._connections and self._run.history.first is None
@@ -289,12 +311,15 @@ class WeightUpdate:
         return None if is_first else changed
 
     def _disconnect(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
-        """Destroy both ends of their process groups, whose names are reused, and stop the servers that do not answer."""
+        """Destroy the cells' and servers' ends of their process groups, and stop the servers that do not answer.
+
+        The groups must be gone before they are formed again, because their names are reused.
+        """
         limit_s = self._args.cross_cell_timeout
         if not self._interrupted:  # Otherwise the servers have already waited that long.
             limit_s += LEAVE_BROADCAST_S
         if self._has_lost_a_sender and not (wants_megatron(self._args) or self._args.rollout_external):
-            limit_s = probe_limit_s(self._args.cross_cell_timeout)  # SGLang never gives up a broadcast.
+            limit_s = probe_limit_s(self._args.cross_cell_timeout)  # SGLang never abandons a broadcast.
         ranks = [actor.leave_engines.remote() for cell in cells for actor in cell.actors]
         name = self._sender.group_name
         stages = range(self._args.pipeline_model_parallel_size)
@@ -311,18 +336,20 @@ class WeightUpdate:
         finally:
             self._sending = {}
         # A cell whose connection to the driver has broken goes on sending.
-        self._sending = {cell: own for cell, own in assigned.items() if is_interrupted(failed.get(cell.index))}
+        self._sending = {
+            cell: cell_servers for cell, cell_servers in assigned.items() if is_interrupted(failed.get(cell.index))
+        }
         self._has_lost_a_sender = not all(cell.alive for cell in assigned)
         self._connections.update(dict.fromkeys(failed))
-        for cell, own in assigned.items():
+        for cell, servers in assigned.items():
             if cell.index in failed:
-                self._updated = {n: sender for n, sender in self._updated.items() if n not in _live_numbers(own)}
+                self._updated = {n: sender for n, sender in self._updated.items() if n not in _live_numbers(servers)}
                 self._cells.pace.note_failed_update(cell)
-                self._recovery.blame(f"rollout server {number}" for number in sorted(_live_numbers(own)))
+                self._recovery.blame(f"rollout server {number}" for number in sorted(_live_numbers(servers)))
                 self._recovery.blame([f"trainer cell {cell.index} ({self._cells.describe(cell)})"])
             else:
-                self._updated |= dict.fromkeys(_live_numbers(own), cell)
-            self._log(cell.index, own, checksums.get(cell.index), failed.get(cell.index))
+                self._updated |= dict.fromkeys(_live_numbers(servers), cell)
+            self._log(cell.index, servers, checksums.get(cell.index), failed.get(cell.index))
         if failed:
             self._sender.check_retry(assigned, next(iter(failed.values())))
         return failed
@@ -330,7 +357,7 @@ class WeightUpdate:
     def _log(
         self, cell: int, servers: Sequence[RolloutServer], sent: Sequence[Any] | None, error: Exception | None
     ) -> None:
-        """Log the outcome of one cell's try and, with --check-weights, the checksums at both ends."""
+        """Log the outcome of one cell's attempt and, with --check-weights, the checksums at both ends."""
         log = functools.partial(self._run.log.append, version=self.version + 1)
         live = {server.number: server.handle for server in servers if server.handle is not None}
         if self._args.check_weights and sent and live:
@@ -349,10 +376,11 @@ class WeightUpdate:
         return not all(cell.alive for cell in self._senders) or self._pool.await_death()
 
     def _isolate(self, error: Exception) -> bool:
-        """Leave out one party of each failure, and return whether the next try may then succeed.
+        """Find and remove the cell or server behind each failure, and return whether the next attempt may then succeed.
 
-        A cell is killed only for an error of its own. Otherwise the servers without the weights are stopped, and other cells
-        send from then on. Where a cell has several servers, each first gets a try alone, so that one does not cost the rest.
+        A cell is killed only for an error of its own. Otherwise the servers that lack the weights are stopped, and
+        other cells send from then on. If a cell has several servers, each first gets an attempt alone, so that one bad
+        server does not take down the rest.
         """
         has_worked = self._a_server_is_updated()
         trusted = self._trusted(self._senders)
@@ -360,13 +388,13 @@ class WeightUpdate:
         avoided = [cell for cell in self._senders if cell not in trusted and cell not in self._failing]
         faulty = [cell for cell in self._failing if _is_the_trainers(self._errors[cell.index])]
         lacking: dict[int, Exception] = {}
-        for cell, own in self._failing.items():
-            is_local = all(self._is_on(cell, one) for one in own)
+        for cell, servers in self._failing.items():
+            is_local = all(self._is_on(cell, server) for server in servers)
             # Cells on one node may fail alike, so two must fail before a server is blamed.
             senders = [*working[-1:], *working[:1]] or [cell, *avoided[-1:]]
-            if has_worked and len(own) == 1 and not is_local:
-                lacking[own[0].number] = self._errors[cell.index]
-            elif refusals := self._try_alone(senders, own):
+            if has_worked and len(servers) == 1 and not is_local:
+                lacking[servers[0].number] = self._errors[cell.index]
+            elif refusals := self._try_alone(senders, servers):
                 lacking |= refusals
                 continue
             elif is_local and working and cell not in faulty:
@@ -387,7 +415,11 @@ class WeightUpdate:
         return True
 
     def _regroup(self, error: Exception) -> None:
-        """Each server works alone. Let the cells that have worked send, or else stop servers that fail only in a group."""
+        """Handle an update that fails although each server accepts the weights alone.
+
+        Prefer the cells whose sending has worked. If there are none left to prefer, stop a server that fails only in a
+        group.
+        """
         proven = set(self._updated.values())
         if not all(map(self._is_avoided, proven)):
             self._avoid(cell for cell in self._senders if cell not in proven)
@@ -397,7 +429,7 @@ class WeightUpdate:
                 self._drop_first_misfit(cell, sorted(group, key=lambda server: server.has_failed), error)
 
     def _drop_first_misfit(self, cell: Cell, group: Sequence[RolloutServer], error: Exception) -> None:
-        """Search by halves for the first server with which an update of those before it fails."""
+        """Binary-search `group` for the first server whose addition makes the update fail, and stop that server."""
 
         def fails(last: int) -> bool:
             return self._has_lost_a_party() or self._timed(self._send_only, cell, group[: last + 1]) is not None
@@ -407,7 +439,11 @@ class WeightUpdate:
             self._pool.drop(group[misfit].number, error)
 
     def _give_up(self, error: Exception) -> bool:
-        """Raise NoLiveEngines if updates have worked before, as they may again with new processes. Else return False."""
+        """Handle an update that no removal can fix: raise NoLiveEngines to restart the run, or return False.
+
+        A restart is worthwhile only if earlier updates have worked, because they may then work again with new
+        processes.
+        """
         if self._cells.version:
             what = "the trainer cannot send" if _is_the_trainers(error) else "no server accepts"
             raise NoLiveEngines(f"{what} the weights any more ({first_line(error)})") from error
@@ -420,7 +456,10 @@ class WeightUpdate:
         return not all(cell.alive for cell in self._senders) or self._pool.has_lost_a_server()
 
     def _try_alone(self, senders: Sequence[Cell], servers: Sequence[RolloutServer]) -> dict[int, Exception]:
-        """Send to one server at a time, and return the errors of those that no sender updates. A death ends this."""
+        """Send to one server at a time, and return the errors of the servers that none of the `senders` can update.
+
+        The search stops when a cell or server dies.
+        """
         refusals: dict[int, Exception] = {}
         for server in servers:
             for sender in dict.fromkeys(senders):
@@ -431,13 +470,13 @@ class WeightUpdate:
         return refusals
 
     def _send_only(self, sender: Cell, receivers: Sequence[RolloutServer]) -> Exception | None:
-        """Send the weights to these servers, and return the error. The next try connects everything anew."""
+        """Send the weights only to `receivers`, and return the error or None. The next attempt reconnects everything."""
         servers, numbers = self._pool.engines(), _live_numbers(receivers)
         self._done.clear()
         self._connections = dict.fromkeys(self._connections)
         if error := self._disconnect(self._cells.live, servers):
             return error
-        chosen = [one for one in servers if one.number in numbers or self._is_on(sender, one)]
+        chosen = [server for server in servers if server.number in numbers or self._is_on(sender, server)]
         if self._sender.is_independent:
-            chosen = [one if one.number in numbers else replace(one, handle=None) for one in chosen]
+            chosen = [server if server.number in numbers else replace(server, handle=None) for server in chosen]
         return self._send(self._assign([sender], chosen), reconnect=True).get(sender.index)

@@ -75,8 +75,8 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     mute = "Seconds for which the rollout manager may not answer before it is killed"
     add("--rollout-manager-timeout", positive, f"{mute} (default: 1500)")
     # The frameworks change SGLang's settings after parsing: only the command line says what the user wants.
-    given = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]
-    parser.set_defaults(**{SETTINGS: {"given_sglang_options": tuple(dict.fromkeys(given))}})
+    sglang_flags = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]
+    parser.set_defaults(**{SETTINGS: {"given_sglang_options": tuple(dict.fromkeys(sglang_flags))}})
     return parser
 
 
@@ -119,7 +119,7 @@ def wants_megatron(args: argparse.Namespace) -> bool:
 
 
 def token_problems(args: argparse.Namespace) -> list[str]:
-    """Return one message for each option that cannot be combined with a token."""
+    """Return one error message for each option that cannot be combined with --rollout-http-token."""
     if (token := token_of(args)) is None:
         return []
     problems = rule_problems(args, TOKEN)
@@ -137,8 +137,8 @@ def common_problems(args: argparse.Namespace) -> list[str]:
         problems += [f"--multimodal-keys: {line}" for line in _image_problems(args)]
     names = [flag.removeprefix("--sglang-") for flag in Settings(args).given_sglang_options]
     settings = {name: option(args, f"sglang_{name.replace('-', '_')}") for name in names}
-    theirs = {name: value for name, value in settings.items() if not name.startswith(_READ_BY_FRAMEWORKS)}
-    problems += [f"--sglang-{line}" for line in option_problems(theirs)]
+    for_servers = {name: value for name, value in settings.items() if not name.startswith(_READ_BY_FRAMEWORKS)}
+    problems += [f"--sglang-{line}" for line in option_problems(for_servers)]
     gpus = option(args, "rollout_num_gpus_per_engine") or 1
     pp = option(args, "rollout_pipeline_model_parallel_size") or option(args, "sglang_pp_size") or 1
     if (tp := option(args, "rollout_tensor_model_parallel_size") or max(1, gpus // pp)) * pp != gpus:
@@ -195,7 +195,7 @@ def setting_problems(settings: dict[str, object], *, warn: bool = True) -> list[
 
 
 def script_is_asynchronous() -> bool:
-    """Return whether the script generates while it trains. No option says so, only a name such as train_async.py."""
+    """Return whether the script generates while it trains. Only its name, such as train_async.py, reveals that."""
     return "async" in os.path.basename(sys.argv[0])
 
 

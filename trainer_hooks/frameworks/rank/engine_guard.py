@@ -48,7 +48,7 @@ class EngineLost(RuntimeError):
 
 
 class EngineProxy:
-    """An engine's handle for a weight updater. With `handle` None, it holds the place of a dead engine.
+    """Wraps an engine's actor handle for a weight updater. With `handle` None, it is a placeholder for a dead engine.
 
     It drops `continue_generation`, which the driver sends once it knows that the update is complete.
     """
@@ -73,7 +73,7 @@ class EngineProxy:
 
 
 class EngineHandles:
-    """Stands in for the rollout manager in the framework's `update_weights`, and reports only one cell's engines."""
+    """A stub of the rollout manager for the framework's `update_weights`, which reports only one cell's engines."""
 
     def __init__(self, found: tuple[object, ...]) -> None:
         self._found = found
@@ -103,12 +103,12 @@ class CellLock:
         return dist.distributed_c10d._get_default_store().compare_set(self._KEY, "", holder).decode() == holder
 
     def unlock(self) -> bool:
-        """Free the lock unless another rank holds it, and return whether it is free. Any copy of this object can."""
+        """Release the lock unless another rank holds it, and return whether it is free. Any instance can release it."""
         return self.try_lock() and dist.distributed_c10d._get_default_store().delete_key(self._KEY)
 
 
 def rotating_once(args: Namespace, is_retry: bool) -> AbstractContextManager[object]:
-    """Return the context of a try to update the weights. Only the first rotates the backups of --keep-old-actor."""
+    """Return a context for one attempt at a weight update, in which a retry does not rotate --keep-old-actor's backups."""
     return patched(args, "keep_old_actor", args.keep_old_actor and not is_retry, reason="A retry keeps the old actor.")
 
 
@@ -175,7 +175,10 @@ class EngineGuard:
             self.abort()
 
     def get_one(self, reference: ray.ObjectRef) -> object:
-        """Wait for a call whose errors are the caller's: to the lock, or to unload an adapter that an engine may lack."""
+        """Wait for a single call, and raise its errors instead of deferring them.
+
+        The frameworks make such calls to the lock, and to unload an adapter that an engine may lack.
+        """
         deadline = time.monotonic() + self._timeout_s
         while True:
             try:
