@@ -17,7 +17,7 @@ from trainer_hooks.log import Event
 
 #: Ray's node ID, and the GPU's index or, if that is unknown, a name of its bundle. A rebooted node gets a new ID.
 type Gpu = tuple[str, int | str]
-type Place = frozenset[Gpu]
+type GpuSet = frozenset[Gpu]
 #: The role of a cell, or "rollout" for a server, and its index.
 type Owner = tuple[str, int]
 
@@ -34,7 +34,7 @@ def owner_of(fields: Mapping[str, Any]) -> Owner:
     return fields.get("role", "actor"), fields["cell"]
 
 
-def _place_in(event: Event) -> Place:
+def _place_in(event: Event) -> GpuSet:
     return frozenset(map(tuple, event.get("places", ())))
 
 
@@ -90,7 +90,7 @@ class Ledger:
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self.now = 0.0
-        self.records: dict[Owner, dict[Place, Record]] = defaultdict(dict)
+        self.records: dict[Owner, dict[GpuSet, Record]] = defaultdict(dict)
         self.exclusions: list[Event] = []
         self.proved: set[Gpu] = set()
         self._unreachable: list[tuple[float, set[str]]] = []
@@ -125,7 +125,7 @@ class Ledger:
             record.end_service(self.now)
             record.left_at = -math.inf
 
-    def _record(self, owner: Owner, place: Place, gpus: str, outcome: str) -> None:
+    def _record(self, owner: Owner, place: GpuSet, gpus: str, outcome: str) -> None:
         records = self.records[owner]
         record = records.setdefault(place, Record(gpus))
         if outcome == "unreachable":
@@ -147,14 +147,14 @@ class Ledger:
                     earlier.is_doubtful = not was_outage
             record.since = self.now
 
-    def _all(self) -> Iterator[tuple[Place, Record]]:
+    def _all(self) -> Iterator[tuple[GpuSet, Record]]:
         return (entry for records in self.records.values() for entry in records.items())
 
-    def left_lately(self, owner: Owner) -> list[Place]:
+    def left_lately(self, owner: Owner) -> list[GpuSet]:
         """Return the GPU sets that a cell or server has left within the last day because it kept failing there."""
         return [place for place, record in self.records[owner].items() if record.left_at > self.now - _MEMORY_S]
 
-    def may_return(self, owner: Owner, here: Place, other: Place) -> bool:
+    def may_return(self, owner: Owner, here: GpuSet, other: GpuSet) -> bool:
         """Return whether a cell or server that gets no new GPUs should move from `here` back to the GPU set `other`.
 
         It should if it cannot start or connect `here`, and left `other` so long ago that the problem there may be over.
@@ -164,14 +164,14 @@ class Ledger:
         left = [place for place, record in records.items() if record.left_at < self.now - _RETURN_S]
         return cannot_work and any(other & place for place in left)
 
-    def may_work_now(self, owner: Owner, place: Place) -> bool:
+    def may_work_now(self, owner: Owner, place: GpuSet) -> bool:
         """Return whether another cell or server has started on these GPUs since `owner` failed to start or connect."""
         owner_record = self.records[owner].get(place)
         if owner_record is None or not owner_record.is_doubtful:
             return False
         return any(gpus & place and (record.since or 0.0) > owner_record.failed_at for gpus, record in self._all())
 
-    def sort_key(self, place: Place) -> tuple[bool, float]:
+    def sort_key(self, place: GpuSet) -> tuple[bool, float]:
         """Return a key that sorts GPU sets from best to worst.
 
         Sets that are avoided, or on which the last attempt to start or connect failed, come last. Within each of the
@@ -181,7 +181,7 @@ class Ledger:
         doubtful = self.avoids(place) or any(record.is_doubtful for record in records)
         return doubtful, sum(record.failures / (record.service_s(self.now) + 1.0) for record in records)
 
-    def is_free(self, place: Place) -> bool:
+    def is_free(self, place: GpuSet) -> bool:
         """Return whether no cell or server is running on these GPUs, and none of them is confirmed faulty."""
         is_used = any(gpus & place and record.since is not None for gpus, record in self._all())
         return self.proved.isdisjoint(place) and not is_used
@@ -194,7 +194,7 @@ class Ledger:
         """
         return [nodes for time, nodes in self._unreachable if time > self.now - _MEMORY_S]
 
-    def avoids(self, place: Place) -> bool:
+    def avoids(self, place: GpuSet) -> bool:
         """Return whether a restarted run should load its state on other GPUs than these.
 
         It should if one of them is confirmed faulty, or is on a node that was unreachable at the latest such restart.

@@ -23,7 +23,7 @@ from trainer_hooks.cells.supervision.errors import death_by, rank_of
 from trainer_hooks.cells.supervision.fleet import OF_LINKS, Cell, Fleet, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line, is_interrupted, is_link_error
 from trainer_hooks.cells.supervision.limits import Stopwatch
-from trainer_hooks.cells.supervision.pace import Pace
+from trainer_hooks.cells.supervision.pace import HangTimeouts
 from trainer_hooks.cells.supervision.save_watch import SaveWatch
 
 logger = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ class Membership(Fleet):
         self._awaited: Sequence[Cell] = ()
         self._watches: list[StallWatch] = []
         self._stopwatch = Stopwatch(fleet["timeouts"].heartbeat_s)
-        self.pace = Pace(fleet["timeouts"])
+        self.pace = HangTimeouts(fleet["timeouts"])
         self._save_watch = SaveWatch(self, fleet["timeouts"])
         self._recovery = RecoveryDeadline(fleet["timeouts"].recovery_s, f"the {role}'s step")
         self._heals = itertools.count(1)

@@ -32,7 +32,7 @@ class Outcome(Enum):
 _FAILURES = frozenset({Outcome.RAISED, Outcome.OUT_OF_MEMORY, Outcome.NOT_FINITE})
 
 
-class _Try(NamedTuple):
+class _Attempt(NamedTuple):
     cell: int
     share: int
     outcome: Outcome
@@ -74,7 +74,7 @@ class Retries:
         self._replaced: set[int] = set()
         self._quorum_id: int | None = None
         self._members: list[int] = []
-        self._tries: list[_Try] = []
+        self._attempts: list[_Attempt] = []
 
     def begin(self, quorum_id: int, members: Sequence[int]) -> None:
         """Start an attempt with these cells.
@@ -84,7 +84,7 @@ class Retries:
         if quorum_id != self._quorum_id:
             self._quorum_id = quorum_id
             self._members = list(members)
-            self._tries = []
+            self._attempts = []
             self.rotation = 0
 
     def share_of(self, cell: int) -> int:
@@ -106,8 +106,8 @@ class Retries:
         Return the unreliable cells: those whose gradients were non-finite in an earlier attempt at this step, although
         the committed retry was finite everywhere.
         """
-        earlier = {attempt.cell for attempt in self._tries if attempt.outcome is Outcome.NOT_FINITE}
-        self._tries = []
+        earlier = {attempt.cell for attempt in self._attempts if attempt.outcome is Outcome.NOT_FINITE}
+        self._attempts = []
         return earlier if not not_finite and len(earlier) < len(self._members) else set()
 
     def note_replacement(self, cell: int) -> None:
@@ -121,8 +121,8 @@ class Retries:
 
     def decide(self, outcomes: Mapping[int, Outcome]) -> Decision:
         """Record each cell's outcome in a failed attempt in which no cell died, and return what to do next."""
-        attempts = [_Try(cell, self.share_of(cell), outcome) for cell, outcome in outcomes.items()]
-        self._tries += attempts
+        attempts = [_Attempt(cell, self.share_of(cell), outcome) for cell, outcome in outcomes.items()]
+        self._attempts += attempts
         failures = [attempt for attempt in attempts if attempt.has_failed]
         at_fault = [failure.cell for failure in failures if self._stays_with(failure.cell)]
         if len(at_fault) == len(self._members):
@@ -144,10 +144,10 @@ class Retries:
             self.rotation += 1
         return Decision()
 
-    def _failures_of(self, cell: int) -> list[_Try]:
+    def _failures_of(self, cell: int) -> list[_Attempt]:
         """Return a cell's failed attempts since it last finished a shard."""
-        failures: list[_Try] = []
-        for attempt in self._tries:
+        failures: list[_Attempt] = []
+        for attempt in self._attempts:
             if attempt.cell == cell and attempt.has_failed:
                 failures.append(attempt)
             elif attempt.cell == cell and attempt.outcome is Outcome.FINISHED:
@@ -161,7 +161,7 @@ class Retries:
     def _repeated_on(self, share: int, outcomes: Collection[Outcome]) -> list[int]:
         """Return the cells in which the shard `share` has repeatedly had one of these outcomes."""
         counts = Counter(
-            attempt.cell for attempt in self._tries if attempt.share == share and attempt.outcome in outcomes
+            attempt.cell for attempt in self._attempts if attempt.share == share and attempt.outcome in outcomes
         )
         return [cell for cell, count in counts.items() if count >= _REPEATED]
 
@@ -176,7 +176,7 @@ class Retries:
         return self._has_failed_on_a_sound_share(cell) or not self._has_a_suspect_share(cell)
 
     def _has_failed_on_a_sound_share(self, cell: int) -> bool:
-        finished = {attempt.share for attempt in self._tries if attempt.outcome is Outcome.FINISHED}
+        finished = {attempt.share for attempt in self._attempts if attempt.outcome is Outcome.FINISHED}
         return any(failure.share in finished for failure in self._failures_of(cell))
 
     def _has_a_suspect_share(self, cell: int) -> bool:

@@ -26,7 +26,7 @@ from trainer_hooks.cells.supervision.calls import collect, failed_calls
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.health import CellTimeouts, Phase, Pulse
 from trainer_hooks.cells.supervision.limits import MEMORY, LearnedLimit, Stopwatch
-from trainer_hooks.cells.supervision.pace import Pace
+from trainer_hooks.cells.supervision.pace import HangTimeouts
 from trainer_hooks.cells.supervision.stacks import stacks_of, summarize
 from trainer_hooks.frameworks.driver.manager_watch import ManagerWatch
 from trainer_hooks.log import EventLog, read_events
@@ -66,7 +66,7 @@ class Cells:
 
     def __init__(self, count, timeouts=TIMES):
         self.live = [Cell(index, state=State.READY, heartbeat=Beats(timeouts)) for index in range(count)]
-        self.pace = Pace(timeouts)
+        self.pace = HangTimeouts(timeouts)
         self._counter = 0
         self.pace.begin_batch(1000)
         assert self.stall(range(count), 30) is None

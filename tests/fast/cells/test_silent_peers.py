@@ -20,7 +20,7 @@ from megatron_rollout.types import GenerationRequest, SamplingParams
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.fleet import RestartPolicy
 from trainer_hooks.cells.supervision.health import CellTimeouts, Phase
-from trainer_hooks.cells.supervision.pace import Pace
+from trainer_hooks.cells.supervision.pace import HangTimeouts
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.rank import engine_guard
@@ -115,7 +115,7 @@ def test_a_sender_abandons_a_first_broadcast_that_no_abort_ends(monkeypatch, cau
 @pytest.mark.parametrize(("fails", "limit_s"), [("", 3 * 100 + 120), ("early", 3 * 2 + 120), ("late", 3 * 2 + 120)])
 def test_the_limit_of_an_update_learns_nothing_from_one_that_fails(fails, limit_s):
     """The driver may hear of the failure before or after the heartbeat that shows the end of the wait."""
-    pace, cell = Pace(CellTimeouts(progress_s=1200.0, progress_margin_s=120.0)), Cell(0, state=State.READY)
+    pace, cell = HangTimeouts(CellTimeouts(progress_s=1200.0, progress_margin_s=120.0)), Cell(0, state=State.READY)
 
     def beat(phase, still_s):
         cell.heartbeat = SimpleNamespace(pulse=SimpleNamespace(phase=phase, still_s=still_s, has_moved=not still_s))

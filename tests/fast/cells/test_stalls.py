@@ -144,7 +144,7 @@ def test_nothing_slow_is_killed_or_repeated():
 #: By name, a reason to wait that is taken out.
 REVERTED = {
     "a compiler runs late": (timed.Rank, "_is_compiling", lambda rank: rank._compiles and not rank._is_warm),
-    "all cells are slow": (pace.Pace, "_is_healthy", lambda *_: True),
+    "all cells are slow": (pace.HangTimeouts, "_is_healthy", lambda *_: True),
     "a save keeps the GIL": (Pulse, "is_saving", property(lambda _: False, lambda *_: None)),
     "the storage stalls": (save_watch, "_storage_answers", lambda directories: True),
 }

@@ -29,7 +29,7 @@ from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.errors import death_by
 from trainer_hooks.cells.supervision.hardware import Hardware, place_of
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Hung, first_line
-from trainer_hooks.cells.supervision.places import Places
+from trainer_hooks.cells.supervision.places import FleetGpus
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import PATIENCE_S, Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
@@ -92,7 +92,7 @@ class Fleet:
         self.hardware = hardware or Hardware()
         self._lingering: list[Cell] = []
         self._relocation = relocation or Relocation(log)
-        self._places = Places(self.hardware, self._relocation, self._named)
+        self._places = FleetGpus(self.hardware, self._relocation, self._named)
         self._starts = RayThreads()
         self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name=f"watch-{self._name}", daemon=True)

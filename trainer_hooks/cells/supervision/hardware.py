@@ -17,7 +17,7 @@ from typing import Any
 
 from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.ray_utils import ray
-from trainer_hooks.ledger import Gpu, Place
+from trainer_hooks.ledger import Gpu, GpuSet
 
 logger = logging.getLogger(__name__)
 
@@ -283,7 +283,7 @@ def describe_gpus(slots: Iterable[Slot]) -> str:
     return " and ".join(f"GPU {', '.join(gpus)} of {address}" for address, gpus in by_node.items())
 
 
-def place_of(slots: Iterable[Slot]) -> Place:
+def place_of(slots: Iterable[Slot]) -> GpuSet:
     """Return the set of GPUs behind these slots, as the ledger identifies them. Slots without a node are left out."""
     return frozenset(
         (slot.node, f"{slot.group.id}/{slot.bundle}" if slot.gpu is None else slot.gpu) for slot in slots if slot.node

@@ -185,7 +185,7 @@ def death_of(error: BaseException) -> DeathCause | None:
         return None
     exited = isinstance(error, ray.exceptions.RayActorError) and not is_interrupted(error)
     why = str(error).lower() if exited else ""
-    if exited and describe_exit(str(error)):  # `Places.locate` names the process.
+    if exited and describe_exit(str(error)):  # `FleetGpus.locate` names the process.
         text = f"it {how_it_ended(str(error))}"
     # Only Ray's memory monitor uses this phrase. Other messages merely list OOM as a possible cause.
     if isinstance(error, ray.exceptions.OutOfMemoryError) or "running low on memory" in why:

@@ -34,7 +34,7 @@ class _Stall:
     has_failed: bool = False
 
 
-class Pace:
+class HangTimeouts:
     """Learns how long one role's cells normally go without progress, and sets their hang timeouts (`patience_s`).
 
     A false alarm may cost a retry, but no more. So a cell keeps the long, fixed timeout until it has trained a batch,

@@ -18,7 +18,7 @@ from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.supervision.relocation import Named, Relocation
 
 
-class Places:
+class FleetGpus:
     """Answers a fleet's questions about its cells' GPUs, and reports their failures to the run's `Relocation`.
 
     Args:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, describe_gpus, has_lost_node, is_placed, place_of
-from trainer_hooks.ledger import Ledger, Owner, Place, owner_of
+from trainer_hooks.ledger import GpuSet, Ledger, Owner, owner_of
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ class Relocation:
         # The cells and servers that share a range of slots also share their count of moves.
         self._movers: dict[tuple[SlotTable, range], set[Owner]] = {}
 
-    def _append(self, kind: str, named: Named, place: Place, **fields: Any) -> None:
+    def _append(self, kind: str, named: Named, place: GpuSet, **fields: Any) -> None:
         with self._lock:
             self.ledger.see(self._log.append(kind, **named, places=sorted(place, key=str), **fields))
 
@@ -60,7 +60,7 @@ class Relocation:
         if place := place_of(slots):
             self._append("place", named, place, gpus=_name(slots), outcome=outcome)
 
-    def exclude(self, named: Named, place: Place, gpus: str, evidence: str) -> None:
+    def exclude(self, named: Named, place: GpuSet, gpus: str, evidence: str) -> None:
         """Exclude GPUs that `evidence` shows to be faulty from the run, and warn the operator."""
         side, cell = named["side"], named["cell"]
         logger.warning("%s cell %d no longer uses %s (%s). Check this hardware.", side, cell, gpus, evidence)
@@ -123,7 +123,7 @@ class Relocation:
                 _divide_idle(table, old)
                 self._free_unused_spares()
 
-            def may_use(other: Place) -> bool:
+            def may_use(other: GpuSet) -> bool:
                 if must_leave:
                     return True
                 if may_request and not any(other & gpus for gpus in tried):
@@ -167,7 +167,7 @@ class Relocation:
                 logger.warning("%s cell %d has lost its GPUs, and takes %s.", *owner, _name(spare))
 
     def _next_place(
-        self, owner: Owner, table: SlotTable, like: list[Slot], may_use: Callable[[Place], bool], may_request: bool
+        self, owner: Owner, table: SlotTable, like: list[Slot], may_use: Callable[[GpuSet], bool], may_request: bool
     ) -> list[Slot] | None:
         """Return slots to replace those in `like`, or None if there are none yet.
 

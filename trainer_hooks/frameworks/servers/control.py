@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 
 from ray.actor import ActorHandle
 
-from trainer_hooks.frameworks.servers.states import Place, ServerEvent
+from trainer_hooks.frameworks.servers.states import ServerEvent, ServerSlots
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class ServerControl(Protocol):
     def report(self, received: int) -> ServerReport:
         """Return the servers' state, and the log entries that follow the first `received` ones."""
 
-    def follow_hardware(self, places: Mapping[int, Place]) -> None:
+    def follow_hardware(self, places: Mapping[int, ServerSlots]) -> None:
         """Tell the supervisor on which GPUs each server should run, by server number."""
 
     def find_deaths(self) -> None:

@@ -33,8 +33,8 @@ from trainer_hooks.frameworks.servers.states import (
     ALL_MEMORY,
     SILENCE_S,
     Memory,
-    Place,
     ServerProcess,
+    ServerSlots,
     SupervisedServer,
 )
 from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor, return_limit_s
@@ -361,7 +361,7 @@ class ServerService:
             incomplete = not all(server.joined for server in self.policy.servers)
             return ServerReport(list(self._log), incomplete, self._needs_trainer())
 
-    def follow_hardware(self, places: Mapping[int, Place]) -> None:
+    def follow_hardware(self, places: Mapping[int, ServerSlots]) -> None:
         with self._changed:
             if self.policy is not None and self.policy.servers:
                 self.policy.follow_hardware(places)

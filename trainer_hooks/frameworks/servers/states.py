@@ -16,7 +16,7 @@ from trainer_hooks.cells.supervision.restarts import RestartBudget
 #: The parts of a server's GPU memory, by SGLang's tags.
 type Memory = frozenset[str]
 #: A server's GPUs, or None while it has none.
-type Place = Sequence[Slot] | None
+type ServerSlots = Sequence[Slot] | None
 
 #: Seconds within which a server exits after one of its ranks has died.
 EXIT_S = 10.0
@@ -169,8 +169,8 @@ class SupervisedServer:
     process: ServerProcess | None = None
     state: ServerState = ServerState.DOWN
     incarnation: int = 0
-    place: Place = None
-    started_on: Place = None
+    place: ServerSlots = None
+    started_on: ServerSlots = None
     memory: Memory = ALL_MEMORY
     step: PendingStep | None = None
     probe: Future[Probe] | None = None

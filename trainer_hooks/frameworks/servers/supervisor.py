@@ -26,11 +26,11 @@ from trainer_hooks.frameworks.servers.states import (
     START_FAILED,
     Memory,
     PendingStep,
-    Place,
     Probe,
     ServerEvent,
     ServerLauncher,
     ServerProcess,
+    ServerSlots,
     ServerState,
     Silence,
     SupervisedServer,
@@ -133,7 +133,7 @@ class ServerSupervisor:
 
     # What is wanted
 
-    def follow_hardware(self, places: Mapping[int, Place]) -> None:
+    def follow_hardware(self, places: Mapping[int, ServerSlots]) -> None:
         """Record where the servers should run. A server with other GPUs than before gets a new restart budget."""
         for number, place in places.items():
             server = self.servers[number]

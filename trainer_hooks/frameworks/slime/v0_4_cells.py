@@ -26,7 +26,7 @@ from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
 from trainer_hooks.frameworks.servers.router import extend_retries
-from trainer_hooks.frameworks.servers.states import Place, ServerEvent
+from trainer_hooks.frameworks.servers.states import ServerEvent, ServerSlots
 from trainer_hooks.frameworks.settings import SETTINGS
 from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.batches import Splitter
@@ -155,7 +155,7 @@ class _SlimeRestarts:
             self._entries.append(entry_of(ServerEvent("cell_restarted", number, self._incarnations[number])))
         self._dead = dead
 
-    def follow_hardware(self, places: Mapping[int, Place]) -> None:
+    def follow_hardware(self, places: Mapping[int, ServerSlots]) -> None:
         """Do nothing, because slime owns the GPUs."""
 
     def end_update(self, version: int) -> None:
