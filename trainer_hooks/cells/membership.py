@@ -342,7 +342,7 @@ class Membership(Fleet):
         self.log.append("quorum", role=self.role, **self.quorum, **({"inexact": True} if inexact else {}))
         if inexact:
             logger.warning(
-                "The %s goes on with %d of %d cells, so the run no longer repeats the bits of one without faults.",
+                "The %s goes on with %d of %d cells, so its results are no longer bitwise equal to a run without faults.",
                 self.role, len(self.members), len(self.cells),
             )  # fmt: skip
 

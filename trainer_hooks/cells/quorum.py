@@ -220,7 +220,7 @@ class Arbiter:
         """
         missing = sorted(set(self.committed) - set(steps))
         if missing:
-            raise ValueError(f"restore to {checkpoint!r} does not say where role(s) {', '.join(missing)} stand")
+            raise ValueError(f"the rollback to {checkpoint!r} lacks the last step of role(s) {', '.join(missing)}")
         self._log.append("restored", checkpoint=checkpoint, steps=steps, version=version, lost_rollouts=lost_rollouts)
         self._go_back(steps)
 

@@ -114,7 +114,7 @@ class Relocation:
             if not (may_request or must_leave or owner in self._stuck):
                 logger.warning(
                     "%s cell %d keeps failing on other GPUs too, so the cause is probably software, a setting or an "
-                    "outage. It takes no further ones.", *owner,
+                    "outage. It gets no further GPUs.", *owner,
                 )  # fmt: skip
                 self._stuck.add(owner)
             indices = span if ranks is None else table.suspect_part(span, () if tried else ranks)
@@ -164,7 +164,7 @@ class Relocation:
             spare = self._next_place(owner, table, old, lambda place: True, may_request=False)
             if spare is not None:
                 _swap(table, indices, spare)
-                logger.warning("%s cell %d has lost its GPUs, and takes %s.", *owner, _name(spare))
+                logger.warning("%s cell %d has lost its GPUs, and moves to %s.", *owner, _name(spare))
 
     def _next_place(
         self, owner: Owner, table: SlotTable, like: list[Slot], may_use: Callable[[GpuSet], bool], may_request: bool
