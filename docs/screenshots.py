@@ -25,7 +25,8 @@ from megatron_rollout.http.app import serve
 from trainer_hooks import view
 
 DOCS = Path(__file__).resolve().parent
-KILL = "--rollout-backend megatron --enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:1@10"
+KILL = """--rollout-backend megatron --use-fault-tolerance
+    --enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:1@10"""
 WIDTH, MARGIN = 1440, 20
 #: The README's picture must fit on a screen, so it has three of the curves, the failure without its log's path, and
 #: the timeline around it.
