@@ -167,6 +167,16 @@ def test_a_rollback_keeps_its_checkpoint_and_deletes_the_abandoned_recovery_chec
     assert rollouts_in(tmp_path / "save") == [1, 3, 5, 7]
 
 
+def test_a_checkpoint_that_only_one_role_has_completed_is_not_deleted_as_the_previous_one(tmp_path):
+    script = Script(tmp_path, use_critic=True)
+    script.run_in_cells(2)
+    with mock.patch.object(script, "before_script_save", side_effect=[None, Killed]), pytest.raises(Killed):
+        script.run_in_cells(2)  # Only the actor saves rollout 3.
+    script.options |= dict(save_interval=6, save_retain_interval=6)
+    script.run_in_cells(4)
+    assert (rollouts_in(tmp_path / "save"), rollouts_in(tmp_path / "save_critic")) == ([1, 3, 5], [5])
+
+
 def test_a_save_waits_for_the_deletion_of_its_directory(tmp_path, monkeypatch):
     script = Script(tmp_path, recovery_save_interval=1)
     script.run_in_cells(5)

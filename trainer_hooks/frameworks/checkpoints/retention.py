@@ -39,7 +39,7 @@ from megatron_rollout.directories import write_atomically
 from megatron_rollout.threads import in_daemon_thread
 from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
-from trainer_hooks.frameworks.checkpoints.identity import identity_of
+from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.log import EventLog
 
@@ -120,7 +120,8 @@ class Pruner:
         latest = directories.tracked(args.save)
         previous = None if latest is None else _recovery_marker(args, args.save, latest).get("follows", latest)
         chosen = (Settings(args).load_options or {}).get(role, {}).get("ckpt_step")
-        self._unreplaced[role] = [] if previous is None or chosen in (latest, previous) else [previous]
+        is_spared = latest != loaded_rollout(args) or chosen in (latest, previous)  # A rollback deletes nothing.
+        self._unreplaced[role] = [] if previous is None or is_spared else [previous]
 
     def begin_save(self, role: str, rollout: int, *, by_script: bool, temporary: bool, overwrites: bool) -> None:
         """Mark or unmark a checkpoint before its first file is written (invariant 1).
