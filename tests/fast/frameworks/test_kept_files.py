@@ -232,7 +232,14 @@ def test_the_save_that_makes_up_for_a_script_checkpoint_stays(tmp_path, recovery
     assert common[0] in (4, 5, 6) and common[1:] == [7, 11] and not marked(directories[0])
 
 
-def test_a_resume_without_the_dataset_position_is_refused(tmp_path):
+@pytest.mark.parametrize(
+    "needs_no_file",
+    [
+        {"data_source_path": "custom.Source"},  # It may keep its position anywhere.
+        {"load_debug_rollout_data": "dumps/{rollout_id}.pt"},  # It reads no prompts.
+    ],
+)
+def test_a_resume_without_the_dataset_position_is_refused(tmp_path, needs_no_file):
     script = Script(tmp_path)
     script.run_in_cells(4)
     shutil.rmtree(tmp_path / "save/rollout")
@@ -240,7 +247,7 @@ def test_a_resume_without_the_dataset_position_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="the dataset position .*global_dataset_state_dict_3.pt is missing"):
         script.run_in_cells(1)
     assert files(tmp_path) == before
-    script.options["data_source_path"] = "custom.Source"  # It may keep its position anywhere.
+    script.options |= needs_no_file
     script.run_in_cells(1)
 
 

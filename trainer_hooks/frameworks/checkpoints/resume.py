@@ -81,7 +81,8 @@ def prepare_resume(args: Namespace) -> bool:
         raise ConfigError([f"{prefix} with {error}. {remedy}"]) from None
     sources = {role: history.checkpoints(role, roles).get(rollout) for role in roles}
     position_dir = _position_directory(args, roles, sources, history, rollout)
-    has_positions = option(args, "save") and option(args, "rollout_global_dataset") and has_stock_data_source(args)
+    reads_prompts = option(args, "rollout_global_dataset") and not option(args, "load_debug_rollout_data")
+    has_positions = reads_prompts and option(args, "save") and has_stock_data_source(args)
     if has_positions and any(sources.values()) and not (file := position_file(position_dir or "", rollout)).exists():
         raise ConfigError(
             [
