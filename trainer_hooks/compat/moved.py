@@ -140,6 +140,7 @@ NAMES = moved_names(
     frameworks.miles.worker_manager.spares -> frameworks.miles.worker_manager.spares: WorkerManager=SparesWorkerManager
     frameworks.driver.schedule -> compat.frozen.unstored: cut=schedule_unstored schedule_unstored
     frameworks.driver.pool -> frameworks.servers.control: Engine=RolloutServer
+    frameworks.servers.states -> frameworks.servers.states: Place=ServerSlots
     frameworks.driver.pool -> frameworks.driver.pool: EnginePool=ServerPool
     frameworks.driver.updates -> frameworks.driver.weight_update: LEAVE_BROADCAST_S
     frameworks.slime.cells -> frameworks.rank.engine_guard: EngineLost
