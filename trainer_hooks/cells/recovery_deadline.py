@@ -64,6 +64,10 @@ class RecoveryDeadline:
             self._longest_s = max(self._longest_s, self._now() - self._attempt_began)
         self._attempt_began = self._now()
 
+    def discount_attempt(self) -> None:
+        """Take a successful attempt of a diagnosis off the clock. Their total time grows with the number of servers."""
+        self._paused_s += self._now() - self._attempt_began
+
     def note_success(self) -> None:
         """End the recovery, and remember how long the work usually takes."""
         self._usual_s = self._now() - self._attempt_began

@@ -62,6 +62,16 @@ def test_slow_attempts_and_waits_for_gpus_do_not_time_out(work):
     assert work.fail_until_timeout(100.0)[1] == 1900.0, "a success starts the count anew"
 
 
+def test_the_healthy_servers_that_a_diagnosis_probes_do_not_use_up_the_timeout(work):
+    work.attempt(45.0, fails=False)
+    work.attempt(45.0, fails=True)
+    for _ in range(63):
+        work.deadline.begin_attempt()
+        work.now += 45.0
+        work.deadline.discount_attempt()
+    assert work.fail_until_timeout(100.0)[1] == 1800.0
+
+
 def test_the_error_names_the_failing_parties_and_leads_to_a_save_and_a_restart(work):
     work.attempt(1.0, fails=True, failing=["trainer cell 0"])
     error, _ = work.fail_until_timeout(500.0, ["trainer cell 1", "rollout server 3", "rollout server 3"])

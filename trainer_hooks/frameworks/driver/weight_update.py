@@ -432,7 +432,7 @@ class WeightUpdate:
         """Binary-search `group` for the first server whose addition makes the update fail, and stop that server."""
 
         def fails(last: int) -> bool:
-            return self._has_lost_a_party() or self._timed(self._send_only, cell, group[: last + 1]) is not None
+            return self._has_lost_a_party() or self._probe(cell, group[: last + 1]) is not None
 
         misfit = bisect_left(range(len(group) - 1), True, key=fails)
         if not self._has_lost_a_party():
@@ -463,11 +463,17 @@ class WeightUpdate:
         refusals: dict[int, Exception] = {}
         for server in servers:
             for sender in dict.fromkeys(senders):
-                if self._has_lost_a_party() or (failure := self._timed(self._send_only, sender, [server])) is None:
+                if self._has_lost_a_party() or (failure := self._probe(sender, [server])) is None:
                     refusals.pop(server.number, None)
                     break
                 refusals[server.number] = failure
         return refusals
+
+    def _probe(self, sender: Cell, receivers: Sequence[RolloutServer]) -> Exception | None:
+        """Run `_send_only` as part of a diagnosis. Only a failure counts towards the recovery timeout."""
+        if (error := self._timed(self._send_only, sender, receivers)) is None:
+            self._recovery.discount_attempt()
+        return error
 
     def _send_only(self, sender: Cell, receivers: Sequence[RolloutServer]) -> Exception | None:
         """Send the weights only to `receivers`, and return the error or None. The next attempt reconnects everything."""

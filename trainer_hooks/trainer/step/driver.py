@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -140,14 +141,22 @@ class ModelGroup(TrainGroup):
 
     def train_step(self, step: Step, data: Mapping[str, Any], *, objective: str = "policy") -> dict[str, Any]:
         """Take one optimizer step on the live cells and return its metrics, or raise StepFailed or NoLiveCells."""
-        try:
+        with self._ending_stuck_cells():
             answers = self.train([step], data, lambda a, shard, number: a.train.remote(number, step, shard, objective))
-        # Loading a checkpoint needs new processes, and the cells' restart budgets bound how often this repeats.
+        return metrics_of_trained(data, answers[min(answers)][0])
+
+    @contextmanager
+    def _ending_stuck_cells(self) -> Iterator[None]:
+        """Kill the live cells if none of them can go on, because loading a checkpoint needs new processes.
+
+        The cells' restart budgets bound how often this repeats.
+        """
+        try:
+            yield
         except NoCellCanGoOn as error:
             for cell in self.live:
                 self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, str(error)))
             raise
-        return metrics_of_trained(data, answers[min(answers)][0])
 
     def logprobs(self, data: Mapping[str, Any], *, reference: bool = False) -> list[Any]:
         """Return the policy's or the reference's response logprobs, [R] per sample, in the order of `data`."""
@@ -160,8 +169,9 @@ class ModelGroup(TrainGroup):
     def _per_sample(self, data: Mapping[str, Any], call: Callable[[Any, Any], Any]) -> list[Any]:
         """Run `call` on each cell's shard and reassemble the rows. If a cell dies, the batch is split again."""
         rows: dict[int, Any] = {}
-        for share, answers in self.on_shares(data, call):
-            rows.update(zip(share.data["partition"], answers[0], strict=True))
+        with self._ending_stuck_cells():
+            for share, answers in self.on_shares(data, call):
+                rows.update(zip(share.data["partition"], answers[0], strict=True))
         return [rows[i] for i in range(len(rows))]
 
     # -- weights --------------------------------------------------------------------------------------------------
