@@ -23,7 +23,7 @@ from typing import Any
 from megatron_rollout import __version__
 from megatron_rollout.config import ENGINE_FLAGS, ConfigError, EngineConfig, raise_if
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
-from megatron_rollout.engine.cache.cache_size import cache_size, default_max_requests, request_state_gb
+from megatron_rollout.engine.cache.cache_size import cache_size, default_max_requests
 from megatron_rollout.flags import count, field_values, option_group, positive
 from megatron_rollout.http.chat.tools import INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
@@ -373,7 +373,7 @@ def _warn_if_slower(args: argparse.Namespace, spec: RolloutSpec, architecture: A
 
 def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp: int) -> int:
     """Limit the batch size so that recurrent states use at most half the cache, and round it to a multiple of TP."""
-    requests, each = engine.max_requests, request_state_gb(architecture, engine, tp=tp, pp=pp)
+    requests, each = engine.max_requests, architecture.state_gb(tp, pp)
     while requests * each > engine.buffer_size_gb / 2:
         requests //= 2
     requests = max(1, requests // tp) * tp

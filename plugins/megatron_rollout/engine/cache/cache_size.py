@@ -124,11 +124,6 @@ def ring_bytes(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
     return _recurrent_layers(architecture, pp) * (size.updates * update + size.inputs * recurrent.channels * item) // tp
 
 
-def request_state_gb(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> float:
-    """Return the GiB of one request's recurrent states and rings. Those of `max_requests` may take half of the cache."""
-    return architecture.state_gb(tp, pp) + ring_bytes(architecture, config, tp=tp, pp=pp) / 2**30
-
-
 def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> CacheSize:
     """Divide the cache memory, `config.buffer_size_gb`, among KV blocks, window pages and recurrent states.
 
@@ -137,7 +132,7 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
     """
     recurrent = architecture.recurrent
     if recurrent is not None:
-        needed = config.max_requests * request_state_gb(architecture, config, tp=tp, pp=pp)
+        needed = config.max_requests * architecture.state_gb(tp, pp)
         if needed > config.buffer_size_gb / 2:
             raise ValueError(
                 f"max_requests {config.max_requests} needs {needed:.1f} GB for {recurrent.name} states, more than half of "
