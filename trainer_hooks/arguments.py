@@ -89,8 +89,8 @@ def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
     add("--no-warm-spares", None, spares, needs="--use-fault-tolerance")
     stall = "Seconds that a cross-cell all-reduce may stall after all cells have entered it"
     add("--cross-cell-timeout", positive, stall, 120.0)
-    failing = "Seconds for which a step or a weight update may keep failing before the run restarts"
-    add("--recovery-timeout", positive, f"{failing}; at least three times as long as one attempt", 1800.0)
+    failing = "Seconds of failing steps or weight updates before the run restarts; at least three attempts' time"
+    add("--recovery-timeout", positive, failing, 1800.0)
     add("--heartbeat-interval", positive, "Seconds between heartbeats", 0.5)
     add("--heartbeat-misses", count, "Consecutive missed heartbeats after which an unresponsive cell is replaced", 120)
     checksums = "Log a checksum of every cell's weights at every version, for the audit"

@@ -8,7 +8,8 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from trainer_hooks.frameworks.checkpoints import directories, refusals
+from megatron_rollout.compat._adapters import old_members
+from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_same_directory, tracked
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay
@@ -16,6 +17,7 @@ from trainer_hooks.frameworks.checkpoints.roles import options_by_role, overwrit
 from trainer_hooks.frameworks.settings import option
 
 
+@old_members("history:HistoryMembers", "explain_loss")
 class History(LogReplay):
     """Matches the checkpoints on disk with a run's event log. It reads each directory once, when it is first asked.
 
@@ -184,7 +186,3 @@ class History(LogReplay):
         if self.has_checkpoint or not (directory and interval):
             return self.has_checkpoint
         return any((rollout + 1) % interval == 0 for rollout in self.trained) and not Path(directory).is_dir()
-
-    def explain_loss(self, args: Namespace) -> str:
-        """Return why the run has no checkpoint to resume from, and which options prevent that."""
-        return refusals.explain_loss(self, args)

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from typing import TYPE_CHECKING
 
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_complete, tracked
+from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
 from trainer_hooks.frameworks.settings import option
-
-if TYPE_CHECKING:
-    from trainer_hooks.frameworks.checkpoints.history import History
 
 
 def choices(*directories: str | None) -> str:

@@ -23,6 +23,7 @@ from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.failures import save_traceback
 from trainer_hooks.frameworks.checkpoints.history import History
+from trainer_hooks.frameworks.checkpoints.refusals import explain_loss
 from trainer_hooks.log import iter_events
 
 #: Holds "ROLLOUT:COUNT": how often the run has been restarted from the checkpoint of that rollout.
@@ -70,7 +71,7 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
     failure = f"The run failed: {fatal_loss(error)}{save_traceback(error, args.output_dir)}."
     history = _history(args)
     if (rollout := history.resume_point(args)) is None:
-        raise SystemExit(f"error: {failure} {history.explain_loss(args)}")
+        raise SystemExit(f"error: {failure} {explain_loss(history, args)}")
     restarts = _restarts_from(rollout)
     if restarts >= args.max_run_restarts:
         raise SystemExit(

@@ -17,7 +17,7 @@ from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, 
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
-from trainer_hooks.frameworks.checkpoints.refusals import choices, remedy_for
+from trainer_hooks.frameworks.checkpoints.refusals import choices, explain_loss, remedy_for
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.log import EventLog, LogCorrupt, LogInUse
@@ -69,10 +69,10 @@ def prepare_resume(args: Namespace) -> bool:
         saves = [role_args.save for role_args in saving_roles]
         if history.trained or any(map(history.has_saved_to, saves)):
             if history.expects_checkpoint(args) or any(map(holds_checkpoints, saves)):
-                raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
+                raise ConfigError([f"{prefix}. {explain_loss(history, args)} {remedy}"])
             # A job that is requeued before its first checkpoint starts over, as it would without cells.
             set_aside(path)
-            logger.warning("%s, so the run starts over in a new event log. %s", prefix, history.explain_loss(args))
+            logger.warning("%s, so the run starts over in a new event log. %s", prefix, explain_loss(history, args))
         _warn_about_other_runs(roles, history)
         return False
     try:
