@@ -275,9 +275,9 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     keep_wandb_run(args, resumes)
     if resumes and _is_command(framework) and not framework.keeps_gpus():
         fit_to_cluster(args)
+    run_directory = shlex.quote(os.path.abspath(args.output_dir))  # The adapter of slime 0.4.0 removes that option.
     with _explained(framework):
         importlib.import_module(str(framework.cells)).use_trainer_cells(args)
-    run_directory = shlex.quote(os.path.abspath(args.output_dir))
     print(f"To open the dashboard of this run: megatron-rollout view {run_directory}", file=sys.stderr)
 
 
