@@ -38,7 +38,7 @@ from trainer_hooks.log import EventLog
 #: With the default timeouts, these have found rare faults. A change of the plans gives them other schedules.
 FOUND = 449, 1007, 2284, 314223, 635077, 3002778, 3007011, 3010140, 3014832, 3018047, 6000770, 6003221, 6009751
 FOUND += 9008148, 81000614, 109001501, 109002983, 109004902, 110003153, 321277, 321667, 321837, 321918
-FOUND += 482201, 744938, 746163, 132001210
+FOUND += 482201, 744938, 746163, 132001210, 133000173, 133000545
 
 
 @pytest.fixture(scope="module", autouse=True)

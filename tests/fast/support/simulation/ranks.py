@@ -377,6 +377,10 @@ class Rank(CellRank):
         with self.phase("save"):
             self._finalize(blocking=False)
 
+    def complete_save(self):
+        with self.phase("save"):
+            self._finalize(blocking=True)
+
     def _finalize(self, *, blocking):
         if self._unfinalized is None:
             return
