@@ -60,7 +60,11 @@ def test_cells_distill_a_teacher_beside_a_reference_model(make):
     choices = {"teacher": "megatron", "loss": "kl loss", "dtype": "float32", "after a death": "wait"}
     job = make(Trial(choices | {"death": "after_step"}))
     assert differences(job) == []
-    assert all(abs(row["train/opd_reverse_kl"]) > 1e-3 for row in job.metrics("cells"))
+    earlier_steps = len(job.metrics("alone"))
+    with job.alone("--opd-kl-coef", "0") as without_distillation:
+        without_distillation.train(0)
+    first_losses = [job.metrics("alone")[step]["train/loss"] for step in (0, earlier_steps)]
+    assert abs(first_losses[0] - first_losses[1]) > 1e-3, "the teacher must change the loss"
 
 
 @pytest.mark.parametrize("seed", range(2))
