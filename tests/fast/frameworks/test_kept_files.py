@@ -251,6 +251,17 @@ def test_a_resume_without_the_dataset_position_is_refused(tmp_path, needs_no_fil
     script.run_in_cells(1)
 
 
+def test_a_run_finds_its_dataset_position_after_two_moves(tmp_path):
+    script = Script(tmp_path)
+    script.run_in_cells(4)
+    shutil.move(tmp_path / "save", tmp_path / "backup")
+    script.options |= dict(load=f"{tmp_path}/backup", save=f"{tmp_path}/backup")
+    script.run_in_cells(0)  # Only this launch tells the event log of the backup.
+    script.options |= dict(load=f"{tmp_path}/new", save=f"{tmp_path}/new")
+    script.run_in_cells(1)
+    assert script.trainers["actor"].loaded == 3
+
+
 def test_an_evaluation_is_no_resume_and_has_its_own_log(tmp_path, monkeypatch):
     script = Script(tmp_path)
     script.run_in_cells(6)

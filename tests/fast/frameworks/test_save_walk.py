@@ -39,6 +39,8 @@ class Record:
     #: The weights of every checkpoint that it has ever completed, also of those that it has rolled back.
     written: list = field(default_factory=list)
     steps_used: set = field(default_factory=set)
+    #: The --save of each of its launches.
+    saves: set = field(default_factory=set)
     #: The rollout after which it began, and the weights of each role then.
     origin: tuple = None
 
@@ -146,6 +148,7 @@ class Walk(Script):
         else:
             assert self.is_disturbed or record.origin in (None, (first - 1, weights)), "another origin"
             record.origin = first - 1, weights
+        record.saves.add(self.options["save"])
         record.complete = {key: weights for key, weights in record.complete.items() if key[1] < first}
         self.is_disturbed = False
 
@@ -283,6 +286,8 @@ class Walk(Script):
         self.options["save"] = self.new_directory()
         if self.points and self.rng.random() < 0.5:
             self.options["load"] = self.options["save"]
+            # A backup that only --load has named is unknown to the run.
+            self.is_disturbed |= not any(self.has_point(save, max(self.points)) for save in self.record.saves)
         self.counts["moves"] += 1
 
     def leave_and_return(self):

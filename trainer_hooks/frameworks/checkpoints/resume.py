@@ -129,7 +129,7 @@ def _position_directory(
     """
     if not any(sources.values()):
         return option(args, "load") or None
-    candidates = [history.position_directory(rollout)]
+    candidates = [history.position_directory(rollout), sources["actor"]]
     for name in ("load", "save"):  # The position may have been moved together with the checkpoints.
         if any(is_same_directory(sources[role], option(role_args, name)) for role, role_args in roles.items()):
             candidates.insert(0, option(args, name))
