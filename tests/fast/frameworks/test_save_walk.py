@@ -217,7 +217,10 @@ class Walk(Script):
             assert not self.points
             self.new_run(*[self.new_directory()] * 2)
         except ConfigError:
-            assert self.is_disturbed or not self.points, "a run whose checkpoint is the latest was refused"
+            # A backup that only an earlier --load has named is unknown to the run.
+            known = {*self.record.saves, self.options["load"]}
+            is_reachable = self.points and any(self.has_point(save, max(self.points)) for save in known)
+            assert self.is_disturbed or not is_reachable, "a run whose checkpoint is the latest was refused"
             assert self.files() == before, "a refused launch has changed files"
             self.counts["refusals"] += 1
             self.new_run(self.options["save"], self.rng.choice((self.options["save"], self.new_directory())))
@@ -286,8 +289,6 @@ class Walk(Script):
         self.options["save"] = self.new_directory()
         if self.points and self.rng.random() < 0.5:
             self.options["load"] = self.options["save"]
-            # A backup that only --load has named is unknown to the run.
-            self.is_disturbed |= not any(self.has_point(save, max(self.points)) for save in self.record.saves)
         self.counts["moves"] += 1
 
     def leave_and_return(self):
@@ -363,7 +364,7 @@ class Walk(Script):
         """A launch without faults leaves none of the run's recovery checkpoints in its --save, except the newest."""
         self.requested, self.options["async_save"] = set(), False
         for _ in range(3):
-            self.launch(rollouts=3)
+            self.launch(rollouts=5)  # The script saves within so many, even if all recovery saves are skipped.
             if self.has_loaded:
                 break
         assert self.has_loaded
