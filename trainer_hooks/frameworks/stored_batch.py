@@ -210,8 +210,8 @@ def publish_values(
 ) -> list[ObjectRef]:
     """Merge the critic's {row: value} across cells, and return one reference per rank.
 
-    The padding sample in row `filler` always gets a value, because the actor may need it even if the critic did not.
-    That value is a copy of the one in row `copied`.
+    The actor may need the padding sample in row `filler` even if the critic did not. If that row has no value, it gets
+    the one of row `copied`.
     """
     references = []
     for of_same_rank in zip(*results.values(), strict=True):

@@ -270,7 +270,7 @@ class Runtime(RunBase[ModelGroup]):
     def train_step(self, rollout_id: int, step_index: int, data: Batch) -> dict[str, Any]:
         """Take one optimizer step of the actor and the critic in parallel, and return their metrics.
 
-        Raises StepFailed or NoLiveCells.
+        During --num-critic-only-steps, only the critic steps. Raises StepFailed or NoLiveCells.
         """
 
         def step(role: str) -> dict[str, Any]:

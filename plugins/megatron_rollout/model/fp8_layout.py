@@ -110,7 +110,8 @@ def _is_excluded(tensor: str, modules: frozenset[str]) -> bool:
 def fp8_parameters(architecture: Architecture, tp: int, layer: int) -> dict[str, Mapping]:
     """Return the parameters of a layer that are stored in FP8 on `tp` ranks, by their names within the layer.
 
-    A matrix qualifies if the checkpoint quantizes it and each rank's input channels are whole blocks.
+    A matrix qualifies if the checkpoint quantizes it and each rank's input channels are whole blocks. Fused experts
+    never qualify, and other experts also need whole blocks of rows.
     """
     weight_map, parameters = WeightMap(architecture, tp, 0, layer), {}
     for name in _CANDIDATES if architecture.fp8 else ():

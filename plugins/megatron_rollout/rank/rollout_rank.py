@@ -193,7 +193,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         return True
 
     def add_probes(self, probes: Probes) -> None:
-        """Queue probe requests, each in the attention DP group with which it is paired."""
+        """Queue the fixed prompts that test the engine after non-finite logits, each in the attention DP group it names."""
         for group, request in probes:
             if isinstance(self.engine, GroupedEngine):
                 self.engine.add_to_group(group, request)
