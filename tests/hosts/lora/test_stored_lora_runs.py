@@ -11,7 +11,7 @@ from test_lora_runs import check_same_adapter, pytestmark  # noqa: F401
 from trainer_hooks.audit import audit
 
 
-@pytest.mark.parametrize("release", ["373a6b7", "1898d3d"])
+@pytest.mark.parametrize("release", ["373a6b7", "1898d3d", "348bd976"])
 def test_a_run_of_an_earlier_release_resumes(release, tmp_path):
     with tarfile.open(STORED / f"{release}-lora-run.tar.xz") as tar:
         tar.extractall(tmp_path, filter="data")
