@@ -18,12 +18,13 @@ from contextlib import suppress
 from copy import copy, deepcopy
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from megatron_rollout.directories import write_atomically
 from trainer_hooks.ahead import OpenRollouts
-from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.quorum import NoLiveCells, Position
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
+from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.health import death_of, first_line
 from trainer_hooks.compat.stored_runs import migrate_data_position
 from trainer_hooks.formats import CHECKPOINT_FORMAT
@@ -52,6 +53,15 @@ class RunLost(RuntimeError):
     """The run cannot recover by itself. The message ends with the command that resumes it."""
 
 
+class _RolloutEnd(NamedTuple):
+    """The driver's part of a checkpoint, as it was at the end of a rollout."""
+
+    rollout_id: int
+    steps: dict[str, Position | None]
+    data_position: dict[str, Any]
+    open_json: Future[str]
+
+
 class Checkpoints:
     """Saves and restores each role's training state, the data position, the open rollouts and the weight version.
 
@@ -78,6 +88,7 @@ class Checkpoints:
         self._writing: Future[None] | None = None
         self._failures = 0
         self._abandoned = False
+        self._last_end: _RolloutEnd | None = None
         #: The first checkpoint that was loaded, and its state, which has the digests of its files.
         self._origin: tuple[Path, dict[str, Any]] | None = None
         for unfinished in self.directory.glob("rollout-*.partial"):  # Left by a driver that died.
@@ -129,10 +140,16 @@ class Checkpoints:
     def recover(self, cause: NoLiveCells) -> int:
         """Restore the newest checkpoint after all trainer cells were lost, and return the next rollout id.
 
+        After a `RecoveryTimeout`, the cells are still alive. They save the last trained rollout, and are then replaced.
+
         Raises:
             RunLost: Fault tolerance is off, no cell could be restarted, no checkpoint is usable, or the spill hangs.
         """
         self._settle(wait=True)
+        if isinstance(cause, RecoveryTimeout):
+            self._save_last_rollout()
+            for group in self.groups.values():
+                group.kill_live_cells(str(cause))
         checkpoints = self._resumable()
         if not checkpoints or not self.args.use_fault_tolerance:
             raise RunLost(f"{cause}; {_hint(checkpoints)}") from cause
@@ -140,6 +157,21 @@ class Checkpoints:
             return self._restore(checkpoints)
         except (NoLiveCells, CheckpointDamaged) as error:
             raise RunLost(f"{error}; {_hint(checkpoints)}") from error
+
+    def _save_last_rollout(self) -> None:
+        """Save the last trained rollout, unless it has a checkpoint or a role has taken a step since. Log a failure."""
+        end = self._last_end
+        if not (self.args.save or self.args.save_interval) or end is None or end.steps != self._steps():
+            return
+        if not (self.directory / f"rollout-{end.rollout_id:07d}").exists():
+            try:
+                self._begin(end)
+                self._settle(wait=True)
+            except Exception as error:
+                logger.warning("The cells have not saved before the restart: %s.", first_line(error))
+
+    def _steps(self) -> dict[str, Position | None]:
+        return {role: self.actor.arbiter.committed.get(role) for role in self.groups}
 
     def _resumable(self) -> list[Path]:
         """List the checkpoints to recover from: those that this run has saved, or else the one that it was started from."""
@@ -195,16 +227,17 @@ class Checkpoints:
     def maybe_save(self, rollout_id: int) -> None:
         """Start a checkpoint if one is due after this rollout. After the last rollout, also wait for it."""
         self._settle(wait=False)
+        end = self._last_end = _RolloutEnd(rollout_id, self._steps(), self.prompts.state_dict(), self._open_json)
         every = self.args.save_interval
         last = rollout_id + 1 == self.args.num_rollout
         due = bool(every and (rollout_id + 1) % every == 0) or bool(self.args.save and last)
         if due or (self._failures and self._writing is None):
             self._settle(wait=True)
-            self._begin(rollout_id)
+            self._begin(end)
         while last and self._writing is not None:
             self._settle(wait=True)
             if self._failures:
-                self._begin(rollout_id)
+                self._begin(end)
 
     def finish(self, note: Callable[[str], None]) -> None:
         """Wait for the checkpoint that is being written, unless Ctrl-C is pressed meanwhile, and allow no further saves."""
@@ -236,7 +269,7 @@ class Checkpoints:
         if error is not None and death_of(error) is None and self._failures >= _FAILURES:
             raise error
 
-    def _begin(self, rollout_id: int) -> None:
+    def _begin(self, end: _RolloutEnd) -> None:
         """Start a checkpoint, and return once the state has been copied. Raises the error of a failed copy."""
         self._await_spill()
         copied: Future[None] = Future()
@@ -244,7 +277,7 @@ class Checkpoints:
         def save() -> None:
             with self._saving:
                 if not self._ending:
-                    self._save(rollout_id, copied)
+                    self._save(end, copied)
 
         writing = self._thread.submit(save)
         next(as_completed([copied, writing]))
@@ -252,9 +285,9 @@ class Checkpoints:
             writing.result()
         self._writing = writing
 
-    def _save(self, rollout_id: int, copied: Future[None]) -> None:
+    def _save(self, end: _RolloutEnd, copied: Future[None]) -> None:
         """Let a cell of each role copy its state, set `copied`, and publish the checkpoint once the files are written."""
-        partial = self.directory / f"rollout-{rollout_id:07d}.partial"
+        partial = self.directory / f"rollout-{end.rollout_id:07d}.partial"
         shutil.rmtree(partial, ignore_errors=True)
         began = time.monotonic()
         savings = {}
@@ -268,11 +301,11 @@ class Checkpoints:
             "warmed_up": getattr(self.args, "warmed_up", None),
             "model": model_dimensions(self.args),
             "shards": shards(self.args),
-            "rollout_id": rollout_id,
+            "rollout_id": end.rollout_id,
             "version": self.actor.version,
-            "data": self.prompts.state_dict(),
-            "open": self._open_json.result(),
-            "steps": {role: self.actor.arbiter.committed.get(role) for role in self.groups},
+            "data": end.data_position,
+            "open": end.open_json.result(),
+            "steps": end.steps,
         }
         copied.set_result(None)
         try:

@@ -14,6 +14,7 @@ import torch
 from megatron_rollout.fault_injection import InjectedFault, arm_fault
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot, read_state
+from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.log import EventLog, read_events
 from trainer_hooks.trainer.checkpoint import Checkpoints, RunLost, complete
 from trainer_hooks.trainer.data import Sample
@@ -63,6 +64,9 @@ class Group:
             return {"rank-0.pt": snapshot.write(Path(directory) / "rank-0.pt")}
 
         return digests
+
+    def kill_live_cells(self, reason: str) -> None:
+        self.weight = None
 
     def restart_from(self, directory: str, digests: dict[str, str]) -> None:
         if not self.alive:
@@ -208,6 +212,22 @@ def test_a_failed_save_is_retried_and_three_failures_end_the_run(
             arm_fault("checkpoint", "exception")
             run.rollout(rollout_id)
             run.written()
+
+
+@pytest.mark.parametrize(("problem", "resumes_at"), [("", 3), ("a step was taken", 2), ("the save fails", 2)])
+def test_a_recovery_that_times_out_saves_the_last_trained_rollout(tmp_path, monkeypatch, problem, resumes_at):
+    run = Run(tmp_path, save_interval=2)
+    for rollout_id in range(3):
+        run.rollout(rollout_id)
+    run.written()
+    run.data["next"] = 4  # The failing rollout has drawn its prompts.
+    if problem == "a step was taken":
+        run.group.weight += 0.5
+        run.group.arbiter.committed["actor"] = (3, 0)
+    elif problem:
+        monkeypatch.setattr(run.group, "begin_save", lambda directory: 1 / 0)
+    assert run.checkpoints.recover(RecoveryTimeout("the step keeps failing")) == resumes_at
+    assert run.group.weight.tolist() == [resumes_at] * 4 and run.data == {"next": resumes_at}
 
 
 def test_an_unrecoverable_run_prints_its_resume_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,7 @@ from megatron_rollout.ray_utils import get, start_actors
 from megatron_rollout.sharding import BATCH_WIDE, split_train_data_by_dp
 from megatron_rollout.types import RolloutSpec
 from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.fleet import Cell, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.supervision.save_watch import await_writes
@@ -153,10 +154,16 @@ class ModelGroup(TrainGroup):
         """
         try:
             yield
-        except NoCellCanGoOn as error:
-            for cell in self.live:
-                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, str(error)))
+        except RecoveryTimeout:  # Their state is intact, so `Checkpoints.recover` saves it before it kills them.
             raise
+        except NoCellCanGoOn as error:
+            self.kill_live_cells(str(error))
+            raise
+
+    def kill_live_cells(self, reason: str) -> None:
+        """Kill every cell that holds the run's state, so that new processes load the next checkpoint."""
+        for cell in self.live:
+            self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, reason))
 
     def logprobs(self, data: Mapping[str, Any], *, reference: bool = False) -> list[Any]:
         """Return the policy's or the reference's response logprobs, [R] per sample, in the order of `data`."""
