@@ -21,9 +21,10 @@ group. One schedule in eight has a network partition: between two nodes, or betw
 others.
 
 No driver may go without a commit for more than an hour, beyond the durations of the passing faults and a further hour with
---on-cell-failure wait. `longest_stall_s` is the longest time between two commits, without the planned generation. It
-includes those durations, which reach 3.5 hours, and all restarts of the run. A restart for --recovery-timeout needs a
-lasting fault, and must lose no rollout that the cells could have saved.
+--on-cell-failure wait. A hung save adds its documented timeout: an hour for a driver's first save, and four hours if it
+hangs on a second cell too. `longest_stall_s` is the longest time between two commits, without the planned generation. It
+includes those timeouts, the faults' durations, which reach 3.5 hours, and all restarts of the run.
+A restart for --recovery-timeout needs a lasting fault, and must lose no rollout that the cells could have saved.
 
 The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s. Nine
 schedules in ten skip the polls of the servers while all of those are well. A hung copy of a server's weights is given up

@@ -363,7 +363,8 @@ class Membership(Fleet):
         Returns:
             The new count of link failures: `failures`, or 0 if the quorum has shrunk.
         """
-        members = sorted(self.members, key=lambda cell: cell.ready_at)
+        # In a tie, the later cell is killed. A failure to reach the servers counts before a cell's age.
+        members = sorted(self.members, key=lambda cell: (cell.has_failed_to_send, cell.ready_at))
         if failures % _PROBE_EVERY or not all(cell.alive for cell in members):
             return failures
         with self._waiting_for(members), Threads(len(members)) as pool:

@@ -45,6 +45,7 @@ class Cell:
         died_at: When it has died.
         down_since: When the cell's current outage began: the first death since any incarnation last did useful work.
         starter: The thread that starts a replacement. It outlives a suspension, and holds the GPUs until it ends.
+        has_failed_to_send: Whether its last attempt at a weight update has failed.
     """
 
     index: int
@@ -68,6 +69,7 @@ class Cell:
     died_at: float = math.inf
     down_since: float = math.inf
     starter: Thread | None = None
+    has_failed_to_send: bool = False
 
     @property
     def alive(self) -> bool:

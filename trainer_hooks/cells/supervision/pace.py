@@ -40,9 +40,9 @@ class HangTimeouts:
     A false alarm may cost a retry, but no more. So a cell keeps the long, fixed timeout until it has trained a batch,
     and whenever no other cell is healthy. The second rule protects the last cell, and covers a slowdown of all cells.
 
-    heals: The adaptive timeout for a stall during a heal. The caller reports the durations of whole heals to it.
+    Attributes:
+        heals: The adaptive timeout for a stall during a heal. The caller reports the durations of whole heals to it.
         interrupt_update: Makes a cell stop waiting for its servers. Without it, weight updates keep the long timeout.
-        interrupt_update: Makes a cell stop waiting for its servers. Without it, weight updates keep the long limit.
     """
 
     def __init__(self, timeouts: CellTimeouts) -> None:

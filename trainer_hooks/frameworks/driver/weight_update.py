@@ -342,7 +342,8 @@ class WeightUpdate:
         self._has_lost_a_sender = not all(cell.alive for cell in assigned)
         self._connections.update(dict.fromkeys(failed))
         for cell, servers in assigned.items():
-            if cell.index in failed:
+            cell.has_failed_to_send = cell.index in failed
+            if cell.has_failed_to_send:
                 self._updated = {n: sender for n, sender in self._updated.items() if n not in _live_numbers(servers)}
                 self._cells.pace.note_failed_update(cell)
                 self._recovery.blame(f"rollout server {number}" for number in sorted(_live_numbers(servers)))

@@ -9,6 +9,8 @@ from simulation.plan import LASTING
 STALL_S = 3600.0
 #: The documented timeout of a driver's first save, for which no duration has been measured yet.
 FIRST_SAVE_S = 3600.0
+#: The documented wait for the storage, once a save has stalled on two cells in turn.
+STORAGE_OUTAGE_S = 4 * 3600.0
 LAST_RESORTS = "last resorts"
 
 
@@ -27,13 +29,14 @@ class StallRules:
         #: The drivers that have run since the last commit.
         self._drivers = 0
         self._has_saved = False
-        #: The timeouts of first saves that have hung since the last commit.
-        self._first_saves_s = 0.0
+        self._has_stalled_save = False
+        #: The documented timeouts beyond `STALL_S` of the saves that have hung since the last commit.
+        self._hung_saves_s = 0.0
         self._faults_s = sum(fault.duration_s for fault in plan.faults if fault.duration_s < math.inf)
 
     def note_driver(self):
         self._drivers += 1
-        self._has_saved = False
+        self._has_saved = self._has_stalled_save = False
 
     def excuse(self, seconds):
         """Leave out time that the schedule itself spends."""
@@ -44,8 +47,9 @@ class StallRules:
             self.end_stall()
         elif event.kind == "checkpoint":
             self._has_saved = True
-        elif event.kind == "cell_dead" and event.fields["cause"] == "stalled_save" and not self._has_saved:
-            self._first_saves_s += FIRST_SAVE_S
+        elif event.kind == "cell_dead" and event.fields["cause"] == "stalled_save":
+            self._hung_saves_s += STORAGE_OUTAGE_S if self._has_stalled_save else FIRST_SAVE_S * (not self._has_saved)
+            self._has_stalled_save = True
 
     def end_stall(self):
         stall_s = kernel.now() - self._began
@@ -53,12 +57,13 @@ class StallRules:
         allowed_s = STALL_S
         if self._plan.options["on_cell_failure"] == "wait":
             allowed_s += self._plan.args(self._world.storage).cell_start_timeout
-        is_too_long = stall_s > self._drivers * allowed_s + self._faults_s + self._first_saves_s
+        is_too_long = stall_s > self._drivers * allowed_s + self._faults_s + self._hung_saves_s
         has_faults = bool(self._plan.faults)  # The worlds of `timed` have steps of any length.
         self._world.violate_if(has_faults and is_too_long, f"the run commits no step for {stall_s:.0f} s")
         self._began = kernel.now()
         self._drivers = 1
-        self._first_saves_s = 0.0
+        self._has_stalled_save = False
+        self._hung_saves_s = 0.0
 
     def check_last_resort(self, error):
         """The last resort needs a lasting fault, and must not lose a trained rollout that the cells could have saved."""
