@@ -218,3 +218,15 @@ def test_a_full_disk_is_called_that(tmp_path, monkeypatch, number, is_full):
     error = RuntimeError("basic_ios::clear: iostream error")
     launch._note_full_disk(Namespace(save=str(tmp_path), output_dir="run"), error)
     assert (f"The disk of --save {tmp_path} is full" in str(vars(error).get("__notes__"))) == is_full
+
+
+def test_a_refused_rollback_names_the_role_whose_load_option_is_wrong(tmp_path):
+    Script(tmp_path, use_critic=True, save_interval=1).run_in_cells(3)
+    second = dict(output_dir=f"{tmp_path}/output2", save=f"{tmp_path}/second")
+    script = Script(tmp_path, use_critic=True, save_interval=1, **second)
+    script.run_in_cells(3, "--start-rollout-id 0")
+    rollback = f"--load {tmp_path}/second --ckpt-step 1"
+    with pytest.raises(ConfigError, match=f"pass --load {tmp_path}/second_critic for the critic"):
+        script.run_in_cells(1, rollback)
+    script.run_in_cells(1, f"{rollback} --critic-load {tmp_path}/second_critic")
+    assert logged(script, "restored", "lost_rollouts") == [[2]]

@@ -270,7 +270,10 @@ class Walk(Script):
         self.requested = {rollout for rollout in range(100) if self.rng.random() < 0.1}
 
     def roll_back(self):
-        """Half of the rollbacks are interrupted. The user names the checkpoint's directory in --load."""
+        """Half of the rollbacks are interrupted. The user names the checkpoint's directory in --load.
+
+        The critic's --load stays, unless --ckpt-step would select a checkpoint there.
+        """
         rollouts = sorted(self.points - self.record.steps_used)
         options = [(rollout, save) for rollout in rollouts for save in self.saves if self.has_point(save, rollout)]
         options = [(rollout, save) for rollout, save in options if rollout <= (tracked(save) or 0)]
@@ -278,7 +281,10 @@ class Walk(Script):
             self.wanted, directory = self.rng.choice(options)
             self.record.steps_used.add(self.wanted)
             self.is_disturbed = directory != self.options["save"]  # Another run may have saved there since.
-            self.launch(f"--load {directory} --ckpt-step {self.wanted}", interrupts=self.rng.random() < 0.5)
+            words = f"--load {directory} --ckpt-step {self.wanted}"
+            if is_complete(f"{self.options['load']}_critic", self.wanted):
+                words += f" --critic-load {directory}_critic"
+            self.launch(words, interrupts=self.rng.random() < 0.5)
             self.counts["rollbacks" if self.has_loaded else "interrupted rollbacks"] += 1
             self.wanted = None
             if any(directory == backup for _, backup in self.backups):  # Only that --load has led to the backup.

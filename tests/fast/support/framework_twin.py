@@ -51,10 +51,16 @@ class Twin:
         One is --ckpt-step. Once that option is gone, the user has to edit the tracker file, which `rewind` does.
         """
         rollout = tracked(directory)
-        if rollout is not None:
+        if rollout is not None and not self._has_same(
+            directory, rollout
+        ):  # The script may have adopted a recovery save.
             rollout = self._tracked_then.get(weights_file(directory, rollout).read_bytes(), rollout)
         self.of(directory).mkdir(parents=True, exist_ok=True)
         (self.of(directory) / _REWOUND).write_text(str(rollout or 0))
+
+    def _has_same(self, directory, rollout):
+        file = path_of(self.of(directory), rollout) / "weights"
+        return file.exists() and file.read_bytes() == weights_file(directory, rollout).read_bytes()
 
     def rewind(self, directory):
         if (self.of(directory) / _REWOUND).exists():

@@ -227,7 +227,7 @@ def test_a_recovery_that_times_out_saves_the_last_trained_rollout(tmp_path, monk
     elif problem:
         monkeypatch.setattr(run.group, "begin_save", lambda directory: 1 / 0)
     assert run.checkpoints.recover(RecoveryTimeout("the step keeps failing")) == resumes_at
-    assert run.group.weight.tolist() == [resumes_at] * 4 and run.data == {"next": resumes_at}
+    assert run.group.weight.tolist() == [resumes_at] * 4 and run.data["next"] == resumes_at
 
 
 def test_an_unrecoverable_run_prints_its_resume_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -99,7 +99,8 @@ def wanted_rollout(
         load = _given(args, role).get("load")
         if load and not any(is_same_directory(load, path) for path in run_directories):
             run_dir = saved[role].get(rollout) or history.last_directory(role, option(role_args, "save"))
-            _check_other_directory(new[role], load, role_args, history, rollout, run_dir)
+            if conflict := _other_directory_conflict(new[role], load, role_args, history, rollout, run_dir):
+                raise ConflictingOption(f"{conflict} for the {role}" if len(roles) > 1 else conflict)
     if rollout not in points:
         listed = ", ".join(["..."] * (len(points) > 10) + [str(point) for point in sorted(points)[-10:]])
         raise ConflictingOption(
@@ -152,21 +153,20 @@ def _check_start(new: Mapping[str, Any], rollout: int) -> None:
         )
 
 
-def _check_other_directory(
+def _other_directory_conflict(
     new: Mapping[str, Any], load: str, role: argparse.Namespace, history: History, rollout: int, run_dir: str | None
-) -> None:
-    """Raise ConflictingOption if a role's `new` options select a checkpoint in `load`, while the run's are in `run_dir`."""
+) -> str:
+    """Describe a role's `new` option that selects a checkpoint in `load` while the run's are in `run_dir`, or return ""."""
     if tracked(load) is None or history.started_from(role):  # What the run began with may have been moved there.
-        return
+        return ""
     if "load" in new and not history.saves_in_place(role, load):
-        raise ConflictingOption(
-            f"--load {load}, which is new and has another run's checkpoint; pass the earlier one to resume"
-        )
+        return f"--load {load}, which is new and has another run's checkpoint; to resume, pass the earlier --load"
     if "ckpt_step" in new and rollout in finish_times(load):
-        raise ConflictingOption(
+        return (
             f"--ckpt-step {rollout}, which is new and names another run's checkpoint or a discarded one in --load "
             f"{load}; to roll back this run, pass --load {run_dir}"
         )
+    return ""
 
 
 def _ignored_options_warning(
