@@ -247,8 +247,8 @@ class HoldRule:
     def lease(self, running_tokens: int) -> int:
         """Return for how many steps the KV blocks of an ended turn stay reserved for the conversation's next turn.
 
-        Idle blocks shrink the batch that shares the cost of a step. The lease ends before that has cost more than
-        prefilling them again would.
+        Reserved blocks leave room for fewer running requests, which lowers throughput. The reservation ends before that
+        loss exceeds the cost of prefilling the blocks again.
         """
         context = max(1.0, self._context.value)
         per_token = self._returning.value * self.costs.prefill(context) / context
@@ -263,7 +263,7 @@ class HoldRule:
 
     @property
     def episodes_that_fit(self) -> int:
-        """How many episodes can run at a time without evicting each other, or 0 if no conversation has come back."""
+        """How many conversations can run at once without evicting each other's cache, or 0 before any second turn."""
         if not self._long_run_context.count:
             return 0
         room = self._cache_tokens / (_ROOM_PER_EPISODE * self._long_run_context.value)

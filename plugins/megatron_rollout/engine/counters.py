@@ -45,7 +45,7 @@ class Counters:
 
     @property
     def prefill(self) -> PrefillCounts:
-        """The counts that show whether the prefix cache thrashes."""
+        """The counters of prefilled tokens and of held and returned turns, which show whether the prefix cache thrashes."""
         return PrefillCounts(
             tokens=self.prefill_tokens,
             repeated_tokens=self.repeated_prefill_tokens,

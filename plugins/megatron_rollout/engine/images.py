@@ -36,7 +36,10 @@ def mrope_positions(images: Sequence[PromptImage], length: int) -> np.ndarray:
 
 
 def cache_tokens(tokens: list[int], images: Sequence[PromptImage]) -> list[int]:
-    """Return the tokens to hash for the prefix cache. An image's first placeholder becomes a negative digest."""
+    """Return the tokens to hash for the prefix cache, in which different images give different hashes.
+
+    Each image's first placeholder token is replaced by a negative number that is derived from the image's digest.
+    """
     if images:
         tokens = list(tokens)
         for image in images:

@@ -37,7 +37,7 @@ LogitsOf = Callable[[int, int], torch.Tensor]
 
 
 class ScoredChunk:
-    """Scores a range of a prompt's positions in slices, whose memory does not depend on what the request asks for.
+    """Computes the prompt logprobs of a range of positions, in slices that bound the memory whatever the request asks for.
 
     Nothing here waits for the device.
 
@@ -111,7 +111,7 @@ class PromptScores:
                 column.write(table.numpy().ravel().data)
 
     def fields(self, length: int) -> dict[str, Any]:
-        """Return the fields of `GenerationOutput` for a prompt of `length` tokens."""
+        """Return the collected prompt logprobs as fields of `GenerationOutput`, for a prompt of `length` tokens."""
         token_logprobs, top_ids, top_logprobs, chosen = (column.getvalue() for column in self._columns)
         logprobs = memoryview(token_logprobs).cast("f")
         return {

@@ -27,7 +27,7 @@ class _Page:
     values: np.ndarray
 
     def widened(self, part: slice) -> np.ndarray:
-        """Return a part of the values in int32. Any thread may call this."""
+        """Return a slice of this block's routed experts, converted to int32. Any thread may call this."""
         values = self.values
         wide = values[part].astype(np.int32)
         return wide if values is self.values else self.values[part].astype(np.int32)  # The block was reused meanwhile.

@@ -246,11 +246,10 @@ class ModelRunner:
     def _recorded(
         self, record: Tensor | None, tokens: int, layers: Tensor | None = None
     ) -> tuple[Tensor, Tensor] | None:
-        """Start copying to the host the step's KV cache slots and its rows of `record` [tokens, layers, k].
+        """Start copying to the host the step's KV cache slots and its rows of `record` [tokens, layers, k], and return both.
 
-        `record` has the routed experts or the selected keys.
-
-        Only the rank that replies does so, and only for these `layers`, by default all.
+        `record` has the routed experts or the selected keys. Only these `layers` are copied, by default all. Every rank but
+        the first of TP and PP returns None.
         """
         if record is None or self.groups.tp.rank():
             return None

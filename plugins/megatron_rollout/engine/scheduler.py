@@ -134,7 +134,7 @@ class Scheduler(DynamicInferenceEngine):
         self._counters.prefill = counts
 
     def add(self, sample: Sample) -> None:
-        """Queue a new sample. A short one passes long ones that came just before it, so health checks do not starve."""
+        """Queue a new sample. A short one overtakes long ones that came just before it, so health checks do not starve."""
         arrival = self.context.step_count
         self._had_images |= bool(sample.request.images)
         if self.context.enable_prefix_caching:

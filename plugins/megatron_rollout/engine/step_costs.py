@@ -13,7 +13,7 @@ _LONG = 2**24
 
 
 class _Device(NamedTuple):
-    """The FLOPs that a device could do while it reads a byte, and while it launches a step's kernels and collectives."""
+    """Two costs of a device, in FLOPs: of reading one byte, and of launching a step's kernels and collectives."""
 
     flops_per_byte: float
     flops_per_launch: float

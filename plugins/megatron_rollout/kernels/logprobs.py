@@ -18,7 +18,7 @@ def _score_sums(
     LOGITS, TARGET, PEAK, SUMS, rows, row_stride, divisor,
     COLUMNS: tl.constexpr, LOG_ZERO: tl.constexpr, CHUNK: tl.constexpr,
 ):  # fmt: skip
-    """Run an online softmax in each lane, and merge the lanes at the end."""
+    """Compute one row's softmax statistics for `score_sums`, with an online softmax per lane that is merged at the end."""
     row = tl.program_id(0).to(tl.int64)
     peak = tl.full([CHUNK], -1e30, tl.float32)
     total = tl.zeros([CHUNK], tl.float32)

@@ -27,7 +27,11 @@ def ring_arguments(ring: Sequence[Tensor] | None, plan: Mapping[str, Tensor]) ->
 
 @triton.jit
 def ring_row(RING_ROWS, index):
-    """Load a request's ring, the tokens in its stored state before and after the step, and its first token's position."""
+    """Load a request's row of RING_ROWS.
+
+    Return the index of its ring, the token counts of its stored state before and after the step, and the position of its
+    first token in the step.
+    """
     row = RING_ROWS + index * 4
     return tl.load(row).to(tl.int64), tl.load(row + 1), tl.load(row + 2), tl.load(row + 3)
 
@@ -37,7 +41,10 @@ def _replay(
     state, KEYS, VALUES, DECAYS, real_keys, real_values, begin, end,
     LENGTH: tl.constexpr, KEY_SIZE: tl.constexpr, VALUE_SIZE: tl.constexpr, HEADS: tl.constexpr,
 ):  # fmt: skip
-    """Apply the updates one by one, with the operations of the step that made them, so that no bit depends on a write."""
+    """Return the recurrent `state` after applying the ring's updates at the positions from `begin` to `end`.
+
+    It uses the same operations as the steps that made the updates, so the bits do not depend on when a state was stored.
+    """
     for first in range(begin, end, _UNROLL):
         for i in tl.static_range(_UNROLL):
             at, wanted = (first + i) % LENGTH, first + i < end
@@ -52,7 +59,10 @@ def catch_up(
     state, TARGET, KEYS, VALUES, DECAYS, real_keys, real_values, stored, written, position,
     LENGTH: tl.constexpr, KEY_SIZE: tl.constexpr, VALUE_SIZE: tl.constexpr, HEADS: tl.constexpr,
 ):  # fmt: skip
-    """Advance a `state` from `stored` tokens to `position`. On the way, store it in TARGET after `written` tokens."""
+    """Replay the ring's updates to advance a recurrent `state` from `stored` tokens to `position` tokens, and return it.
+
+    If `written` exceeds `stored`, also store the state after `written` tokens in TARGET.
+    """
     if written > stored:
         state = _replay(
             state, KEYS, VALUES, DECAYS, real_keys, real_values, stored, written, LENGTH, KEY_SIZE, VALUE_SIZE, HEADS

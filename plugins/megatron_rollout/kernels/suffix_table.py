@@ -62,14 +62,14 @@ def _load_factors(HASHING, key, KEYS: tl.constexpr, SUFFIX: tl.constexpr, CONTEX
 
 @triton.jit
 def _hash(context, factors, BUCKET_BITS: tl.constexpr, CHECK_BITS: tl.constexpr):
-    """Return the bucket and the check bits of each row of `factors`."""
+    """Hash an n-gram `context` with each row of `factors`, and return the suffix table's buckets and check bits."""
     hashes = tl.sum(context[None] * factors, 1)
     return (hashes >> (64 - BUCKET_BITS)) & ((1 << BUCKET_BITS) - 1), (hashes >> 24) & ((1 << CHECK_BITS) - 1)
 
 
 @triton.jit
 def _extend(context, token, SUFFIX: tl.constexpr, CONTEXT: tl.constexpr):
-    """Return the context after one more token."""
+    """Return the n-gram `context` (a prompt group and the last SUFFIX tokens) with `token` added and the oldest dropped."""
     column = tl.arange(0, CONTEXT)
     following = tl.sum(tl.where(column[None] == column[:, None] + 1, context[None], 0), 1)
     return tl.where(

@@ -163,7 +163,7 @@ class Architecture:
 
     @property
     def recurrent(self) -> RecurrentConfig | None:
-        """The layers that have a recurrent state, if there are any."""
+        """The config of the model's Gated DeltaNet or Mamba-2 layers, or None if it has no recurrent layers."""
         return self.delta or self.mamba
 
     def is_recurrent(self, layer: int) -> bool:

@@ -182,7 +182,7 @@ def _architecture(
 
 
 def _text_config(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the config of a VLM's language model, with the keys that may stand at either level."""
+    """Return the config of a VLM's language model, with `tie_word_embeddings` and `quantization_config` of the top level."""
     outer = {key: config[key] for key in ("tie_word_embeddings", "quantization_config") if config.get(key)}
     if config["model_type"].startswith("qwen3_vl"):  # transformers ignores the inner value, whose default is true.
         outer.setdefault("tie_word_embeddings", False)
@@ -190,7 +190,10 @@ def _text_config(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _context_limit(limit: int, stated: Mapping[str, Any]) -> int:
-    """Return the context limit. Dual chunk attention (Qwen2.5-1M) equals full attention only within its first chunk."""
+    """Return the context length `limit`, lowered to the first chunk if the config has dual chunk attention (Qwen2.5-1M).
+
+    Only within that chunk does dual chunk attention equal full attention.
+    """
     if not (chunks := stated.get("dual_chunk_attention_config")):
         return limit
     if not all(isinstance(chunks.get(key), int) for key in ("chunk_size", "local_size")):
@@ -290,7 +293,10 @@ def _problems(resolved: Mapping[str, Any], stated: Mapping[str, Any], family: Fa
 
 
 def _hidden_act(resolved: Mapping[str, Any], family: Family) -> dict[str, tuple[str, ...]]:
-    """Return the values that `hidden_act` may have. Gemma and Nemotron read other keys, so a stray SiLU does no harm."""
+    """Return the values that this family accepts for the config key `hidden_act`.
+
+    Gemma and Nemotron take their activation from other keys, so for them an unused SiLU is accepted too.
+    """
     stray = () if "hidden_act" in resolved else _HIDDEN_ACT["silu"]
     return {"hidden_act": _HIDDEN_ACT[family.activation] + stray}
 

@@ -62,7 +62,10 @@ def attention_scales(rope: Mapping[str, Any], *, mla: bool) -> tuple[float, floa
 
 
 def max_positions(rope: Mapping[str, Any], max_position_embeddings: int) -> int:
-    """Return the context limit. Model cards extend it with YaRN and leave `max_position_embeddings` as it is."""
+    """Return the model's context length: `max_position_embeddings`, or the length that YaRN scales to if that is larger.
+
+    Model cards tell users to add YaRN without raising `max_position_embeddings`.
+    """
     if rope["rope_type"] != "yarn":
         return max_position_embeddings
     return max(max_position_embeddings, int(rope["factor"] * rope["original_max_position_embeddings"]))

@@ -38,9 +38,9 @@ def set_frequencies(model: Any, a: Architecture) -> None:
 
 
 def use_checkpoint_rope(model: Any, a: Architecture) -> None:
-    """Give a `GPTModel` that a framework has built the scaled RoPE of `a`, with YaRN's factors on the scores.
+    """Apply the checkpoint's RoPE scaling from `a`, and YaRN's attention factors, to a `GPTModel` that a framework built.
 
-    The frameworks cannot tell Megatron these parameters. A model with another kind of RoPE, or width, stays as it is.
+    The frameworks cannot pass these parameters to Megatron. A model with another kind or width of RoPE is left unchanged.
     """
     width = int(a.head_dim * a.rotary_share)
     rope = getattr(model, "rotary_pos_emb", None)
@@ -85,7 +85,10 @@ def _with_own_angles(module: Any, args: Any, kwargs: dict[str, Any]) -> tuple[An
 
 @functools.lru_cache(maxsize=4)  # Layers of a kind get the same tensor, which the caches of `layers/rope.py` need.
 def _own_angles(angles: Tensor, columns: _Columns) -> Tensor:
-    """Return one layer's columns of the RoPE angles [positions, 1, 1, 2 · all frequencies], again with each twice."""
+    """Return one layer's RoPE angles, selected from `angles` [positions, 1, 1, 2 · the frequencies of all layers].
+
+    The selected `columns` are repeated, once for each half of the rotated dimensions.
+    """
     with torch.inference_mode(False):  # A tensor cached during generation may later be saved for backward.
         return torch.cat([angles[..., slice(*columns)]] * 2, -1)
 

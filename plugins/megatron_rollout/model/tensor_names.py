@@ -99,7 +99,7 @@ def layer_mappings(a: Architecture, number: int) -> dict[str, Mapping]:
 
 
 def _norms(family: Family, sparse: bool) -> dict[str, str]:
-    """Return the Hugging Face names of a layer's norms of the hidden size, by our names. "" is a missing norm."""
+    """Map our name of each hidden-size norm of a layer to its Hugging Face name, or to "" if the family lacks that norm."""
     names = family.norms
     before = {"input_layernorm": names.before_attention, "pre_mlp_layernorm": names.before_mlp}
     after = {"self_attention.linear_proj.norm": names.after_attention, "mlp.linear_fc2.norm": names.after_mlp}

@@ -299,7 +299,7 @@ def load_hf(model: torch.nn.Module, weights: WeightMap, directory: str | Path) -
 
 
 def _layer_key(hf_name: str) -> str:
-    """Return the stem of a tensor's file: one per layer, and one per tensor outside the layers."""
+    """Return the stem of the file in which a tensor is saved. Each layer has a file, as does each tensor outside them."""
     before, _, layer = hf_name.partition(".layers.")
     return f"layer-{int(layer.split('.')[0]):05d}" if layer else before.split(".")[-2]
 
@@ -329,7 +329,7 @@ def _copy_description(source: str | Path, target: Path, dtype: torch.dtype) -> N
 
 
 def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, writes: bool = True) -> None:
-    """Save the model as a Hugging Face checkpoint, switching the index last. Collective over TP and PP.
+    """Save the model as a Hugging Face checkpoint, replacing the safetensors index last. Collective over TP and PP.
 
     A rank that cannot write raises its error, and the others raise OtherRankFailed.
 

@@ -46,7 +46,10 @@ class FusedAttention(DenseAttention):
 
     @functools.cached_property
     def _names(self) -> dict[str, str]:
-        """The name in the step inputs of each work list. A layer's number in it keeps different kinds of layers apart."""
+        """Map each attention work list to its key in the step inputs.
+
+        The key includes a layer's number, so that different kinds of layers get separate lists.
+        """
         return self.context.shared((_LISTS, self.kind), lambda: {name: f"{name} {self.number}" for name in _LISTS})
 
     @functools.cached_property

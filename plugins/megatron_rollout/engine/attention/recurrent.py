@@ -19,10 +19,10 @@ _FILL_THE_GPU = 8
 
 
 def side_by_side(config: EngineConfig, tokens: int, *, prefill: bool) -> int:
-    """Return for how many requests the recurrent kernels start programs in a step of `tokens`. They loop over the rest.
+    """Return how many requests the recurrent kernels process in parallel in a step of `tokens`. They loop over the rest.
 
     A CUDA graph serves all steps of its size, so this is the fewest requests that a decode step of that size can have.
-    Programs that find no request would cost more than the draft tokens' work.
+    Launching Triton programs that find no request would cost more than the draft tokens' work.
     """
     width = 1 if prefill else config.draft_tokens + 1
     return min(tokens, config.max_requests, max(-(-tokens // width), _FILL_THE_GPU))
@@ -83,7 +83,10 @@ class RecurrentAttention(Attention):
             self.advance(self._unverified[:size])
 
     def advance(self, x: Tensor) -> Tensor:
-        """Run the decode tokens of a speculative step on copies of the states, and store what `state_requests` asks for."""
+        """Run the recurrent layer over the decode tokens of a speculative step, and return its outputs.
+
+        It works on copies of the states, and stores only the states and snapshots that the input `state_requests` asks for.
+        """
         n = self.context.batch.decoding
         width = self.context.batch.width
         _, count, source, target, snapshot, after = self._rows("state_requests", 6, 0, n)

@@ -34,7 +34,7 @@ class CacheSize:
     window: int = 0
 
     def full_samples(self, config: EngineConfig) -> int:
-        """Return how many samples of the full context fit."""
+        """Return how many samples of the maximum sequence length fit into the KV cache at once."""
         samples = self.blocks * config.block_size_tokens // config.max_sequence_length
         return min(samples, self.window_pages // _pages_per_request(self.window, config)) if self.window else samples
 
@@ -83,7 +83,7 @@ def _pages_per_request(window: int, config: EngineConfig) -> int:
 def kv_bytes_per_token(
     architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16", mtp: bool = False
 ) -> int:
-    """Return the KV cache bytes of one token on a rank of the fullest pipeline stage, while it is inside all windows."""
+    """Return the KV cache bytes of one token on a rank of the fullest pipeline stage, counting sliding-window layers too."""
     return kv_bytes_per_sample(architecture, 1, tp=tp, pp=pp, dtype=dtype, mtp=mtp)
 
 
@@ -161,7 +161,8 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
 def _snapshots(total: int, state: int, block_bytes: int, config: EngineConfig) -> int:
     """Return how many recurrent state snapshots fit into `total` bytes, each with the KV blocks of a typical sample.
 
-    Snapshots only save time, so the blocks of one full context come first, except for the two of a single conversation.
+    Snapshots only save time, so the KV blocks of one full-length context take priority over them. Only the first two
+    snapshots, which a single conversation needs, take priority over those blocks.
     """
     context = -(-(config.max_sequence_length + config.lookahead) // config.block_size_tokens)
     typical = min(context, -(-_TYPICAL_LENGTH // config.block_size_tokens))

@@ -290,7 +290,7 @@ class PagedContext(ContextWithoutCache):
         return batch
 
     def _add_draft_tokens(self, batch: Batch) -> None:
-        """Widen the decoding requests of a step by their draft tokens. Without speculative decoding there are none."""
+        """Add the draft tokens to the decoding requests of `batch`. This is a hook for `SpeculativeContext`."""
 
     def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
         """Snapshot the recurrent state of each decoding request that fills a KV block, replacing its previous snapshot."""

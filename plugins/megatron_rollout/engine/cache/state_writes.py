@@ -28,7 +28,7 @@ class RingSize(NamedTuple):
 
     @classmethod
     def of(cls, recurrent: RecurrentConfig, config: EngineConfig) -> RingSize:
-        """Return the sizes for an engine. The last ring belongs to dummy steps."""
+        """Return the sizes of an engine's ring buffers of deferred state updates. The last ring belongs to dummy steps."""
         width = config.draft_tokens + 1
         # After `StateWrites.plan`, a step ends at most max(WINDOW, width) tokens beyond the stored state, plus the
         # draft tokens of the step in flight. The following step appends its tokens while it replays those.
@@ -37,13 +37,15 @@ class RingSize(NamedTuple):
 
 
 class StateWrites:
-    """Tracks how many tokens the stored state of each request includes."""
+    """Decides in which steps each request's recurrent state is written, and tracks how many tokens that state includes."""
 
     def __init__(self, max_requests: int) -> None:
         self._stored = np.zeros(max_requests, np.int32)
 
     def plan(self, slots: np.ndarray, cached: np.ndarray, counts: np.ndarray, decoding: int) -> np.ndarray:
-        """Return [requests, 2], the tokens that each stored state includes before this step and after it.
+        """Decide which recurrent states this step writes.
+
+        Return [requests, 2], the number of tokens that each stored state includes before this step and after it.
 
         Args:
             slots: [requests], the requests' slots.

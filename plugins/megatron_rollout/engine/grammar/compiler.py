@@ -80,7 +80,7 @@ class Grammars:
         return -(-self._size // 32) * 4
 
     def covers_thought(self, params: SamplingParams) -> bool:
-        """Return whether a request's grammar also constrains the reasoning, which it does if it has the closing tag."""
+        """Return whether a request's grammar also constrains the reasoning, by containing the reasoning's closing tag."""
         text = params.regex or params.grammar or ""
         return self.vocabulary().tags.close in text.replace("\\", "") and not text.startswith(AFTER_REASONING)
 

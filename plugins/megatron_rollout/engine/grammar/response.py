@@ -96,9 +96,9 @@ class ConstrainedResponse:
                 self._lead(rest, self._vocabulary(rest))
 
     def _lead(self, text: bytes, tokens: list[int]) -> None:
-        """Update the state for the text outside of reasoning, which may open a thought or begin the answer.
+        """Update the grammar state for text outside of reasoning, which may open a reasoning block or begin the answer.
 
-        `text` is all that has followed the prompt or the last thought, and `tokens` are its newest part.
+        `text` is all that has followed the prompt or the last reasoning block, and `tokens` are its newest part.
         """
         opening = self._vocabulary.opening
         if text.lstrip().startswith(opening):

@@ -74,7 +74,10 @@ class Vocabulary:
         ]
 
     def _overshooting(self, tail: bytes) -> list[tuple[int, list[int]]]:
-        """Return the tokens that close the reasoning after `tail` and run into the answer, each with that excess."""
+        """Return the tokens that, after the text `tail`, complete the reasoning's closing tag and continue into the answer.
+
+        Each token is paired with its text after the tag, encoded as one token per byte.
+        """
         rests = ((tail + text).partition(self.closing)[2] for text in self.tokens)
         return [(token, self(rest)) for token, rest in enumerate(rests) if rest]
 

@@ -47,7 +47,7 @@ def _shift(x: torch.Tensor, bits: int) -> torch.Tensor:
 
 
 def _random_bits(seed: torch.Tensor, draw: torch.Tensor) -> torch.Tensor:
-    """Return number `draw` of each seed's sequence as int64. The generator is splitmix64 and has no state."""
+    """Return the random int64 at index `draw` of each seed's random sequence. The generator is the stateless splitmix64."""
     x = seed + draw * _MIX[0]
     x = (x ^ _shift(x, 30)) * _MIX[1]
     x = (x ^ _shift(x, 27)) * _MIX[2]
@@ -55,7 +55,7 @@ def _random_bits(seed: torch.Tensor, draw: torch.Tensor) -> torch.Tensor:
 
 
 def uniform(seed: torch.Tensor, draw: torch.Tensor) -> torch.Tensor:
-    """Return number `draw` of each seed's sequence as float32 in (0, 1)."""
+    """Return the uniform random number at index `draw` of each seed's random sequence, as float32 in (0, 1)."""
     return (_shift(_random_bits(seed, draw), 40).float() + 0.5).clamp(max=_BELOW_ONE) / (1 << 24)
 
 
@@ -163,7 +163,7 @@ class RequestSampler:
 
     @property
     def generators(self) -> tuple[torch.Tensor, ...]:
-        """Each slot's temperature, whether it is greedy, its seed and the number of its tokens, on the device."""
+        """The sampler's device tables by slot: temperature, greedy flag, seed and RNG counter (tokens generated)."""
         return tuple(self._tables[name] for name in _DRAW_TABLES)
 
     def register(self, slot: int, params: SamplingParams, seed: int, drawn: int) -> None:
@@ -371,7 +371,10 @@ class RequestSampler:
             self._count(tokens[chains.siblings], kept)
 
     def _truncate(self, logits: torch.Tensor, slots: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Apply top-k and top-p. The kernel also returns the normalizers of the whole distribution."""
+        """Return the logits with -inf outside top-k and top-p, and the softmax normalizers of the untruncated distribution.
+
+        Only the Triton kernel computes the normalizers. Without it, they are None.
+        """
         tables = [self._tables[name] for name in ("temperature", "top_k", "top_p")]
         if self.fused and logits.dtype == torch.bfloat16:  # Penalized and biased logits are float32.
             from megatron_rollout.kernels.top_k_top_p import truncate

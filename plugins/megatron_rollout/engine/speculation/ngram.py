@@ -74,7 +74,7 @@ class NgramDrafter:
         self._ones = torch.ones(config.max_requests, dtype=torch.long, device=device())
 
     def capture(self, graphs: CudaGraphs, dummy: Batch) -> None:
-        """Capture no CUDA graphs. Copying a step into their buffers would take more launches than the kernels do."""
+        """Do nothing: filling a CUDA graph's inputs would take more launches than running the n-gram kernels directly."""
 
     def warm_up(self, logits: Tensor) -> None:
         """Compile the kernels for one row of the model's `logits`, and learn nothing. The sampler must have run."""

@@ -93,7 +93,10 @@ class SpeculativeRunner(ModelRunner):
         self.drafter.capture(self.graphs, dummy)
 
     def _describe(self, decoding: int, lagging: bool) -> None:
-        """Tell the CUDA graphs how many requests decode, and whether the host's lengths lack accepted draft tokens."""
+        """Set the device scalars that the CUDA graphs read: the number of `decoding` requests, and the flag `lagging`.
+
+        `lagging` says that the host's request lengths do not yet include the draft tokens that the previous step accepted.
+        """
         if (decoding, lagging) != self._described:
             self._described = decoding, lagging
             self._decoding.fill_(decoding)

@@ -97,7 +97,10 @@ def samples_like_torch(vocab_size: int, dtype: torch.dtype, gumbel: bool, *, bou
 
 
 def _test_logits(vocab_size: int) -> Tensor:
-    """Return flat rows, an almost empty row, and rows with a few favorites, whose noise has loose bounds."""
+    """Return logits for testing the sampling kernels: nearly flat rows, peaked rows, and a row with two finite logits.
+
+    In the peaked rows, the kernels' upper bound on the Gumbel noise of the few likely tokens is loose.
+    """
     rng = torch.Generator().manual_seed(0)
     logits = torch.randn(_ROWS, vocab_size, generator=rng)
     favorites = torch.randint(vocab_size, (_ROWS, 4), generator=rng)

@@ -89,7 +89,10 @@ class _Costs:
 
 @dataclass
 class _Sweep:
-    """Times each draft length in turn. `seconds` has a time per finished length, and the other lists time the next."""
+    """One round of measurements that times the steps of each draft length in turn.
+
+    `seconds` has the step time of each finished length. `decode_steps` and `steps` collect times of the current length.
+    """
 
     costs: _Costs
     requests: int
@@ -233,6 +236,9 @@ class TimedDraftLength:
             self._pause = min(lost * (_DECODE_STEPS + 2) / _SWEEP_LOSS, _LAST_INTERVAL)
 
     def _reached(self, prior: int) -> Iterator[float]:
-        """Yield for each draft position the chance that it is accepted, assuming `prior` extra successes."""
+        """Yield for each draft position the estimated chance that its token and all earlier draft tokens are accepted.
+
+        `prior` is added to each position's count of accepted tokens.
+        """
         chances = ((right + prior) / (tried + 1) for tried, right in zip(self._tried, self._right, strict=True))
         return itertools.accumulate(chances, operator.mul)

@@ -29,7 +29,7 @@ _NO_SCORE = tl.constexpr(-1e30)
 
 @triton.jit
 def _nothing(ROWS: tl.constexpr, WIDTH: tl.constexpr):
-    """Return the state of a softmax over no keys: the weighted values, the sum of the weights, and the largest score."""
+    """Return the initial state of an online softmax: the weighted values, the sum of the weights, and the largest score."""
     return tl.zeros([ROWS, WIDTH], tl.float32), tl.zeros([ROWS], tl.float32), tl.full([ROWS], _NO_SCORE, tl.float32)
 
 

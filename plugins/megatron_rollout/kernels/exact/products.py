@@ -53,7 +53,9 @@ def _add(a, b):
 
 @triton.jit
 def _tree(x, w, LENGTH: tl.constexpr, COUNT: tl.constexpr, DTYPE: tl.constexpr):
-    """Add the products of COUNT consecutive slices of LENGTH in pairs, rounding each product and each sum to DTYPE.
+    """Multiply COUNT consecutive slices of LENGTH inner columns, and add up the partial products as a binary tree.
+
+    Each product and each sum is rounded to DTYPE.
 
     One loop covers all slices, so that its loads run ahead across their boundaries. `latest`, `two` and `four` are the
     subtrees that wait for their right halves.

@@ -270,7 +270,7 @@ class WideNormAttention(SelfAttention):
 
 
 class ValueNormAttention(SelfAttention):
-    """Gemma 4's attention, which normalizes values too. With `KeysAsValues`, they come from the keys' projection."""
+    """Gemma 4's attention, which normalizes the values too. With `KeysAsValues`, the key projection gives the values."""
 
     def __init__(self, *args: Any, **rest: Any) -> None:
         super().__init__(*args, **rest)
@@ -313,7 +313,7 @@ def with_rotary_scale(attention: Any, rotated: int, scale: float) -> Any:
 
 
 class KeysAsValues(ColumnParallelLinear):
-    """A QKV projection without the rows of the values."""
+    """A QKV projection that outputs only queries and keys, for layers whose values come from the key projection."""
 
     def __init__(self, input_size: int, output_size: int, *, config: Any, **rest: Any) -> None:
         super().__init__(input_size, output_size - config.num_query_groups * config.kv_channels, config=config, **rest)

@@ -65,7 +65,11 @@ def chunked_attention(
 
 
 def _chunks(q_ends: list[int], first: np.ndarray, last: np.ndarray, most: int) -> Iterator[tuple[int, int]]:
-    """Split packed queries into chunks, and yield their ranges: several short sequences, or `most` queries at most."""
+    """Split packed queries into chunks, and yield each chunk's (start, end).
+
+    A chunk grows by at most `most` queries at a time, and only while its score matrix stays small. So short sequences share
+    a chunk, and long ones are split.
+    """
     start = end = 0
     for sequence_end in q_ends:
         while end < sequence_end:

@@ -9,7 +9,10 @@ import torch
 
 
 class ExactForward(torch.autograd.Function):
-    """Return the result of `exact`, but differentiate `ordinary`, which must be equal up to rounding."""
+    """An autograd function whose forward pass runs `exact`, and whose backward pass differentiates `ordinary`.
+
+    The two functions must be equal up to rounding.
+    """
 
     @staticmethod
     def forward(

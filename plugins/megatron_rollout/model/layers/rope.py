@@ -81,7 +81,7 @@ def _table(freqs: torch.Tensor, dtype: torch.dtype, sign: int) -> Any:
 
 @functools.lru_cache(maxsize=8)
 def _cos_sin(freqs: torch.Tensor, positions: torch.Tensor, dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the cosines and sines, each [T / CP, 1, d / 2]."""
+    """Return the RoPE cosines and sines at `positions`, each [T / CP, 1, d / 2]."""
     angles = freqs[positions, 0, :, : freqs.shape[-1] // 2]
     return angles.cos().to(dtype), angles.sin().to(dtype)
 
