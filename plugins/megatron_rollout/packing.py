@@ -233,7 +233,7 @@ class PackedBatch:
         return list(zip(self.rows, starts, self.lengths, strict=False))
 
     def pack_response(self, columns: Sequence[Tensor], fill: float = 0) -> Tensor:
-        """Place per-token response data at its predictor positions, and return [1, T, ...].
+        """Lay out per-token response data like the pack, as [1, T, ...], each value at the position predicting its token.
 
         Args:
             columns: One tensor [R, ...] per row of the source batch.
@@ -256,7 +256,7 @@ class PackedBatch:
         return [packed[0, start : start + n] for _, start, n in self._predictors(response_lengths)]
 
     def _predictors(self, response_lengths: Sequence[int]) -> Iterator[tuple[int, int, int]]:
-        """Yield (row, first predictor position, response length) for each sequence."""
+        """Yield (row, position whose logits predict the first response token, response length) for each sequence."""
         for row, start, length in self.spans():
             n = int(response_lengths[row])
             if n > 0 and n >= length:

@@ -43,7 +43,10 @@ class CellProcess:
     """Base class of the Ray actors that run the ranks of a cell."""
 
     def begin_process(self) -> None:
-        """Start an OS process group, so that children can be killed with this process, and exit with the raylet."""
+        """Set up a rank's process: allow stack dumps, and start an OS process group, so that its children die with it.
+
+        If the parent is a raylet, the process also exits when the raylet does.
+        """
         offer_stacks()
         with contextlib.suppress(OSError):  # The process is already a group leader.
             os.setpgid(0, 0)

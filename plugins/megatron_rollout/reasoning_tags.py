@@ -36,6 +36,6 @@ _MISTRAL = ReasoningTags("[THINK]", "[/THINK]")
 
 
 def reasoning_tags(added_tokens: Container[str]) -> ReasoningTags:
-    """Return the tags that are among a tokenizer's added tokens, or else `<think>` and `</think>`."""
+    """Return a model's reasoning tags: the known pair among its added tokens, or else `<think>` and `</think>`."""
     known = (THINK, HARMONY, _GEMMA, _MISTRAL)
     return next((tags for tags in known if tags.open in added_tokens and tags.close in added_tokens), THINK)

@@ -168,7 +168,10 @@ def split_train_data_by_dp(
 
 
 def _split_by_weight(step: Sequence[int], lengths: Sequence[int], weights: Sequence[float]) -> list[list[int]]:
-    """Give each shard one of the shortest samples, then each other sample to the shard that would finish it first."""
+    """Split a step's samples among shards whose relative speeds are `weights`, and return each shard's indices.
+
+    Each shard gets one of the shortest samples. The others go, longest first, to the shard that would finish first.
+    """
     order = sorted(step, key=lambda i: lengths[i])
     speeds, loads = np.asarray(weights, dtype=float), np.zeros(len(weights))
     parts: list[list[int]] = [[] for _ in weights]
@@ -250,7 +253,7 @@ def _length_problems(data: Mapping[str, Any], num_samples: int) -> Iterator[str]
 
 
 def _fits(length: int, row: int, column: Any) -> bool:
-    """Return whether a row with `row` entries matches `length`. Rows of a 2-D array may be padded."""
+    """Return whether a row with `row` entries has the expected `length`. If `column` is 2-D, rows may be padded."""
     return length == row or (0 <= length < row and getattr(column, "ndim", 1) > 1)
 
 

@@ -198,7 +198,7 @@ class SamplingParams:
 
     @property
     def penalised(self) -> bool:
-        """Whether the tokens generated so far change the logits."""
+        """Whether a repetition, frequency or presence penalty or `min_new_tokens` makes the logits depend on past tokens."""
         penalties = (self.repetition_penalty, self.frequency_penalty, self.presence_penalty, self.min_new_tokens)
         return penalties != (1, 0, 0, 0)
 

@@ -175,7 +175,7 @@ class CrossWorldGroup:
                 dist.destroy_process_group(group)
 
     def check(self) -> None:
-        """Raise TransferFailed if the group has ended."""
+        """Raise TransferFailed if this process group has been aborted or closed."""
         if self._end.done():
             raise TransferFailed(f"{self}: aborted: {self._end.result()}")
 
@@ -353,7 +353,10 @@ def _with_caller_state[T](work: Callable[[], T]) -> Callable[[], T]:
 
 
 def _posted(work: Any, tensor: torch.Tensor, target: torch.Tensor | None = None) -> Posted:
-    """Return a function that waits for `work`. It keeps the buffer `tensor` alive, and then copies it to `target`."""
+    """Return a function that waits for the asynchronous transfer `work`, and keeps its buffer `tensor` alive.
+
+    After the wait, a buffer on the CPU is copied to `target`, if there is one.
+    """
 
     def wait(limit: timedelta) -> None:
         if tensor.is_cuda:  # NCCL's wait only orders the streams.

@@ -69,11 +69,11 @@ class ExternalEngine:
         return own_host(), os.getpid()
 
     def serve_world_store(self, timeout_s: float = 600.0) -> tuple[str, int]:
-        """Do nothing, because the server has its own process group."""
+        """Return a dummy address. An external server forms its own process group, so it needs no rendezvous store."""
         return "", 0
 
     def join_world(self, host: str, port: int, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
-        """Do nothing, because the server has its own process group."""
+        """Do nothing, because an external server forms its own process group."""
 
     def start_rollout(self, spec: RolloutSpec, *, cell: int, timeout_s: float = 600.0, seed: int = 1) -> None:
         """Wait until `/health_generate` succeeds, or raise TimeoutError. Other routes respond even if the engine hangs."""
@@ -106,7 +106,10 @@ class ExternalEngine:
             )
 
     def beat(self) -> tuple[int, str, str]:
-        """Return a heartbeat that counts finished samples. `collect` detects a dead server."""
+        """Return a heartbeat whose progress counter is the number of finished samples.
+
+        The heartbeat does not contact the external server. It is `collect` that detects the server's death.
+        """
         return self._completed, "idle", ""
 
     # -- samples ------------------------------------------------------------------------------------------------
@@ -198,7 +201,7 @@ class ExternalEngine:
             raise ServerRefused(f"/update_weights_from_disk on {self.url}: {answer.get('message')}")
 
     def abort_refit(self, name: str, reason: str) -> None:
-        """Do nothing, because a disk transfer has no collective to abort."""
+        """Do nothing. An external server gets its weights from disk, so there is no collective to abort."""
 
     def _post(self, path: str, body: dict[str, Any], timeout_s: float | None = _CONTROL_S) -> dict[str, Any]:
         answer = self._client.post(path, json=body, timeout=timeout_s)

@@ -108,7 +108,7 @@ class Router:
         return lost
 
     def give_up(self, cell: int) -> None:
-        """Do nothing, because this router never holds requests for a particular cell."""
+        """Handle a cell that will not come back. There is nothing to do, as this router holds no requests for one cell."""
 
     def cell_of(self, request_id: str) -> int | None:
         """Return the cell on which the request is in flight, or None."""

@@ -94,7 +94,7 @@ class Sample:
     version: int | None = None
 
     def add(self, news: TokenDelta | Future[GenerationOutput]) -> None:
-        """Add a delta or the final output. Raises the error of a failed sample."""
+        """Record a sample's new tokens (a delta) or its final output. Raises RequestError 500 if the sample failed."""
         if not isinstance(news, Future):
             self.deltas.append(news)
             return

@@ -42,7 +42,10 @@ async def health(frontend: Frontend, request: Request) -> Response:
 
 
 async def health_generate(frontend: Frontend, request: Request) -> Response:
-    """Answer 200 if the step loop responds, even without weights: slime restarts servers that fail this check."""
+    """Handle `/health_generate`: answer 200 if the step loop responds and the server is not stopping.
+
+    A server without weights passes too, because slime restarts servers that fail this check.
+    """
     await frontend.control("ping", timeout_s=frontend.settings.health_timeout_s or frontend.ping_timeout_s)
     status = frontend.client.status()
     if status.state == "stopping":
@@ -142,7 +145,7 @@ async def loads(frontend: Frontend, request: Request) -> Response:
 
 
 async def get_load(frontend: Frontend, request: Request) -> Response:
-    """Answer the older load endpoint, which sglang-router polls."""
+    """Handle `/get_load`, SGLang's older load endpoint, which sglang-router polls."""
     return JSONReply([_load(frontend)])
 
 
@@ -180,7 +183,7 @@ def _decoded(text: Any) -> bytes:
 
 
 def _below_working_directory(path: str) -> str:
-    """Resolve `path`. Clients may write only below the server's working directory."""
+    """Return a client's `path` as an absolute path. Raises ValueError if it is outside the server's working directory."""
     root = Path.cwd().resolve()
     resolved = (root / path).resolve()
     if not resolved.is_relative_to(root):
@@ -240,7 +243,7 @@ class Bucket(RequestModel):
 
 
 class Payloads(RequestModel):
-    """Pickled tensors, as one base64 string per TP rank."""
+    """The part of a request body that carries pickled tensors, as one base64 string per TP rank."""
 
     serialized_named_tensors: list[Annotated[bytes, BeforeValidator(_decoded)]]
 

@@ -78,17 +78,17 @@ class Base64:
 
 
 def sliced[B: (bytes, memoryview)](data: B, start: int = 0) -> Iterator[B]:
-    """Yield `data` from `start` on, in parts for `Base64`."""
+    """Yield `data[start:]` in slices that are small enough for `Base64` to encode one at a time."""
     return (data[at : at + _BINARY_BYTES] for at in range(start, len(data), _BINARY_BYTES))
 
 
 def joined(rows: Iterable[bytes]) -> Iterator[bytes]:
-    """Join the bytes of many tokens into parts for `Base64`."""
+    """Concatenate per-token byte strings in batches, which `Base64` encodes one at a time."""
     return map(b"".join, batched(rows, 256))
 
 
 def packed(typecode: str, values: Iterable[float]) -> Iterator[bytes]:
-    """Pack numbers as `array` does, into parts for `Base64`."""
+    """Convert numbers to binary with an `array` type code, in batches that `Base64` encodes one at a time."""
     return (array(typecode, batch).tobytes() for batch in batched(values, 2048))
 
 

@@ -89,7 +89,10 @@ class Call:
 
 
 class InFlight:
-    """The registry of a server's unfinished HTTP calls. Any thread may call `abort`; only the event loop may do more."""
+    """The registry of a server's unfinished HTTP calls.
+
+    Any thread may call `abort`. The other methods are only for the event loop.
+    """
 
     def __init__(self, client: LeaderClient) -> None:
         self._client = client
@@ -105,7 +108,7 @@ class InFlight:
 
     @contextlib.contextmanager
     def arrival(self) -> Iterator[Call]:
-        """Register a new call, until it is submitted or the block ends."""
+        """Track a new HTTP call as arriving, until it is submitted to the engine or the `with` block ends."""
         call = Call()
         with self._lock:
             self._arriving.add(call)

@@ -241,7 +241,10 @@ def _flat_table(
 
 
 def _packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[str, Any]:
-    """Return a response's top logprobs as SGLang's flat arrays if they are asked for, and otherwise as slime's."""
+    """Return the `meta_info` fields with a response's top logprobs as packed arrays.
+
+    They have SGLang's flat format if the request asks for it, and slime's format otherwise.
+    """
     top_k = asked.top_logprobs_num
     shape = len(output.packed_top_logprobs), top_k
     ids = joined(row[: 4 * top_k] for row in output.packed_top_logprobs)

@@ -56,7 +56,10 @@ class StreamOptions(RequestModel):
 
 
 class _Body(SamplingFields):
-    """The fields of both endpoints. `return_token_ids=false` omits the token ids and logprobs that we add for RL."""
+    """The request fields that `/v1/completions` and `/v1/chat/completions` share.
+
+    `return_token_ids=false` omits the token ids and logprobs that we add to replies for RL.
+    """
 
     model: str | None = None
     stream: bool = False

@@ -31,7 +31,7 @@ _NOT_SUPPORTED = {
 
 
 def json_logprob(logprob: float | None) -> float | None:
-    """Write -inf as -9999, as OpenAI does. NaN and +inf are serialized as null."""
+    """Return a logprob for a JSON reply: -inf becomes -9999, as in OpenAI's API. NaN and +inf are serialized as null."""
     return -9999.0 if logprob == -math.inf else logprob
 
 

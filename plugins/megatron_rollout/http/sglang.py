@@ -79,7 +79,7 @@ class PromptFields(RoutingReplayFields, LogprobFields):
 
 
 class GenerateRequest(RequestModel):
-    """The fields that apply to the whole call. Exactly one of `text` and `input_ids` is required."""
+    """The fields of a `/generate` request that apply to all its prompts. It needs exactly one of `text` and `input_ids`."""
 
     rid: str | list[str] | None = None
     text: Any = None
@@ -164,7 +164,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
         return Rows(replies) if batch else next(replies)
 
     def event(sample: Sample) -> dict[str, Any] | None:
-        """Return the response so far, at most once per `stream_interval` tokens."""
+        """Return a streaming event with the response so far, or None before `stream_interval` new tokens or the end."""
         fields = asked[sample.index]
         if sample.output is None and len(sample.ids) - sample.sent_tokens < fields.sampling_params.stream_interval:
             return None

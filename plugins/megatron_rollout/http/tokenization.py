@@ -82,7 +82,10 @@ class TokenText:
         return self.decode(ids[start:], skip_special_tokens=False)
 
     def ends_in_thought(self, ids: Sequence[int]) -> bool:
-        """Return whether a prompt ends inside reasoning: after the opening tag, or in a block that began the last turn."""
+        """Return whether a prompt ends inside a reasoning block.
+
+        It does if it ends with the opening tag, or if its last turn begins with a block that is still open.
+        """
         rest = self.last_turn(ids).rpartition(self.reasoning.close)[2]
         opened = rf"(?:\A|assistant|\Amodel)\W{{0,16}}{re.escape(self.reasoning.opening)}"
         return ends_in_reasoning(rest, tags=self.reasoning) or re.search(opened, rest) is not None

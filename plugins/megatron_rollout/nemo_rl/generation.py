@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 def _like(data: Any, batch: dict[str, Any]) -> dict[str, Any]:
-    """Return `batch` as a `BatchedDataDict` of NeMo RL if `data` is one."""
+    """Return `batch` in the container type of `data`: NeMo RL's `BatchedDataDict` if `data` is one, or else unchanged."""
     return type(data)(batch) if hasattr(data, "from_batches") else batch
 
 

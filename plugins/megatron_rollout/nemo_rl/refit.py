@@ -148,10 +148,10 @@ class RefitGeneration(Generation):
     # -- weights --------------------------------------------------------------------------------------------------
 
     def prepare_refit_info(self, state_dict_info: Mapping[str, Any] | None) -> None:
-        """Do nothing. Both sides exchange their tensor metadata when they plan the transfer."""
+        """Ignore NeMo RL's tensor metadata. Trainer and servers exchange their own when they plan a weight transfer."""
 
     def prepare_nccl_reshard_refit_info(self, refit_info: Mapping[str, Any]) -> None:
-        """Do nothing. Both sides exchange their tensor metadata when they plan the transfer."""
+        """Ignore NeMo RL's resharding metadata. Trainer and servers exchange their own when they plan a weight transfer."""
 
     def update_weights_from_collective(
         self, refit_timeout_s: float | None = None, *, version: int | None = None

@@ -174,7 +174,7 @@ def validate_settings(master_config: object) -> None:
 
 
 def _entry(config: Any, *path: str) -> Any:
-    """Follow keys or attributes, and return None if one is missing."""
+    """Return the value at a `path` of nested keys or attributes in `config`, or None if one of them is missing."""
     for name in path:
         config = config.get(name) if isinstance(config, Mapping) else getattr(config, name, None)
     return config

@@ -43,7 +43,7 @@ class Stream(torch.cpu.Stream):
 
 @functools.cache
 def install_cpu_runtime() -> None:
-    """Apply all patches, once per process. A process with a GPU never calls this."""
+    """Patch torch and megatron-core to run without a GPU. Call it once per process, and never in one that has a GPU."""
     import_uncompiled()
     _devices()
     _literals()

@@ -26,7 +26,7 @@ def _ordered_all_reduce(tensor: torch.Tensor, op: Any = dist.ReduceOp.SUM, group
 
 
 def use_ordered_grad_norm() -> None:
-    """Sum the ranks' squared norms in a fixed order from now on."""
+    """Patch megatron-core's gradient norm to sum over ranks in a fixed order, so that all trainer cells clip alike."""
     patch(
         "megatron.core.optimizer.clip_grads",
         "torch",

@@ -75,7 +75,7 @@ class ContextWithoutCache(DynamicInferenceContext):
     """A megatron-core inference context that neither allocates nor writes megatron-core's own KV cache."""
 
     def _allocate_memory_buffer(self) -> None:
-        """Allocate nothing."""
+        """Skip the allocation of megatron-core's KV cache buffer, because the engine has its own KV cache."""
 
     def _initialize_mha_value_pages(self, block_ids: Tensor) -> None:
-        """Write nothing. Since 0.21, `add_request` calls this to fill a request's new blocks with zeros."""
+        """Skip zeroing a request's new blocks in megatron-core's KV cache, which `add_request` does since 0.21."""

@@ -19,7 +19,7 @@ _SIZES = ("buffer_size_gb", "max_requests", "max_tokens")
 
 
 def with_smallest_sizes(engine: EngineConfig, group: dist.ProcessGroup) -> EngineConfig:
-    """Return the settings with the cache and batch sizes that every rank can hold. Collective over `group`."""
+    """Return `engine` with each cache and batch size lowered to its minimum over the ranks. Collective over `group`."""
     sizes_by_rank = from_all_ranks({name: getattr(engine, name) for name in _SIZES}, group)
     smallest = {name: min(sizes[name] for sizes in sizes_by_rank) for name in _SIZES}
     return engine if smallest == sizes_by_rank[group.rank()] else replace(engine, **smallest)

@@ -10,7 +10,10 @@ HEARTBEAT_S = 20.0
 
 
 class Activity(Enum):
-    """What a step loop is doing. A command, such as a weight update, may take as long as its caller allows."""
+    """What a rank's step loop is doing, as its progress reports say.
+
+    A command, such as a weight update, may take as long as its caller allows.
+    """
 
     IDLE = "waiting for work"
     STEP = "in a step"

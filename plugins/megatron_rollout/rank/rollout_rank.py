@@ -262,13 +262,17 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         self.engine.drop_prefix_cache()
 
     def do_suspend(self) -> None:
-        """Stop stepping until `resume_memory`, without freeing memory. The KV mode applies to running requests."""
+        """Suspend the engine until `resume_memory`, without freeing memory.
+
+        `kv_cache_management_mode` decides what happens to the KV cache of running requests.
+        """
         self.engine.suspend(keep_memory=True)
 
     def do_release_memory(self, tags: tuple[str, ...] | None = None) -> None:
-        """Suspend the engine and release the tagged memory.
+        """Suspend the engine and release the GPU memory that `tags` names, by default all of it.
 
-        The KV cache is handled according to its mode. The weights are offloaded only if they are releasable.
+        `kv_cache_management_mode` decides what happens to the KV cache. The weights are released only with
+        `releasable_weights`.
         """
         self.engine.suspend()
         self.updates.released |= _PARTS & set(tags or _PARTS)

@@ -329,9 +329,10 @@ class StepLoop(threading.Thread):
             _settle(command.future, error or result)
 
     def _cause(self, name: str, error: Exception | None) -> Exception | None:
-        """Gather the errors of all ranks, and return the one to report.
+        """Gather all ranks' errors from the command `name`, and return the one to report, or None.
 
-        This rank's own error takes precedence. Errors of other ranks stay a ValueError only if all of them are one.
+        This rank's own error takes precedence. The errors of other ranks are combined into a ValueError if each is a
+        ValueError, and otherwise into a CommandError.
         """
         local_cause = None
         if error is not None and not isinstance(error, OtherRankFailed):

@@ -183,7 +183,7 @@ class RolloutWorker(CellProcess):
             self.loop.rank.refit_member.abort(name, reason)
 
     def status(self) -> object:
-        """Answer the deprecated `RolloutCell.status`."""
+        """Return this rank's status for the deprecated `RolloutCell.status`."""
         from megatron_rollout.compat.frozen.status import _status_of
 
         return _status_of(self._loop())

@@ -320,7 +320,7 @@ class WeightUpdates:
         self._adapter_expected = False
 
     def start_over(self) -> None:
-        """Forget which tensors an open update without an `end` call has delivered, so that all must arrive again.
+        """Make an open weight update that has no `end` call (slime's kind) expect all of its tensors again.
 
         A new trainer may reuse the version of one that died in the middle of its update. This also restarts the
         timeout.

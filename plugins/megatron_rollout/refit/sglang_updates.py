@@ -265,7 +265,7 @@ class SGLangUpdates:
         return receive
 
     def _payload(self, payloads: Sequence[bytes], load_format: str | None = None) -> Receive:
-        """Return a function that reads this rank's tensors from the payloads."""
+        """Return a function that unpickles this rank's tensors from a weight update's payloads, with a timeout."""
         rank_and_sizes = self.cell_rank, self.cell_group.size(), self.groups.tp.size()
         return lambda: within(
             PAYLOAD_TIMEOUT_S, "reading the payload", lambda: named_tensors(payloads, load_format, *rank_and_sizes)
@@ -342,7 +342,7 @@ class SGLangUpdates:
         self._registered = lora_name, config_dict
 
     def _without_matrices(self, tensors: list[Named]) -> list[Named]:
-        """Set aside copies of the registered adapter's matrices and return the other tensors."""
+        """Return an update's tensors without the registered LoRA adapter's matrices, which are kept until its end."""
         if self.updates.missing is None:  # No update is open, so no end call will follow.
             return tensors
         mark = f"{self._registered[0]}:"

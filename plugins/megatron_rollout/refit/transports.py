@@ -189,7 +189,7 @@ class DiskTransfer:
             remove_old(self.root, kept=0)
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
-        """On the source, write the version. On the destination, wait for it and check that it is complete."""
+        """On trainer ranks, write the weights to disk as `version`. On server ranks, wait for the files and check them."""
         self.link.within(within_s)
         path = directory_of(self.root, version)
         if self._source is not None and version != self._written:  # A late cell reads the existing files.
@@ -210,7 +210,7 @@ class DiskTransfer:
         fault_point("refit_planned")
 
     def move(self) -> None:
-        """On the destination, load this rank's slices from the files that `prepare` opened."""
+        """On server ranks, load this rank's slices of the weights from the files that `prepare` opened."""
         if self._destination is None or (reader := self._reader) is None:
             return
         fault_point("refit_first_window")

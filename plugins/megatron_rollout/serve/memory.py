@@ -19,7 +19,10 @@ _LAYOUTS = sorted(((tp, pp) for tp in (8, 4, 2, 1) for pp in (1, 2, 4, 8, 16)), 
 
 @dataclass(frozen=True)
 class _ExpertsWithHead(MoEConfig):
-    """MoE layers of which the last is an MTP head's, whose experts each attention DP group holds in full."""
+    """The MoE configuration for memory estimates of a model whose last MoE layer stands for its MTP head.
+
+    Each attention DP group holds all experts of that layer.
+    """
 
 
 def with_draft_layer(a: Architecture, engine: EngineConfig) -> Architecture:
@@ -63,7 +66,10 @@ def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
 
 
 def can_shard(architecture: Architecture, tp: int, pp: int) -> bool:
-    """Return whether TP and PP divide the model, and give each stage the KV cache that megatron-core's engine needs."""
+    """Return whether the model can be sharded by this TP and PP.
+
+    Every pipeline stage must also get a layer with a KV cache, because megatron-core's engine needs one.
+    """
     try:
         architecture.over(tp).check_parallel(tp=tp, pp=pp)
     except ValueError:
@@ -72,7 +78,7 @@ def can_shard(architecture: Architecture, tp: int, pp: int) -> bool:
 
 
 def dividing_layouts(architecture: Architecture) -> Iterator[tuple[int, int]]:
-    """Yield the (TP, PP) that divide the model and give each stage attention, with the fewest GPUs first."""
+    """Yield the (TP, PP) layouts by which the model can be sharded (see `can_shard`), with the fewest GPUs first."""
     for tp, pp in _LAYOUTS:
         if can_shard(architecture, tp, pp):
             yield tp, pp

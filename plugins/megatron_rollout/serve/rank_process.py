@@ -70,7 +70,10 @@ def _rank_environment() -> dict[str, str]:
 
 
 class RankProcess:
-    """A child process that runs `run_rank`. `process` has the methods of `subprocess.Popen` that wait and kill."""
+    """The child process of one server rank, which runs `run_rank`, and the pipe to it.
+
+    `process` is a `subprocess.Popen`, or an object with the same methods for waiting and killing.
+    """
 
     def __init__(self, process: Any, pipe: Connection) -> None:
         self.process, self.pipe = process, pipe
@@ -209,7 +212,7 @@ def _warm_up(checkpoint: str) -> bool:
 
 
 def _answer_calls(owner: Connection) -> dict[str, Any]:
-    """Serve `RankProcess.call` until the task arrives, and return the task."""
+    """Run the functions that the parent sends with `RankProcess.call`, until it sends this rank's task. Return the task."""
     while not isinstance(message := owner.recv(), dict):
         function, args = message
         try:

@@ -32,7 +32,10 @@ _QUIET_S = 5.0
 
 @contextlib.contextmanager
 def first_sigterm(*, catch: bool = True) -> Iterator[threading.Event]:
-    """Yield an event that the first SIGTERM sets, if `catch`. The previous handler gets any further one."""
+    """Catch the first SIGTERM in the `with` block, and yield an event that is set when it arrives.
+
+    A second SIGTERM goes to the previous handler. Nothing is caught without `catch`, or outside the main thread.
+    """
     received = threading.Event()
     if not catch or threading.current_thread() is not threading.main_thread():
         yield received

@@ -175,7 +175,10 @@ class _Arguments:
         return self._rules.add(" | ".join(self._members(alternative, top=True) for alternative in objects))
 
     def _alternatives(self, schemas: Sequence[Any], kind: str) -> list[Alternative]:
-        """Return the ways for an array or object (`kind`) to satisfy `schemas`, with one for each constant."""
+        """Return the alternatives of type `kind` (array or object) that satisfy `schemas`.
+
+        Each `const` or `enum` value of that type becomes an alternative of its own.
+        """
         matching = []
         for option in self._schema.alternatives(*schemas):
             values = [value for value in (option.values or {}).values() if TYPE_NAMES[type(value)] == kind]
@@ -189,7 +192,7 @@ class _Arguments:
         ]
 
     def _members(self, one: Alternative, *, top: bool) -> str:
-        """Return a rule for the members of an object that satisfies `one`.
+        """Return a grammar rule for the members of a JSON object that satisfies the schema alternative `one`.
 
         With `top`, the object is a call's arguments. It then has undeclared keys only if its schema asks for them.
         """
