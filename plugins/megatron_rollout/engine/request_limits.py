@@ -24,7 +24,7 @@ def check_tokens(request: GenerationRequest, context_length: int, vocab: int) ->
             bad = next(token for token in ids if not 0 <= token < vocab)
             raise ValueError(f"{kind} token id {bad} is outside the vocabulary of {vocab}")
     if (top := request.sampling.top_logprobs) > vocab:
-        raise ValueError(f"top_logprobs is {top}, the vocabulary has {vocab} tokens")
+        raise ValueError(f"top_logprobs is {top}, but the vocabulary has {vocab} tokens")
     request.sampling.prompt_scoring.check(length, vocab)
 
 

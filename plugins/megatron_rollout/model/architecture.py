@@ -276,5 +276,6 @@ class Architecture:
         """Raise ValueError, naming `option`, if `length` is outside the model's context."""
         if length is not None and not 1 <= length <= self.max_positions:
             raise ValueError(
-                f"{option} {length}: the model has {self.max_positions} positions (max_position_embeddings)"
+                f"{option} {length}: the model has {self.max_positions} positions (max_position_embeddings); "
+                "use a length from 1 to that number"
             )

@@ -101,7 +101,9 @@ class HFReader:
         self.directory = Path(directory)
         before = self.directory.stat()
         if (listing := stored_files(self.directory)) is None:
-            raise FileNotFoundError(f"{self.directory}: neither {SINGLE} nor {INDEX} is there")
+            raise FileNotFoundError(
+                f"{self.directory}: neither {SINGLE} nor {INDEX} is there, so it has no weights to load"
+            )
         self._stored = listing
         self._open = {file: _safe_open(self.directory / file) for file in sorted(set(self._stored.values()))}
         self._check_quantization()
@@ -115,7 +117,9 @@ class HFReader:
                 self.files[name], self._fused[name] = file, (stored, index)
         after = self.directory.stat()
         if (before.st_dev, before.st_ino) != (after.st_dev, after.st_ino):
-            raise FileNotFoundError(f"{self.directory}: it was replaced by another version")
+            raise FileNotFoundError(
+                f"{self.directory}: the checkpoint was replaced by another version while it was opened"
+            )
         #: Identifies this version of the directory on every host that shares it.
         self.identity = after.st_ino, after.st_mtime_ns
 

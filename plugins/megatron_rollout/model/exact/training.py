@@ -178,7 +178,8 @@ class _Layer:
         if 2 * int(wrong.sum()) > wrong.numel():
             raise RuntimeError(
                 f"--true-on-policy: the trainer's layer {self._module.layer_number} differs from that of --hf-checkpoint "
-                f"by {float((error / update).nanmedian()):.0%}, so its gradient would be wrong; check the model's options"
+                f"by {float((error / update).nanmedian()):.0%} in its output, so its gradient would be wrong; "
+                "check that Megatron's model options match the checkpoint's config.json"
             )
 
 

@@ -89,7 +89,9 @@ class VisionEncoder:
         for index, image in enumerate(images):
             size = 3 * image.tokens * (patch * merge) ** 2
             if image.patch_shape != self.config.patch_shape or not 0 < len(image.pixels) == size:
-                raise ValueError(f"image {index} does not have this model's patches; prepare it with ImageProcessor")
+                raise ValueError(
+                    f"image {index} does not have this model's patch sizes or pixel count; prepare it with ImageProcessor"
+                )
             placeholders = prompt_ids[max(end, image.start) : image.end].count(self.config.image_token_id)
             if placeholders != image.tokens:
                 raise ValueError(

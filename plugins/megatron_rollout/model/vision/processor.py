@@ -145,7 +145,9 @@ def _load_processor(checkpoint: str) -> Any:
     try:
         return AutoImageProcessor.from_pretrained(checkpoint, local_files_only=True, trust_remote_code=False)
     except OSError as error:
-        raise ValueError(f"{checkpoint} has no readable preprocessor_config.json; copy the base model's") from error
+        raise ValueError(
+            f"{checkpoint} has no readable preprocessor_config.json; copy that file from the base model"
+        ) from error
 
 
 def placeholder_runs(ids: Sequence[int], images: int, config: VisionConfig) -> list[tuple[int, int]]:
