@@ -16,6 +16,8 @@ from megatron_rollout.engine.step_inputs import padded
 
 #: The programs of this many requests occupy a whole GPU.
 _FILL_THE_GPU = 8
+#: The columns of the step input `ring_rows`. The Triton function `kernels.state_ring.ring_row` hard-codes the same number.
+RING_ROW_WIDTH = 4
 
 
 def side_by_side(config: EngineConfig, tokens: int, *, prefill: bool) -> int:
@@ -58,7 +60,7 @@ class RecurrentAttention(Attention):
     def capacities(self, tokens: int) -> dict[str, int]:
         requests = self.context.config.max_requests
         sizes = {"state_requests": 6 * requests, "request_count": 1, "decode_count": 1, "token_rows": tokens}
-        return sizes | {"ring_rows": 4 * requests} if self.ring else sizes
+        return sizes | {"ring_rows": RING_ROW_WIDTH * requests} if self.ring else sizes
 
     def arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         arrays = {
@@ -129,7 +131,7 @@ class RecurrentAttention(Attention):
                 start = end
         if self.ring and batch.has_prefill:  # Decode steps read the convolution's last inputs from the ring.
             _, counts, _, targets, _, _ = self._rows("state_requests", 6, n, len(batch.slots))
-            rings, _, _, positions = self._rows("ring_rows", 4, n, len(batch.slots))
+            rings, _, _, positions = self._rows("ring_rows", RING_ROW_WIDTH, n, len(batch.slots))
             self.ring.write_inputs(rings, positions + counts, history[targets])
         return out
 
@@ -137,7 +139,7 @@ class RecurrentAttention(Attention):
         """Return the outputs of the decode tokens, and append their state updates to their requests' rings."""
         batch = self.context.batch
         _, _, _, slots, snapshots, snapshot_after = self._rows("state_requests", 6, 0, batch.decoding)
-        rings, stored, written, positions = self._rows("ring_rows", 4, 0, batch.decoding)
+        rings, stored, written, positions = self._rows("ring_rows", RING_ROW_WIDTH, 0, batch.decoding)
         states = self.states.mT[slots]
         if (due := written > stored).any():
             states[due] = ring.replay(states[due], rings[due], stored[due], written[due])

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.device import device, to_device
+from megatron_rollout.engine.attention.recurrent import RING_ROW_WIDTH
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.runner import ModelRunner
@@ -118,7 +119,7 @@ class SpeculativeRunner(ModelRunner):
         if self.cache.recurrent:  # A snapshot is due after the token that fills the block.
             inputs["state_requests"].view(-1, 6)[:n, 5] *= -locations[2, :, 1] % self.config.block_size_tokens + 1
         if self.cache.rings:
-            inputs["ring_rows"].view(-1, 4)[:n, 3] = locations[2, :, 0]
+            inputs["ring_rows"].view(-1, RING_ROW_WIDTH)[:n, 3] = locations[2, :, 0]
         if batch.width > 1:
             chain = inputs["tokens"][: batch.decode_tokens].view(n, -1)
             self.drafter.propose(batch, inputs["slots"][:n], locations, chain)
