@@ -262,7 +262,7 @@ class PackedBatch:
             if n > 0 and n >= length:
                 raise ValueError(
                     f"row {row}: a response of {n} tokens in a sequence of {length} leaves no prompt token that "
-                    f"predicts its first"
+                    "predicts its first token"
                 )
             yield row, start + max(length - n - 1, 0), n
 

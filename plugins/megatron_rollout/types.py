@@ -70,9 +70,14 @@ class PromptScoring:
         if self.start < 1:
             raise ValueError(f"the first position to score must be at least 1, got {self.start}")
         if not 0 <= self.top_k <= vocab_size:
-            raise ValueError(f"{self.top_k} top logprobs do not fit the vocabulary of {vocab_size}")
+            raise ValueError(
+                f"the number of top logprobs must be from 0 to the vocabulary size {vocab_size}, got {self.top_k}"
+            )
         if len(self.token_ids) not in (0, 1, prompt_length):
-            raise ValueError(f"{len(self.token_ids)} lists of token ids for a prompt of {prompt_length} tokens")
+            raise ValueError(
+                f"got {len(self.token_ids)} lists of token ids to score for a prompt of {prompt_length} tokens; "
+                "give one list per token, or a single list"
+            )
         lowest, highest, longest = self._extremes
         if lowest < 0 or highest >= vocab_size:
             raise ValueError(f"token {lowest if lowest < 0 else highest} is outside the vocabulary of {vocab_size}")

@@ -194,7 +194,7 @@ class ExternalEngine:
         """Wait until this weight version is on disk, and then make the server load it."""
         path = directory_of(self._directory, version)
         if not wait_until(path.is_dir, within_s, _POLL_S):
-            raise TimeoutError(f"version {version} was not in {self._directory} within {within_s:g} s")
+            raise TimeoutError(f"weight version {version} did not appear in {self._directory} within {within_s:g} s")
         body = {"model_path": str(path), "weight_version": str(version)}
         answer = self._post("/update_weights_from_disk", body)
         if answer.get("success") is False:

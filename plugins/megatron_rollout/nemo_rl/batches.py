@@ -79,7 +79,9 @@ def requests_of(
         group = f"{prefix}-{first_row.setdefault(prompt, i)}"
         partial, logprobs, versions = (tuple(row_values.get(name, ())) for name in _PARTIAL)
         if len(partial) != len(logprobs):
-            raise ValueError(f"sample {i}: partial_ids has {len(partial)} tokens, partial_logprobs {len(logprobs)}")
+            raise ValueError(
+                f"sample {i}: partial_ids has {len(partial)} tokens, but partial_logprobs has {len(logprobs)}"
+            )
         spans = tuple((int(start), int(version)) for start, version in versions)
         requests.append(GenerationRequest(f"{prefix}-{i}", prompt, sampling, group, partial, logprobs, spans))
     return requests

@@ -355,7 +355,9 @@ def advertised_hosts(bind_host: str, nodes: Sequence[str]) -> list[str]:
         if len(distinct) > 1:
             kind = "a loopback address" if is_loopback(bind_host) else "the address of one node"
             raise ConfigError(
-                [f"--host {bind_host} is {kind}, but the leaders are on {distinct}; use 0.0.0.0 and a token"]
+                [
+                    f"--host {bind_host} is {kind}, but the leaders are on nodes {distinct}; use 0.0.0.0 and a bearer token"
+                ]
             )
         return [bind_host for _ in nodes]
     ip_version = 6 if ":" in bind_host else 4

@@ -35,7 +35,9 @@ def load_storage(data: bytes, device: str | None = None) -> Any:
     _, _, _, (_, dtype, _, location, count, _), _ = (_StorageHeader(stream).load() for _ in range(5))
     values = memoryview(data)[stream.tell() + 8 :]
     if len(values) != count * dtype.itemsize:
-        raise ValueError(f"a storage of {count} values of {dtype} has {len(values)} bytes")
+        raise ValueError(
+            f"a storage of {count} values of {dtype} has {len(values)} bytes in its pickle, not {count * dtype.itemsize}"
+        )
     storage = torch.UntypedStorage.from_buffer(values, dtype=torch.uint8) if count else torch.UntypedStorage()
     storage = torch.serialization.default_restore_location(storage, device or location)
     return torch.TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)

@@ -41,8 +41,8 @@ class PrefillLog:
         repeated = counts.repeated_tokens - self._before.repeated_tokens
         if counts.held_requests or repeated > _NOTABLE_SHARE * tokens:
             logger.warning(
-                "in the last %.0f s, %d of %d prefilled tokens had been computed before; %d requests are held so that "
-                "conversations stay cached. A larger KV cache or more servers would lower both.",
+                "in the last %.0f s, %d of %d prefilled tokens had been computed before; %d requests are held in the "
+                "queue so that running conversations stay cached. A larger KV cache or more servers would lower both.",
                 *(now - self._since, repeated, tokens, counts.held_requests),
             )
         limit = advised_limit(counts)

@@ -98,7 +98,7 @@ class Probe:
         group, request = self._running.pop(output.request_id)
         if _is_not_finite(output):
             if group in self._in_doubt and all(group != probed_group for probed_group, _ in self._running.values()):
-                raise NonFiniteLogits(f"even fixed prompts fail: {output.error}")
+                raise NonFiniteLogits(f"the engine cannot generate, since even fixed prompts fail: {output.error}")
         elif output.error and request.sampling.prompt_logprobs:  # Scoring the prompt ran out of memory.
             self._try([(group, replace(request, sampling=replace(request.sampling, prompt_logprobs=False)))])
         else:

@@ -362,7 +362,10 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             ValueError: An option is unsupported, or the directory cannot be created.
         """
         if unsupported := sorted(name for name, value in others.items() if value is not None and value is not False):
-            raise ValueError(f"{', '.join(unsupported)} are not supported: call stop_profile to end it")
+            raise ValueError(
+                f"the profiling options {', '.join(unsupported)} are not supported; "
+                "leave them out, and call stop_profile to end the profile"
+            )
         if output_dir is None:
             if on_gpu():
                 torch.cuda.profiler.start()

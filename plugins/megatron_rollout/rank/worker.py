@@ -190,7 +190,7 @@ class RolloutWorker(CellProcess):
 
     def _loop(self) -> StepLoop:
         if self.loop is None:
-            raise RuntimeError("start_rollout has not been called")
+            raise RuntimeError("this rank has no engine yet: start_rollout has not been called")
         return self.loop
 
 

@@ -42,7 +42,9 @@ def unflatten(flat: torch.Tensor, bucket: Iterable[Entry]) -> list[Named]:
 def take(flat: torch.Tensor, entry: Entry, start: int) -> torch.Tensor:
     """Return the tensor at byte `start` of `flat`. Raises BadWeights if it extends past the end."""
     if not 0 <= start <= start + entry.nbytes <= flat.numel():
-        raise BadWeights(f"{entry.name}: {entry.nbytes} bytes at offset {start} exceed the bucket of {flat.numel()}")
+        raise BadWeights(
+            f"{entry.name}: {entry.nbytes} bytes at offset {start} exceed the bucket of {flat.numel()} bytes"
+        )
     piece = flat[start : start + entry.nbytes]
     if piece.storage_offset() % entry.dtype.itemsize:
         piece = piece.clone()

@@ -58,14 +58,19 @@ def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
     # for expandable segments (NVIDIA-NeMo/RL #4080). The other kind holds just CUDA's own handle, which CUDA validates.
     if handle[:1] >= b"\x03" and len(handle) != _BARE_HANDLE_BYTES and torch.__version__ < "2.13":
         if handle[1:2] == b"e":
-            raise BadWeights("expandable_segments of the trainer's newer torch cannot be read; turn them off there")
+            raise BadWeights(
+                "this server's torch cannot read the CUDA IPC handles that the trainer's newer torch writes with "
+                "expandable_segments; turn that option off in the trainer"
+            )
         if handle[0] > 3 and (handle[1:2] != b"c" or len(handle) != 2 + _BARE_HANDLE_BYTES):
             raise BadWeights(f"the trainer's CUDA IPC handles have the unknown version {handle[0]}; do not --colocate")
         arguments[_CUDA_HANDLE] = b"\x02" + handle[1:]
     if isinstance(device, str):
         uuids = {str(torch.cuda.get_device_properties(i).uuid): i for i in range(torch.cuda.device_count())}
         if device not in uuids:
-            raise BadWeights(f"the payload's tensor lies on device {device}, this process sees {sorted(uuids)}")
+            raise BadWeights(
+                f"the payload's tensor lies on device {device}, but this process sees only {sorted(uuids)}"
+            )
         arguments[_CUDA_DEVICE] = uuids[device]
     return rebuild_cuda_tensor(*arguments)
 
@@ -95,7 +100,7 @@ class _Unpickler(pickle.Unpickler):
             return _DTYPES[name]
         if name in _ALLOWED.get(module, ()):
             return super().find_class(module, name)
-        raise BadWeights(f"the payload names {module}.{name}, which is not needed to rebuild tensors: refused")
+        raise BadWeights(f"the pickled payload names {module}.{name}, which is not needed to rebuild tensors: refused")
 
 
 def _unpickle(data: bytes) -> Any:
@@ -116,7 +121,10 @@ def named_tensors(payloads: Sequence[bytes], load_format: str | None, rank: int,
     """
     flattened = is_flattened(load_format)
     if len(payloads) not in (1, tp, world):
-        raise BadWeights(f"{len(payloads)} payloads for a cell of {world} ranks (tensor parallel {tp})")
+        raise BadWeights(
+            f"the weight update has {len(payloads)} payloads for a cell of {world} ranks (tensor parallel {tp}); "
+            "send one in all, one per rank or one per TP rank"
+        )
     expected_form = "a mapping with flattened_tensor and metadata" if flattened else "a list of (name, tensor)"
     try:
         content = _unpickle(payloads[rank % len(payloads)])
@@ -135,7 +143,8 @@ def _of_bucket(flat: torch.Tensor, metadata: Any) -> torch.Tensor:
     entry = Entry(str(metadata.name), metadata.dtype, tuple(metadata.shape))
     if metadata.end_idx - metadata.start_idx != entry.nbytes:
         raise BadWeights(
-            f"{entry.name}: bytes {metadata.start_idx} to {metadata.end_idx} for a tensor of {entry.nbytes} bytes"
+            f"{entry.name}: the bucket's metadata gives bytes {metadata.start_idx} to {metadata.end_idx} "
+            f"for a tensor of {entry.nbytes} bytes"
         )
     return take(flat, entry, metadata.start_idx)
 

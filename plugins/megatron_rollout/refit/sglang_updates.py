@@ -148,7 +148,7 @@ class SGLangUpdates:
                 raise BadWeights(self._bad_format)
             if self.updates.has_end and self._has_lost_a_bucket and self._registered[0]:
                 raise ValueError(
-                    "a bucket of this update has failed, so its adapter may be incomplete; begin a new one"
+                    "a bucket of this weight update has failed, so its adapter may be incomplete; begin a new update"
                 )
             if self.updates.missing == set():
                 dequantize_all(self._incomplete)  # Raises for a scale that no quantized weight has claimed.

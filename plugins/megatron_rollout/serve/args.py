@@ -211,7 +211,7 @@ def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None
     args.tp_size, args.pp_size = chosen = layout(architecture, tp, pp, exact=args.true_on_policy)
     if asked != chosen and args.attention_dp == 1:
         why = "does not support --true-on-policy" if can_shard(architecture, tp, pp) else "does not divide this model"
-        logger.warning("TP %d x PP %d %s: the server has TP %d x PP %d", *asked, why, *chosen)
+        logger.warning("TP %d x PP %d %s, so the server uses TP %d x PP %d instead", *asked, why, *chosen)
 
 
 def option_problems(options: Mapping[str, Any], *, warn: bool = True) -> list[str]:
@@ -262,7 +262,8 @@ def layout(architecture: Architecture, tp: int, pp: int, *, exact: bool = False)
                     raise ValueError(f"{tp * pp} GPUs per server do not divide this model; {ranks} would")
                 return ranks // stages, stages
     raise ValueError(
-        f"{pp} pipeline stages of this model's {architecture.num_layers} layers: one would have no attention layer"
+        f"this model's {architecture.num_layers} layers cannot be split into {pp} pipeline stages, because a stage "
+        "would have no attention layer"
     )
 
 
@@ -295,7 +296,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         budget = (args.mem_fraction_static or _SGLANG_FRACTION) * device.total_memory()
         _warn_if_slower(args, spec, with_draft_layer(architecture, spec.engine), budget)
     if (costs := "; ".join(flag_costs(args, spec.engine, default_requests, WATCHDOG_S))) and args.node_rank == 0:
-        logger.warning("These flags cost time: %s. Remove those that a script has only for SGLang's sake.", costs)
+        logger.warning("These flags cost time on this server: %s. Remove those that only SGLang needs.", costs)
     return spec
 
 

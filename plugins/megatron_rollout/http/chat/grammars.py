@@ -99,7 +99,7 @@ def _json_call(rules: _Rules, layout: Layout, name: str, schema: Mapping[str, An
 def _arguments(rules: _Rules, layout: Layout, name: str, schema: Mapping[str, Any]) -> str:
     """Return the rule for a tool's arguments."""
     if not re.fullmatch(r'[^<>{"\\\s\x00-\x1f]{1,256}', name) or set(name) & set(layout.call) & set("(["):
-        raise ValueError(f"the name {name!r:.80} cannot be written in a call; use letters, digits, _ and -")
+        raise ValueError(f"the tool name {name!r:.80} cannot be written in a call; use letters, digits, _ and -")
     try:
         if not layout.parameter:
             return rules.add(json_rule(_closed(schema)))
@@ -197,7 +197,7 @@ class _Arguments:
         With `top`, the object is a call's arguments. It then has undeclared keys only if its schema asks for them.
         """
         if one.each("patternProperties"):
-            raise ValueError("this model's format cannot enforce patternProperties")
+            raise ValueError("this model's tool call format cannot enforce patternProperties")
         required = set(one.required())
         keys = sorted(one.keys(), key=str.lower) if self._layout.sorted_keys else one.keys()
         min_optional = max((0, *one.each("minProperties"))) - len(required)
@@ -215,9 +215,9 @@ class _Arguments:
             other_key = f"/{self._layout.key_character}+/ & ~({taken})"
             undeclared = [(self._member(other_key, OTHER_KEYS, one.member(None)), "*")]
         if min_optional > int(bool(undeclared) or len(members) > len(required)):
-            raise ValueError("this model's format cannot enforce minProperties here")
+            raise ValueError("this model's tool call format cannot enforce minProperties for this object")
         if max_members is not None and (undeclared or max_members < len(members)):
-            raise ValueError("this model's format cannot enforce maxProperties here")
+            raise ValueError("this model's tool call format cannot enforce maxProperties for this object")
         if min_optional == 1:
             choices = [
                 self._sequence([*members[:i], (rule, ""), *members[i + 1 :], *undeclared])
@@ -322,7 +322,7 @@ class _Arguments:
         choices += [f'"[" {self._items(key, option)} "]"' for option in self._alternatives(schemas, "array")]
         choices += [f'"{{" {self._members(option, top=False)} "}}"' for option in self._alternatives(schemas, "object")]
         if not choices:
-            raise ValueError(f"no value of {key or 'a parameter'} matches its schema")
+            raise ValueError(f"the schema of {key or 'a parameter'} allows no value at all")
         self._rules.define(name, f"{name}: {' | '.join(choices)}")
         return name
 

@@ -211,7 +211,7 @@ class _Parser:
         name = json.loads(fields.pop("name", "null"))
         call_id = json.loads(fields.pop("id", "null")) if "$ID" in self._layout.call else None
         if fields not in ({}, {"type": '"function"'}):
-            raise ValueError("the object has other fields than a call")
+            raise ValueError("the JSON object has fields that a tool call does not have")
         return name, arguments, call_id
 
     def _arguments(self, scanner: _Scanner, schemas: Mapping[str, Any]) -> str:

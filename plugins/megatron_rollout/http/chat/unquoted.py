@@ -69,7 +69,7 @@ def string_regex(alternatives: Sequence[Alternative], not_free: Sequence[str] = 
         conditions = [f"/(?s:.{{{lengths}}})/", *map(_search, option.each("pattern"))]
         for name in option.each("format"):
             if name not in _STRING_FORMATS:
-                raise ValueError(f"this model's format cannot enforce the format {name!r:.80} of a string")
+                raise ValueError(f"this model's tool call format cannot enforce the format {name!r:.80} of a string")
             conditions.append(f"/{_STRING_FORMATS[name]}/")
         if option.values is not None:
             conditions.append(
@@ -100,7 +100,7 @@ def _search(pattern: str) -> str:
         inner = tokens[start : len(tokens) - end]
         if {"^", "$"} & set(inner):
             raise ValueError(
-                f"this model's format cannot enforce the pattern {pattern!r:.80}; put ^ and $ outside groups"
+                f"this model's tool call format cannot enforce the pattern {pattern!r:.80}; put ^ and $ outside groups"
             )
         choices.append(f"{'(?s:.*)' * (not start)}({regex_to_lark(''.join(inner), 'dw')}){'(?s:.*)' * (not end)}")
     return f"/{'|'.join(choices)}/"
