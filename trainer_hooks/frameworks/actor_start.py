@@ -26,7 +26,7 @@ from trainer_hooks.frameworks.settings import option
 
 @dataclass(frozen=True)
 class _Start:
-    """The arguments of `starting`."""
+    """The arguments of `starting`, which describe the cell start that this thread supervises."""
 
     actors: list[ActorHandle] = field(default_factory=list)
     check: Callable[[], None] = lambda: None

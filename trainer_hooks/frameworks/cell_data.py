@@ -24,7 +24,7 @@ class CellPlace:
     is_replacement: bool = False
 
     def plain(self) -> Namespace:
-        """Return the same attributes without our classes, because Megatron pickles `args` into its checkpoints."""
+        """Return these cell settings as plain namespaces, because Megatron pickles `args` into its checkpoints."""
         return Namespace(**vars(self) | {"timeouts": Namespace(**asdict(self.timeouts))})
 
 

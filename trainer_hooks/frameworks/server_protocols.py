@@ -35,7 +35,7 @@ class ServerGroup(Protocol):
     def nodes_per_engine(self) -> int: ...
 
     def start_engines(self, *arguments: object) -> tuple[list[object], Any]:
-        """Create the actors that are missing, and return their `init` calls first."""
+        """Create the missing engine actors. The first item of the result is the list of their pending `init` calls."""
 
 
 class ServedModel(Protocol):
@@ -49,7 +49,7 @@ class ServedModel(Protocol):
 
     @property
     def engines(self) -> Sequence[ActorHandle | None]:
-        """The first entry of each server."""
+        """The engine actor on the first node of each server, or None where it is missing."""
 
 
 class HealthMonitor(Protocol):

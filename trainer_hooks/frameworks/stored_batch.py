@@ -81,7 +81,7 @@ class StoredSamples:
         return Shard([self.samples[row] for row in rows], self.batch_wide, {"partition": list(rows), **schedule})
 
     def copied(self, timeout_s: float) -> StoredSamples:
-        """Return copies of the stored samples that only this process's node holds, so that ranks fetch them from there.
+        """Copy the stored samples to this process's node, and return the copies, so that ranks fetch only from this node.
 
         Ray fetches an object from any node that has it, and doubles its wait each time that such a node does not
         answer. The copies only save that time, so this returns the originals if the object store has no room for them.

@@ -60,7 +60,7 @@ class DataIterator(Protocol):
 
 
 class DataSource(Protocol):
-    """The rollout manager's prompts."""
+    """The rollout manager's source of prompts, which can save its position in the dataset."""
 
     def save(self, rollout_id: int) -> None: ...
 

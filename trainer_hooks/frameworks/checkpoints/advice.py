@@ -27,12 +27,12 @@ _STEPS = 2
 
 @dataclass(frozen=True)
 class SaveCosts:
-    """The measured times in seconds.
+    """The measured durations, in seconds, from which the best checkpoint interval is computed.
 
     Attributes:
-        step_s: A rollout with its training, which is T above.
-        stall_s: S, without any wait for the previous write.
-        write_s: W, which is 0 for synchronous saves.
+        step_s: One rollout with its training (T in the module's docstring).
+        stall_s: How long a save blocks training (S), without any wait for the previous write.
+        write_s: The background write (W), which is 0 for synchronous saves.
     """
 
     step_s: float
@@ -48,7 +48,7 @@ class SaveCosts:
         return 1 - work_s / period_s * periods / math.expm1(periods) * math.exp(-self.write_s / between_failures_s)
 
     def best_interval(self, between_failures_s: float) -> int:
-        """Return the interval with the least loss. The loss falls up to there, and then only rises."""
+        """Return the checkpoint interval that wastes the least time. The waste falls up to there, and then only rises."""
         interval = 1
         while self.loss(interval + 1, between_failures_s) < self.loss(interval, between_failures_s):
             interval += 1
@@ -56,7 +56,7 @@ class SaveCosts:
 
 
 class Advisor:
-    """Measures a driver's steps and saves, and prints the advice once.
+    """Times a driver's steps and saves, and prints one recommendation for --recovery-save-interval.
 
     Attributes:
         costs: What was measured, once the advice has been printed.

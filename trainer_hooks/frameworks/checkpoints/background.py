@@ -27,7 +27,7 @@ from megatron_rollout.process import end_with_parent
 
 
 def isolate_writer() -> None:
-    """Patch Megatron in a rank's process. Synchronous saves stay as they are."""
+    """Patch Megatron in this rank so that training cannot corrupt a background save. Synchronous saves are unchanged."""
 
     @wrapper_of("megatron.core.dist_checkpointing", "save", params=("async_sharded_save",))
     def save_copies(
@@ -112,6 +112,6 @@ def _writer_is_forked() -> bool:
 
 
 def _writer_copies() -> bool:
-    """Return whether the writer copies host tensors itself."""
+    """Return whether Megatron's background checkpoint writer makes its own copies of CPU tensors."""
     package = type(_queue()).__module__.partition(".")[0]
     return package == "nvidia_resiliency_ext" and Version(importlib.metadata.version(package)) >= Version("0.7")

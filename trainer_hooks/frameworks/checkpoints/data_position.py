@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 
 def recovery_save_problem(args: Namespace, rollout_id: int) -> str:
-    """Return why a rollout cannot have a checkpoint that the script has not asked for, or "" if it can."""
+    """Return why no recovery checkpoint can be saved after this rollout, or "" if one can."""
     if taken := taken_path(args, rollout_id):
         return f"{taken} already exists, and only the script's own save may overwrite it"
     settings = Settings(args)
@@ -50,7 +50,7 @@ def _script_saves_after(manager: PromptManager, args: Namespace, rollout_id: int
 
 
 def _save_for_recovery(args: Namespace, source: Any, save: Callable[[int], None], rollout_id: int) -> None:
-    """Save a position that the script has not asked for, if it may be needed. A storage error does not end the run."""
+    """Save the dataset position if a recovery checkpoint may need it. A storage error does not end the run."""
     is_planned = is_recovery_due(args, rollout_id) or option(args, "save_trigger_sentinel")  # Miles saves on request.
     if not (is_planned or has_stock_data_source(args)) or taken_path(args, rollout_id):
         return

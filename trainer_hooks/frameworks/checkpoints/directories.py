@@ -46,7 +46,7 @@ def path_of(directory: str, rollout: int) -> Path:
 
 
 def position_file(directory: str, rollout_id: int) -> Path:
-    """Return where the frameworks' own data sources save their position."""
+    """Return the file in which the frameworks' own data sources save their position in the dataset."""
     return Path(directory, f"rollout/global_dataset_state_dict_{rollout_id}.pt")
 
 
@@ -109,7 +109,7 @@ def track(directory: str, rollout: int) -> None:
 
 
 def track_if_behind(directory: str, rollout: int) -> None:
-    """Move the tracker file forward to a complete checkpoint, whose cell may have died before it could."""
+    """Move the tracker file forward to a complete checkpoint, in case the saving cell died before updating that file."""
     if (tracked(directory) or 0) <= rollout:
         track(directory, rollout)
 

@@ -26,7 +26,7 @@ class History(LogReplay):
 
     @functools.cached_property
     def identity_of(self) -> Callable[[str, int], str | None]:
-        """`identity.identity_of` with a cache."""
+        """A cached `identity.identity_of`, which returns the ID of the driver that wrote a checkpoint."""
         return functools.cache(identity_of)
 
     @functools.cached_property
@@ -104,7 +104,10 @@ class History(LogReplay):
         return not was_there and not (latest is not None and self._began_with(args.save, latest))
 
     def _has_other_runs(self, directory: str | None) -> bool:
-        """Return whether the tracker file names another run's checkpoint, or is missing beside only such checkpoints."""
+        """Return whether `directory` has no checkpoint of this run, and its tracker file names one of another run.
+
+        Without a tracker file, it must have checkpoints, all of other runs.
+        """
         if directory is None or self.saved(directory):
             return False
         rollouts = list(finish_times(directory)) if (latest := tracked(directory)) is None else [latest]

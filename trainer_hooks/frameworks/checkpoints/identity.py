@@ -32,7 +32,7 @@ SHARED_DIRECTORY = (
 
 
 def identity_of(directory: str, rollout: int) -> str | None:
-    """Return a checkpoint's identity, or None if its options cannot be read.
+    """Return the identity (ID) of the driver that wrote a checkpoint, or None if its options cannot be read.
 
     The identity is "" for a checkpoint of the framework alone, or of a release up to 24cfd57.
     """
@@ -63,7 +63,10 @@ def loaded_rollout(args: Namespace) -> int | None:
 
 
 def resumed_rollout(args: Namespace, directory: str | None) -> int | None:
-    """Return the rollout that a resume has chosen in `directory`, if any. The tracker file names it only after the load."""
+    """Return the rollout whose checkpoint in `directory` this launch resumes from, or None.
+
+    The tracker file cannot tell, because it names that checkpoint only after the load.
+    """
     chosen = Settings(args).resumes_from
     return chosen[1] if chosen is not None and is_same_directory(chosen[0], directory) else None
 

@@ -32,7 +32,7 @@ NAMES = ("load", *_NUMBERS, *_SWITCHES)
 
 
 class ConflictingOption(ValueError):
-    """A new load option cannot be applied to the run. The text begins with that option."""
+    """A load option that this launch has added conflicts with resuming the run. The message begins with that option."""
 
 
 def _flag(name: str) -> str:
@@ -72,7 +72,7 @@ def _normalized(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def asks_for_rollback(args: argparse.Namespace, history: History) -> bool:
-    """Return whether the actor has a new --ckpt-step."""
+    """Return whether this launch asks for a rollback, by giving the actor a new --ckpt-step."""
     return "ckpt_step" in _new_options(args, "actor", history, max(history.accepted, default=-1))
 
 
@@ -134,7 +134,10 @@ def _given(args: argparse.Namespace, role: str) -> Mapping[str, Any]:
 
 
 def _new_options(args: argparse.Namespace, role: str, history: History, latest: int) -> dict[str, Any]:
-    """Return the given options that neither the first launch nor the one that trained rollout `latest` had."""
+    """Return a role's load options that are new in this launch.
+
+    An option is new if neither the first launch nor the one that trained rollout `latest` had its value.
+    """
     earlier = history.load_options_behind(role, latest)
     if earlier is None:
         return {}

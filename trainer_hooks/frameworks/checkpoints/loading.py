@@ -10,7 +10,10 @@ from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
 
 
 def load_chosen_checkpoint(model: ModuleType) -> None:
-    """Patch Megatron in a rank's process. --ckpt-step cannot name rollout 0, and would also apply to the reference model."""
+    """Make Megatron in this rank load the checkpoint chosen for the resume, whatever the tracker file names.
+
+    --ckpt-step cannot do this: it cannot name rollout 0, and would also apply to the reference model.
+    """
 
     @wrapper_of("megatron.training.checkpointing", "read_metadata")
     def read_chosen(original: Original, tracker: str, *arguments: object, **options: object) -> object:

@@ -39,7 +39,7 @@ def has_stock_data_source(args: Namespace) -> bool:
 
 
 def keep_open_samples(args: Namespace) -> None:
-    """Extend the data source if samples can outlive a rollout in this run, or could in the run that it resumes."""
+    """Make the data source save its open samples, if this run or the one that it resumes can have any between rollouts."""
     is_stock = has_stock_data_source(args)  # A custom data source may save its buffer itself.
     # Only the rollout manager of trainer cells tells the data source what the framework's function has returned.
     is_async = args.num_trainer_cells and "fully_async" in str(option(args, "rollout_function_path"))
@@ -52,13 +52,16 @@ def keep_open_samples(args: Namespace) -> None:
 
 
 def data_source(args: Namespace) -> KeepsOpenSamples:
-    """Build the script's data source, with `KeepsOpenSamples` in front."""
+    """Build the script's data source, extended with the mixin `KeepsOpenSamples`."""
     source_class = load_function(Settings(args).given_data_source_path)
     return type(source_class.__name__, (KeepsOpenSamples, source_class), {})(args)
 
 
 class KeepsOpenSamples:
-    """A mixin for the framework's data source. `rollouts` is the state of `--max-rollouts-ahead`."""
+    """A mixin that makes the framework's data source save and load its open samples with the dataset position.
+
+    `rollouts` is the state of `--max-rollouts-ahead`.
+    """
 
     dataset: Any
     #: The position of the framework's own data source.
@@ -105,7 +108,10 @@ class KeepsOpenSamples:
         return int(args.num_rollout or args.num_epoch * (len(self.dataset) // args.rollout_batch_size))
 
     def save(self, rollout_id: int) -> None:
-        """Save the position and the list of open groups. Their samples follow in the background, or are drawn again."""
+        """Save the dataset position and the list of open groups, and start writing their samples in the background.
+
+        If that write does not finish, a resume draws those samples again.
+        """
         self.finish_save()
         path = Path(self._options.save, _FILE.format(rollout_id))
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -123,7 +129,7 @@ class KeepsOpenSamples:
             self.finish_save()
 
     def finish_save(self) -> None:
-        """Wait for the last save's samples. If storage hangs, a resume from that checkpoint draws them again."""
+        """Wait, with a timeout, until the last save's open samples are written. If they are not, a resume redraws them."""
         if self._writer:
             self._writer.join(_WRITE_S)
             if self._writer.is_alive():

@@ -137,7 +137,7 @@ class CheckpointRecord:
 
 
 def _damage(what: str, args: Namespace) -> CheckpointDamaged:
-    """Return the error for a checksum that does not match."""
+    """Return the error for a loaded checkpoint whose checksum differs from the saved one."""
     return CheckpointDamaged(
         f"rank {dist.get_rank()} has loaded {what} from {args.load} than were saved there. Restore that checkpoint, or "
         f"use an earlier one. {choices(args.load)}"
@@ -196,7 +196,10 @@ def _weights_part(chunks: Sequence[Module]) -> tuple[int, int]:
 
 
 def _is_saved_exactly(weight: Tensor) -> bool:
-    """Return False for quantized weights, and for replicas that the checkpoint takes from another rank of the model."""
+    """Return whether a checkpoint restores this tensor bit for bit.
+
+    It does not for quantized weights, or for replicas that the checkpoint takes from another rank of the model.
+    """
     is_split = getattr(weight, "tensor_model_parallel", False) or not getattr(weight, "allreduce", True)
     is_replica = getattr(weight, "shared", False) or not (is_split or mpu.get_tensor_model_parallel_rank() == 0)
     return isinstance(raw_tensor(weight), Tensor) and not is_replica

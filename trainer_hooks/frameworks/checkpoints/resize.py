@@ -80,7 +80,7 @@ def sizes(args: Namespace) -> list[Size]:
 
 
 def _have_own_addresses(first: int, gpus: int, node_gpus: int) -> bool:
-    """Return whether engines on the last of a run's `gpus` GPUs, from `first` on, get the addresses of their own nodes.
+    """Return whether the framework gives each engine its own node's address, if the engines use GPUs `first` to `gpus`.
 
     The frameworks assume that the engines begin a node, and give all engines of a node the address of the first. They
     sort the nodes by address, so a node that the run fills only in part can be anywhere in their order.

@@ -52,7 +52,7 @@ _DELETE_S = 600.0
 
 
 def is_retained(args: Namespace, rollout: int) -> bool:
-    """Return whether a script checkpoint outlives the script's next one (invariant 5).
+    """Return whether a checkpoint that the script saved is kept after its next save (the module's invariant 5).
 
     Megatron keeps the multiples of --save-retain-interval. If that interval exceeds --save-interval, we also keep the
     rollout before each multiple, because the frameworks evaluate after those. Miles never deletes an adapter.
@@ -64,7 +64,10 @@ def is_retained(args: Namespace, rollout: int) -> bool:
 
 
 def taken_path(args: Namespace, rollout: int) -> Path | None:
-    """Return a checkpoint or dataset position that forbids a recovery save of a rollout, or None (invariant 3)."""
+    """Return an existing checkpoint or dataset position that a recovery save of `rollout` must not overwrite, or None.
+
+    See the module's invariant 3.
+    """
     for directory in Settings(args).save_directories:
         if os.path.lexists(path_of(directory, rollout)) and not _recovery_marker(args, directory, rollout):
             return path_of(directory, rollout)
@@ -75,13 +78,16 @@ def taken_path(args: Namespace, rollout: int) -> Path | None:
 
 
 def position_writer(directory: str, rollout: int) -> str | None:
-    """Return the identity of the driver that has marked a dataset position, or None if it is unmarked (invariant 2)."""
+    """Return the identity of the driver that saved a dataset position only for recovery, according to its marker file.
+
+    Return None if there is no valid marker (the module's invariant 2).
+    """
     marker = _read_json(Path(directory, _POSITION_MARKER.format(rollout)))
     return marker.get("identity") if marker.get("modified") == _modified(position_file(directory, rollout)) else None
 
 
 def mark_position(args: Namespace, rollout: int, *, temporary: bool) -> None:
-    """Mark a dataset position that has just been saved for recovery, or unmark one that the script asks for."""
+    """Write the marker file of a dataset position just saved for recovery, or remove it if the script asked for the save."""
     marker = Path(args.save, _POSITION_MARKER.format(rollout))
     modified = _modified(position_file(args.save, rollout))
     _set_marker(marker, {"identity": Settings(args).checkpoint_identity, "modified": modified} if temporary else None)
@@ -103,7 +109,7 @@ def delete_unused_open_samples(args: Namespace, latest: int, unscheduled: Collec
 
 
 class Pruner:
-    """Marks the checkpoints of one driver's roles, and deletes those that a complete one replaces."""
+    """Marks a driver's recovery checkpoints as temporary, and deletes the checkpoints that a complete new one replaces."""
 
     def __init__(self) -> None:
         self._roles: dict[str, Namespace] = {}
@@ -124,7 +130,7 @@ class Pruner:
         self._unreplaced[role] = [] if previous is None or is_spared else [previous]
 
     def begin_save(self, role: str, rollout: int, *, by_script: bool, temporary: bool, overwrites: bool) -> None:
-        """Mark or unmark a checkpoint before its first file is written (invariant 1).
+        """Write or remove a checkpoint's recovery marker before its first file is written (the module's invariant 1).
 
         Args:
             overwrites: Whether files will be written. The script may also adopt the recovery checkpoint of its rollout.
@@ -142,7 +148,10 @@ class Pruner:
             self._requested[rollout].add(role)
 
     def note_complete(self, role: str, rollout: int, needed: Collection[str], log: EventLog) -> None:
-        """Record a checkpoint that the log covers. If all `needed` roles have it, delete the ones that it replaces."""
+        """Record a complete checkpoint whose steps are in the event log.
+
+        Once all `needed` roles have saved it, delete the checkpoints that it replaces.
+        """
         self._completed[rollout].add(role)
         if not self._completed[rollout].issuperset(needed):
             return
@@ -166,7 +175,7 @@ class Pruner:
 
 
 def _replaced_recovery_checkpoints(args: Namespace, latest: int) -> Iterator[int]:
-    """Yield the rollouts of a role's marked checkpoints that the one of `latest` replaces (invariant 4).
+    """Yield the rollouts of a role's recovery checkpoints that the checkpoint of `latest` replaces (invariant 4).
 
     A later checkpoint of this driver is still being written. A later one of an earlier driver was rolled back.
     """
@@ -196,12 +205,18 @@ def _is_written_by(args: Namespace, directory: str, rollout: int, drivers: Colle
 
 
 def _drivers(args: Namespace) -> set[str]:
-    """Return the identities of this run. The framework alone has the identity "", and so have the oldest releases."""
+    """Return the identities of this run's present and earlier drivers.
+
+    The identity "" is left out, because the framework alone and the oldest releases all write it.
+    """
     return {Settings(args).checkpoint_identity, *Settings(args).earlier_drivers} - {""}
 
 
 def _invalidate(args: Namespace, rollout: int) -> bool:
-    """Make a checkpoint incomplete ahead of its deletion, unless it is a link or another run's. Return whether it was."""
+    """Mark a checkpoint as incomplete before its deletion, and return True. Return False if that fails or is not allowed.
+
+    A symbolic link and another run's checkpoint are left alone.
+    """
     path = path_of(args.save, rollout)
     directories.refresh(args.save, rollout)
     try:

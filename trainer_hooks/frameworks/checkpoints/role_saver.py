@@ -97,7 +97,7 @@ class RoleSaver:
         self._known = {None, self._identity, loaded}
 
     def return_to(self, rollout: int, history: History) -> None:
-        """Move the tracker file of --save back, now that all roles have loaded their state after `rollout`."""
+        """Point the tracker file of --save at the state that the run resumes from, once all roles have loaded `rollout`."""
         directory = option(self._args, "save")
         self._known |= history.drivers - {""}
         if (chosen := resumed_rollout(self._args, directory)) is not None:
@@ -229,7 +229,7 @@ class RoleSaver:
         return self._cells.arbiter.committed.get(self._cells.role)
 
     def _directories(self, rollout_id: int) -> list[str]:
-        """Return the directories that grow during a save. That includes the pending save's, for which it waits first."""
+        """Return the directories that grow during a save, including that of a pending save, which finishes first."""
         rollouts = {rollout_id} if self._pending is None else {rollout_id, self._pending.rollout_id}
         directories = [str(checkpoint_dirs.path_of(self._args.save or "", rollout)) for rollout in rollouts]
         if exported := option(self._args, "save_hf"):
@@ -260,7 +260,7 @@ class RoleSaver:
         return True
 
     def _note_complete(self, save: _Save) -> None:
-        """Tell the advisor and the pruner about a complete checkpoint."""
+        """Report a complete checkpoint, so that its cost is measured and the checkpoints that it replaces are deleted."""
         role = self._cells.role
         self.latest = save.rollout_id
         write_s = 0.0
@@ -302,5 +302,5 @@ class RoleSaver:
 
 
 def _report_of(results: Sequence[object]) -> SaveReport:
-    """Return the first rank's report. A user's own actor class may return none."""
+    """Return the first rank's `SaveReport`, or an empty one if there is none, as with a user's own actor class."""
     return results[0] if results and isinstance(results[0], SaveReport) else SaveReport(frozenset())

@@ -97,7 +97,7 @@ def _schedule(
 
 
 def _alignment(config: Mapping[str, int]) -> int:
-    """Return the number of which a step's micro-batch count must be a multiple."""
+    """Return the number that must divide a step's micro-batch count."""
     interleaved = (config["vpp_size"] or 1) > 1
     return config["dp_size"] * (config["microbatch_group_size_per_vp_stage"] if interleaved else 1)
 

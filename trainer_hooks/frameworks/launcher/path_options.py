@@ -74,5 +74,5 @@ READ = frozenset((_FILES + _FUNCTIONS).split())
 
 
 def listed_name(name: str) -> str:
-    """Return the name under which the tables list an attribute of `args`."""
+    """Return an attribute's name without its `sglang_` prefix, as this module's tables of path options list it."""
     return name.rpartition("sglang_")[2]

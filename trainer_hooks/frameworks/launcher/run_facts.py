@@ -48,7 +48,7 @@ def write_run_facts(args: Namespace, framework_version: str) -> None:
 
 
 def _model(args: Namespace) -> dict[str, object]:
-    """Return the model's type and sizes. Its name is a part of a path, and may be confidential."""
+    """Return the model's type and sizes. Its name is left out, because it is part of a path and may be confidential."""
     try:
         config = json.loads(Path(args.hf_checkpoint or "", "config.json").read_text())
     except (OSError, ValueError):

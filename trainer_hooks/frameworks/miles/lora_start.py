@@ -22,7 +22,7 @@ def use_loaded_adapter(args: Namespace) -> None:
 
 
 def install(args: Namespace) -> None:
-    """Patch Miles in this process."""
+    """Make Miles in this process load only the weights of --lora-adapter-path, and start with a new optimizer."""
     from miles.backends.megatron_utils import checkpoint
 
     @wrapper_of(checkpoint, "load_lora_adapter", params=("model", "adapter_path", "optimizer"))

@@ -46,7 +46,7 @@ class RetryingRouter(router.MilesRouter):
         return _chosen.get()
 
     def _finish_url(self, url: str) -> None:
-        """Do nothing, because `do_proxy` counts the requests."""
+        """Disable Miles' bookkeeping for a finished request, because `do_proxy` counts each server's requests itself."""
 
     async def do_proxy(self, *given: object, **named: object) -> Any:
         """Try each live server once, and answer 503 if none is left."""

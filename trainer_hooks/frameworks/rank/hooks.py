@@ -144,7 +144,7 @@ def _steps(rank: FrameworkRank, model: ModuleType) -> None:
 
 
 def _values(rank: FrameworkRank, model: ModuleType) -> None:
-    """Make the critic reproduce its values in a retry, and the actor fetch them from whichever cell has them."""
+    """Make the critic reproduce its value estimates in a retry, and let the actor fetch them from any cell that has them."""
     actor = importlib.import_module(f"{model.__package__}.actor")
 
     @wrapper_of(actor, "forward_only")

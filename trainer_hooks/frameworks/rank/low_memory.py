@@ -41,7 +41,7 @@ _PRODUCTS = (Tensor.mul, Tensor.__mul__, Tensor.__rmul__)
 
 
 def install(args: Namespace) -> None:
-    """Patch the framework in this process once it has built a policy. A critic has no logits."""
+    """Apply --low-memory-logprobs in this process once the framework has built a policy. A critic has no logits to save."""
     framework = Settings(args).framework
     model = importlib.import_module(f"{framework}.backends.megatron_utils.model")
     actor = importlib.import_module(f"{framework}.backends.megatron_utils.actor")

@@ -18,7 +18,7 @@ _OUT_OF_MEMORY = re.compile("out of memory|can't allocate memory|_ALLOC_FAILED")
 
 
 def install(args: Namespace) -> None:
-    """Patch the framework's passes in this process."""
+    """Make out-of-memory errors in the framework's forward and backward passes include advice, in this process."""
     actor = importlib.import_module(f"{Settings(args).framework}.backends.megatron_utils.actor")
 
     def explain_lack_of_memory(original: Original, *arguments: object, **options: object) -> Any:

@@ -150,7 +150,7 @@ class StatefulRank(CellRank):
         return frozenset({self._writes})
 
     def sleep(self, *arguments: object) -> object:
-        """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""
+        """Offload the model, and close this rank's cross-cell process group to free NCCL's GPU memory."""
         offload = super().sleep  # type: ignore[misc]
 
         def leave_and_offload() -> object:
@@ -174,7 +174,10 @@ class StatefulRank(CellRank):
         return contextlib.nullcontext() if self.cells is None else self.phase(Phase.OFFLOAD)
 
     def in_order[T](self, work: Callable[[], T]) -> T:
-        """Onload the model before cross-cell communication. Ray already runs the actor's methods in order."""
+        """Onload the model, and then run `work`, which communicates across cells.
+
+        No queue is needed, because Ray already runs the actor's methods in order.
+        """
         self.wake_up()
         return work()
 

@@ -377,7 +377,7 @@ class FrameworkRank(StatefulRank):
             self._mtp_sums()
 
     def _mtp_sums(self) -> list[torch.Tensor]:
-        """Return the sums in Megatron's tracker. If it has recorded nothing, fill it with zeros."""
+        """Return the sums in Megatron's tracker of MTP metrics. If the tracker is empty, fill it with zeros first."""
         if not (tracker := MTPLossLoggingHelper.tracker):
             for name in _MTP_SUMS:
                 tracker[name] = torch.zeros(self.args.mtp_num_layers, device=torch.cuda.current_device())

@@ -24,7 +24,10 @@ def keep_scores(args: Namespace) -> None:
 
 
 def log_evaluation(rollout_id: int, args: Namespace, datasets: Mapping[str, Any], metrics: object) -> bool:
-    """Keep the scores, and call the script's own hook. Return whether that replaces the framework's logging."""
+    """Store an evaluation's mean reward for each dataset, and call the script's own logging hook.
+
+    Return whether that hook replaces the framework's logging.
+    """
     _scores.clear()
     with contextlib.suppress(AttributeError, LookupError, TypeError, ValueError):  # A custom evaluation has any form.
         # As in Miles, a sample without a reward counts as 0.

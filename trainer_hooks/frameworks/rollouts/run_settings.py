@@ -90,7 +90,7 @@ def is_setting(name: str) -> bool:
 def record_settings(
     framework: str, args: argparse.Namespace, parsers: Iterable[argparse.ArgumentParser], argv: Sequence[str]
 ) -> None:
-    """Make a run that generates and dumps rollouts save its settings too. Call this before they are adapted."""
+    """Make a run that generates and dumps rollouts save its options in the dumps. Call this before we adapt the options."""
     if not option(args, "save_debug_rollout_data") or option(args, "load_debug_rollout_data"):
         return
     typed_options = by_name(argv)
@@ -148,7 +148,7 @@ def _may_wait(args: argparse.Namespace) -> bool:
 
 
 def add_comment(archive: Path, text: str) -> None:
-    """Give a ZIP archive a comment. `zipfile` would rewrite its directory, and so lose it on a full disk."""
+    """Append a comment to a ZIP archive. `zipfile` would rewrite the archive's index, and could lose it on a full disk."""
     comment = text.encode()
     length = len(comment).to_bytes(2, "little")
     with open(archive, "r+b") as file:

@@ -86,7 +86,7 @@ class LinkServer:
 
 
 def _connection(connected: socket.socket, timeout_s: float) -> Connection:
-    """Wrap a socket. `Connection` needs a blocking one, so the kernel enforces the timeout."""
+    """Wrap a socket in a `Connection`. That class needs a blocking socket, so the kernel enforces the timeout."""
     connected.setblocking(True)
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):

@@ -211,7 +211,10 @@ class Server:
     def __init__(
         self, command: Sequence[str], options: dict[str, object], standby: StandbyServer | None = None
     ) -> None:
-        """`options` has the fields of SGLang's `ServerArgs` that differ from their defaults."""
+        """Start the server, in the warm spare `standby` if possible.
+
+        `options` has the fields of SGLang's `ServerArgs` that differ from their defaults.
+        """
         words = [*command, "--faults-from-stdin"]
         for name, value in options.items():
             values = value if isinstance(value, list | tuple) else [] if value is True else [value]
@@ -307,7 +310,7 @@ class ServerActor:
         self.process.arm_fault(moment, how)
 
     def call_server(self, command: str, deadline_s: float, **arguments: object) -> Any:
-        """See `Server.call`."""
+        """Run a command on all ranks of this actor's server, and return the leader's result. See `Server.call`."""
         return self.process.call(command, deadline_s, **arguments)
 
 
@@ -323,7 +326,7 @@ def use_our_server(sglang_engine: ModuleType, args: Namespace, start: Callable[[
 
 
 def require_port_search(engine: type) -> None:
-    """Check what `ServerActor` and `use_our_server` replace in the framework's engine actor and its module."""
+    """Check that the framework still has the port search and the launch function that this module replaces."""
     require(engine.__module__, "launch_server_process", reason="Start the Megatron server instead of SGLang.")
     reason = "Engines claim their ports, so that no other job on the node chooses them."
     require(engine, "_get_current_node_ip_and_free_port", params=("start_port", "consecutive"), reason=reason)

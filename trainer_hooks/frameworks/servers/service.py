@@ -209,7 +209,7 @@ class ServerService:
         self._wait(lambda: all(supervisor.observed for supervisor in self._supervisors.values()), _OBSERVE_S)
 
     def offload(self, tags: Sequence[str] | None = None) -> None:
-        """Free the GPUs for a colocated trainer. A replacement that is starting on them has to finish first."""
+        """Release the servers' GPU memory for a colocated trainer, after any replacement on those GPUs has started."""
         self._manager.health_monitoring_pause()
         with self._changed:
             for supervisor in self._supervisors.values():
@@ -219,7 +219,7 @@ class ServerService:
         self._call_colocated(self._supervisors.values(), "release_memory_occupation", tags)
 
     def onload(self, tags: Sequence[str] | None = None) -> None:
-        """Take the GPUs back from a colocated trainer."""
+        """Let the colocated servers allocate their GPU memory again after the trainer has used the GPUs."""
         self._call_colocated(self._supervisors.values(), "resume_memory_occupation", tags)
         with self._changed:
             for supervisor in self._supervisors.values():

@@ -93,7 +93,7 @@ class SlimeRank(FrameworkRank):
         return start
 
     def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
-        """Store the handle. Calling the manager, as slime does, would block a replacement during async generation."""
+        """Store the rollout manager's handle. Calling it, as slime does, would block a replacement in async generation."""
         self.rollout_manager = rollout_manager
 
     def forget_attempt(self) -> None:

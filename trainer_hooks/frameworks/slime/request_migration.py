@@ -55,7 +55,10 @@ _CONTINUABLE = (
 
 @dataclass(eq=False)
 class _Request:
-    """One call to `/generate`. `migrating` is set before it is aborted, and `saved` when its server has died."""
+    """One call to `/generate`.
+
+    `migrating` is set before the call is aborted for a migration. `saved` gets its partial response if its server dies.
+    """
 
     rid: str = field(default_factory=lambda: uuid.uuid4().hex)
     migrating: bool = False
@@ -275,7 +278,7 @@ def retry_streams() -> None:
 
 
 def _continuable(sample: Sample, sampling_params: Mapping[str, object]) -> bool:
-    """Return whether a request can be migrated: a response in two parts must have the same distribution and text."""
+    """Return whether a request can be migrated: continuing it elsewhere must not change its distribution or its text."""
     unsupported = [
         value for name, value in sampling_params.items() if name not in _CONTINUABLE and value not in (None, [])
     ]

@@ -106,7 +106,10 @@ class RetryingGroup(actor_group.RayTrainGroup):
 
 
 def use_update_retries(args: Namespace) -> None:
-    """Patch slime in the driver, if it restarts dead servers and keeps its train actors."""
+    """Make slime retry a weight update in which a server dies. Call this in the driver.
+
+    It does nothing with trainer cells, --rollout-external, --release-train or --debug-rollout-only.
+    """
     if not (args.num_trainer_cells or args.rollout_external or args.release_train or args.debug_rollout_only):
         require(
             actor_group.RayTrainGroup,

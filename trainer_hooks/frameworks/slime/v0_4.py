@@ -18,7 +18,7 @@ from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron
 
 
 def adapt(tested: Framework) -> Framework:
-    """Return the adapters for this version, given those for the tested one."""
+    """Return the `Framework` for slime 0.4.0, given the one for the tested version."""
     return replace(
         tested,
         use_servers=_use_servers,

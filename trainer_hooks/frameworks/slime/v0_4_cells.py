@@ -156,7 +156,7 @@ class _SlimeRestarts:
         self._dead = dead
 
     def follow_hardware(self, places: Mapping[int, ServerSlots]) -> None:
-        """Do nothing, because slime owns the GPUs."""
+        """Ignore changes of the servers' GPUs, because slime 0.4.0 places its servers itself."""
 
     def end_update(self, version: int) -> None:
         ray.get(self._manager.end_update.remote(version, any(self._incarnations.values())))

@@ -135,7 +135,7 @@ class ReportedHardware(SharedHardware):
         self.report()
 
     def report(self) -> Any:
-        """Send the slots if they have changed. Return a reference that resolves once the manager has them."""
+        """Send the GPU slots to the worker manager if they have changed. Return a reference that resolves on arrival."""
         with self._lock:
             if (slots := self._table.slots) != self._reported:
                 self._reported = slots
