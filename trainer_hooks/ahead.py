@@ -45,7 +45,10 @@ class OpenRollouts[S: Response]:
     """
 
     def __init__(self, args: Namespace, groups_per_draw: int, *, prompts: Iterable[Any] | None = None) -> None:
-        """`prompts` are the dataset's records. They are hashed, so that a resume can detect changed data."""
+        """Start with no open rollout.
+
+        `prompts` are the dataset's records. They are hashed, so that a resume can detect changed data.
+        """
         self.digest = sample_digest(args, prompts)
         self.ahead: int = args.max_rollouts_ahead
         self.limit: int = args.rollout_max_response_len
@@ -79,7 +82,10 @@ class OpenRollouts[S: Response]:
             setattr(self, name, saved.get(name, []))
 
     def begin(self, policy: int, num_rollout: int, draw: Callable[[int], list[list[S]]]) -> None:
-        """Open the rollouts up to `policy` + K that are not open. `draw(rollout_id)` returns a rollout's prompt groups."""
+        """Draw the prompts of rollout `policy`, which is trained next, and of the `--max-rollouts-ahead` rollouts after it.
+
+        Rollouts that are already open are skipped. `draw(rollout_id)` returns a rollout's prompt groups.
+        """
         self._open_before = len(self.groups)
         for rollout_id in range(policy + len(self.groups), min(policy + self.ahead + 1, num_rollout)):
             self.groups.append(draw(rollout_id))
@@ -104,7 +110,10 @@ class OpenRollouts[S: Response]:
         return math.ceil(max(self.longest, default=self.limit) / (self.ahead + 1))
 
     def length_after_turn(self, sample: S) -> int:
-        """Return the response length that a sample of a later rollout may reach in this step: its length plus the quota."""
+        """Return the response length that a sample of a later rollout may reach in this step.
+
+        That is its current length plus the tokens allowed per step (`quota`), up to the maximum response length.
+        """
         return min(self.limit, sample.response_length + self.quota)
 
     def end(

@@ -129,7 +129,10 @@ def _retry_delay_s(events: Sequence[Event]) -> float:
 
 
 def _wait_for_heal_s(events: Sequence[Event], heal: Event) -> float:
-    """Return for how long a call of the trainer waited for this heal while no step was open, as after its last commit."""
+    """Return the seconds for which a training call waited for this heal, outside of any attempt at a step.
+
+    That happens, for example, after the call's last step was committed.
+    """
     steps = [event for event in events if event.seq < heal.seq and event.kind in ("attempt", "committed")]
     if not steps or steps[-1].kind == "attempt":
         return 0.0  # `_retry_delay_s` covers a wait between two attempts.

@@ -129,7 +129,10 @@ class RunHealth:
             self._next.down |= self._count_down()
 
     def _discard(self, role: str, now: float) -> None:
-        """Count the time since the role's attempt began as lost. Actor and critic may lose the same seconds."""
+        """Count the time of a role's discarded attempt at a step as lost.
+
+        Seconds that the actor and the critic have both lost are counted once.
+        """
         since = max(self._attempt_starts.get(role, now), self._discarded_until)
         self._discarded_until = now
         if self._next is not None:

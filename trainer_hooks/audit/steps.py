@@ -85,7 +85,10 @@ class StepRules(Rules):
         self._tries[attempt] = _AttemptRecord(tuple(event["cells"]))
 
     def _tried(self, event: Event) -> tuple[Attempt, _AttemptRecord]:
-        """Look up the event's attempt. An attempt that was never opened has no cells."""
+        """Return the step attempt that an event is about, and the audit's record of it.
+
+        If the log never opened that attempt, the record has no cells.
+        """
         attempt = Attempt.from_dict(event.fields)
         return attempt, self._tries.get(attempt, _AttemptRecord(()))
 

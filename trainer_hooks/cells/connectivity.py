@@ -105,9 +105,9 @@ def largest_connected[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]
 
 
 def _tournament[K](cells: Sequence[K]) -> Iterator[list[tuple[K, K]]]:
-    """Yield the rounds of a round-robin tournament: each has disjoint pairs, and each cell meets every other once.
+    """Yield rounds of disjoint pairs of cells to probe, so that each pair occurs once (a round-robin tournament).
 
-    The seats are shuffled, so that the first rounds already mix neighbors, who often share a node or a switch.
+    The order is shuffled, so that the first rounds do not only pair neighbors, who often share a node or a switch.
     """
     seats = list(range(len(cells) + len(cells) % 2))
     random.Random(0).shuffle(seats)

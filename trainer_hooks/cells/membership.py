@@ -255,7 +255,10 @@ class Membership(Fleet):
     def _exchange(
         self, cells: Sequence[Cell], call: Call, timeout_s: float, abort: Callable[[str], None]
     ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
-        """Like `by_cell`, for a call in which the cells wait for each other. It aborts all if one fails or all stall."""
+        """Run a call in which the cells wait for each other, and return (results, errors) as `by_cell` does.
+
+        `abort` is called to unblock all cells if one of them fails or all of them stall.
+        """
         self._watches.append(watch := StallWatch(cells, abort))
         try:
             return self.by_cell(cells, call, timeout_s, lambda cell, cause: abort(f"cell {cell.index}: {cause}"))

@@ -23,7 +23,10 @@ class NoLiveCells(RuntimeError):
 
 
 class StepFailed(RuntimeError):
-    """A step cannot be committed. The message holds the last cause, and names the samples if the error follows them."""
+    """A training step keeps failing and cannot be committed.
+
+    The message holds the last cause. If the same samples cause the error in different cells, it names them.
+    """
 
 
 class NoCellCanGoOn(StepFailed, NoLiveCells):

@@ -65,7 +65,11 @@ class RecoveryDeadline:
         self._attempt_began = self._now()
 
     def discount_attempt(self) -> None:
-        """Take a successful attempt of a diagnosis off the clock. Their total time grows with the number of servers."""
+        """Exclude the current attempt's duration from the recovery timeout.
+
+        This is for the successful attempts of a search for a failure's cause, whose total time grows with the number of
+        servers.
+        """
         self._paused_s += self._now() - self._attempt_began
 
     def note_success(self) -> None:

@@ -330,7 +330,7 @@ class TrainGroup(Membership):
 
     @contextmanager
     def _open_to_replacements(self, shares: list[Share]) -> Iterator[None]:
-        """Within the block, let a newly started replacement make the attempt start over with more cells.
+        """Within the block, allow the step's attempt to be restarted with more cells when a replacement cell has started.
 
         This is allowed once per batch, which bounds the cost of a replacement that keeps dying.
         """
@@ -460,9 +460,9 @@ class TrainGroup(Membership):
 
 
 def _is_own_failure(vote: Vote) -> bool:
-    """Return whether a rank votes against a step for a reason of its own.
+    """Return whether a rank votes against a step because of its own failure.
 
-    A failed link, which all cells report, is not one.
+    A failure of the cross-cell link does not count, because all cells report that.
     """
     return bool(vote.cause) and not vote.link_failed
 

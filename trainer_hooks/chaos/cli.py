@@ -81,7 +81,7 @@ def random_kills(rollouts: int, seed: int) -> list[Fault]:
 
 
 class BuiltIn(Chaos):
-    """Adds a soak test of the built-in trainer."""
+    """Runs chaos trials with the built-in trainer, and also its soak test: a long run with random kills."""
 
     def soak(self, rollouts: int) -> SoakResult:
         """Compare the rewards of a run with random kills and a fault-free one. Raises SessionFailed or ValueError."""

@@ -323,7 +323,10 @@ class NetworkRun:
         self._start_ray(hosts)
 
     def _start_ray(self, hosts: Sequence[Host], attempts: int = _RAY_ATTEMPTS) -> None:
-        """Start a node on each host. On a busy machine, a raylet may give up on its agents before it has joined."""
+        """Start a Ray node on each host, in up to `attempts` attempts.
+
+        On a busy machine, a raylet may time out on its agents and exit before it has joined the cluster.
+        """
         ready = [self._output / f"{host.name}.ready" for host in hosts]
         nodes = []
         for host, file in zip(hosts, ready, strict=True):

@@ -29,7 +29,7 @@ _SERVER_MODULES = ["trainer_hooks.chaos.testbed.server_imports"]
 
 @dataclass(frozen=True)
 class RandomTrial(Trial):
-    """A trial whose faults are those of `draw(seed)`."""
+    """A chaos trial whose layout and faults are drawn at random from `seed`, by `schedules.draw`."""
 
     seed: int
 

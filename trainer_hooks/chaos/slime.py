@@ -108,7 +108,10 @@ class SlimeChaos(Chaos):
         self._undisturbed: Path | None = None
 
     def reference(self, setup: Setup) -> list[Event]:
-        """Run the baseline. It has no event log, because trials are compared with the weights that it saves."""
+        """Run the fault-free baseline, and return an empty list of events.
+
+        The baseline needs no event log, because trials are compared with the weights that it saves.
+        """
         self.baseline()
         return []
 

@@ -255,7 +255,7 @@ def _commits(events: Iterable[Event], rollout: int) -> list[Event]:
 
 
 def weights_by_version(events: Iterable[Event]) -> dict[int, str]:
-    """Return the actor's last reported checksum for each version, since a restore can repeat a version."""
+    """Return the actor's weight checksum by weight version. If a rollback has repeated a version, the last one counts."""
     return {e["version"]: e["checksum"] for e in events if e.kind == "weights" and e["model"] == "actor"}
 
 

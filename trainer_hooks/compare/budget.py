@@ -45,10 +45,10 @@ class Budget:
         return max(start_s, (self.left_s - (turns - 1) * start_s) / turns)
 
     def after_overrun(self, done: float) -> None:
-        """Shrink the rollouts after one has timed out with the fraction `done` of its tokens generated.
+        """Reduce the prompt groups per rollout, after a rollout has timed out with the fraction `done` of its tokens.
 
-        They get only a quarter of that fraction of their groups, because a rollout's time does not shrink in
-        proportion, and a second timeout would be expensive.
+        The number of groups is multiplied by `done` / 4, because a rollout's time does not shrink in proportion, and a
+        second timeout would be expensive.
         """
         self.groups = max(1, int(self.groups * max(done, _LEAST_DONE) / 4))
 

@@ -160,9 +160,9 @@ class Client:
 
         Args:
             keep: How many episodes to return with the server's answers.
-            into: Receives the figures, so that the caller can watch them.
-            surplus: Further episodes, which queue behind the others and do not count. When those have finished, the time
-                stops, and the requests in flight are awaited so that the servers are idle again.
+            into: Receives the measurements, so that the caller can follow the progress.
+            surplus: Further episodes, which queue behind the others and are not measured. When `episodes` have
+                finished, the clock stops, and the requests in flight are awaited so that the servers are idle again.
         """
         replay, uncounted = into or Replay(), Replay()
         running = asyncio.Semaphore(concurrency or len(episodes) + len(surplus))

@@ -93,7 +93,10 @@ class _Unpickler(pickle._Unpickler):
         self.stack.pop()
 
     def load_frame(self) -> None:
-        """Skip the size of a frame, which only helps buffering. The methods below read past that buffer."""
+        """Handle pickle's FRAME opcode by skipping the frame's size.
+
+        Frames only help buffering, and the methods below read from the file directly.
+        """
         self._file.read(8)
 
     def load_mark(self) -> None:
@@ -108,7 +111,7 @@ class _Unpickler(pickle._Unpickler):
         super().load_mark()  # type: ignore[misc]
 
     def load_numbers(self) -> None:
-        """Hand the numbers that come next to the unpickler in C, which is about 30 times as fast."""
+        """Unpickle the consecutive numbers that come next with the C unpickler, which is about 30 times as fast."""
         run = _NUMBERS.match(self._file.peek())
         if run and run.end():
             self.stack += pickle.loads(pickle.MARK + self._file.read(run.end()) + pickle.LIST + pickle.STOP)

@@ -32,7 +32,10 @@ class OverSampling:
 
     @property
     def drawn(self) -> float:
-        """The groups drawn in all, per kept group. The frameworks draw again whenever too few are left for the batch."""
+        """How many prompt groups the recorded run drew in all, for each group that it kept.
+
+        The frameworks draw `at_once` more whenever too few groups are left for the batch.
+        """
         return self.at_once * math.ceil((1 + self.dropped) / self.at_once - 1e-9)
 
 
@@ -97,7 +100,10 @@ class Load:
         return [episode for lap in laps for episode in self._marked(lap)]
 
     def _marked(self, groups: Sequence[Group]) -> list[Episode]:
-        """Return the groups' episodes with two prompt tokens changed alike, so they share prefixes only with each other."""
+        """Return copies of the groups' episodes, with the same new pair of tokens written into each prompt.
+
+        The copies can then hit the prefix cache through each other, but not through earlier requests.
+        """
         # Special tokens, which may stand for images, are at the start or the end of a vocabulary.
         tokens = range(self.largest_token // 4, self.largest_token // 2 + 1)
         # Marks are counted and not drawn, so that none comes twice before all have been used.

@@ -94,7 +94,10 @@ def _replays(comparison: Comparison, engine: Engine) -> list[Replay]:
 
 
 def _like_recorded(comparison: Comparison) -> Engine | None:
-    """Return the first engine that may be of the kind that made the recording, or None. Only that one must resemble it."""
+    """Return the engine whose replays are checked against the recorded run's times, or None if there is none.
+
+    It is the first engine that has the recorded backend, or that was given by URL and so may have it.
+    """
     kind = comparison.settings.recorded_kind
     return next((engine for engine in comparison.engines if engine.url or engine.kind == kind), None)
 

@@ -127,7 +127,7 @@ class Comparison:
 
     @property
     def needed_dumps(self) -> int:
-        """How many dumps of the first one's size would have given every rollout so far its own prompts."""
+        """How many dumps, each as large as the first, would have been needed to replay all rounds so far without repeats."""
         return math.ceil(self._first_group / len(self.recording.groups))
 
     async def run(self) -> None:
@@ -163,7 +163,7 @@ class Comparison:
     async def _greet(self, engine: Engine) -> None:
         """Check that a running server answers, and that its vocabulary covers the recording.
 
-        This happens before any server gets a token, because one outside the vocabulary can crash SGLang.
+        This happens before any server gets a token, because a token outside the vocabulary can crash SGLang.
         """
         try:
             async with Client(engine.url, api_key=self.settings.api_key) as client:
@@ -351,7 +351,7 @@ def _say(line: str) -> None:
 
 
 def _vocabulary_size(checkpoint: Any) -> int | None:
-    """Read it from a checkpoint's config, if that is on this machine."""
+    """Return the vocabulary size in a checkpoint's config.json, or None if that cannot be read on this machine."""
     with suppress(OSError, ValueError, TypeError, KeyError):
         config = json.loads(Path(checkpoint, "config.json").read_text())
         return int((config.get("text_config") or config)["vocab_size"])

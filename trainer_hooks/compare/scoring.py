@@ -53,10 +53,10 @@ async def logprob_difference(client: Client, episodes: Sequence[Episode], sampli
 
 
 def as_sampled(logprob: float, likeliest: np.ndarray, temperature: float, top_p: float) -> float:
-    """Convert a plain logprob to that at `temperature`, normalized over the nucleus of `top_p`.
+    """Convert a logprob at temperature 1 to the one at `temperature`, normalized over the nucleus of `top_p`.
 
-    `likeliest` has the largest plain logprobs in descending order. The other tokens are taken to be a tenth as likely as
-    the last of them.
+    `likeliest` has the top logprobs at temperature 1, in descending order. Each other token is assumed to be a tenth as
+    likely as the last of them.
     """
     likeliest = likeliest[np.isfinite(likeliest)]
     weights = np.exp((likeliest - likeliest[0]) / temperature)

@@ -73,7 +73,10 @@ def _check_driver(subject: str, facts: Facts) -> Finding:
 
 
 def check_pair(trainer: Facts, server: Facts, python: str) -> Iterator[Finding]:
-    """Check that the trainer's and the servers' environments agree on the plugin and NCCL. `python` is the servers' one."""
+    """Check that the trainer's and the servers' Python environments have matching versions of the plugin and NCCL.
+
+    `python` is the servers' interpreter.
+    """
     if "error" in trainer or "error" in server:
         return
     if trainer["plugin"] != server["plugin"]:

@@ -104,7 +104,7 @@ def _read_model(directory: str, gpus: int) -> None:
 
 
 class _Defaults(argparse.Namespace):
-    """The plugin's default options. Every option of the framework is unset."""
+    """Parsed options for a probe: the plugin's options have their defaults, and any other option reads as None."""
 
     def __getattr__(self, name: str) -> None:
         if name.startswith("_"):

@@ -80,7 +80,7 @@ def warn_about_prompts(args: argparse.Namespace, tokenizer: Any, data: PromptDat
 
 
 def saving_advice(args: argparse.Namespace) -> SavingAdvice:
-    """Return the advisor that points out passes which cost time without changing this run's gradient."""
+    """Return the `SavingAdvice` of this run, which logs hints about forward and backward passes that could be skipped."""
     can_skip = not (getattr(args, "skip_zero_advantages", False) or any(skip_problems(args)))
     return SavingAdvice(lambda: can_skip, args.use_kl_loss and not (args.kl_loss_coef or args.kl_coef))
 

@@ -291,7 +291,10 @@ def needs_reference(args: argparse.Namespace) -> bool:
 
 
 def skip_problems(args: argparse.Namespace) -> Iterator[str]:
-    """Yield each option that gives a gradient to the samples of a group with equal rewards."""
+    """Yield an error for each option that rules out `--skip-zero-advantages`.
+
+    These options give a gradient even to the samples of a group with equal rewards.
+    """
     if args.advantage_estimator not in GROUP_ESTIMATORS:
         yield f"--advantage-estimator {args.advantage_estimator}: equal rewards have an advantage there; use grpo"
     if args.normalize_advantages:

@@ -202,7 +202,7 @@ def compact(samples: Sequence[Sample]) -> None:
 
 
 def _row(values: Any) -> Any:
-    """Return an array as it is, and a copy of a list. None becomes an empty list."""
+    """Return a sample's per-token values for a batch column: an array itself, a copy of a list, or [] for None."""
     return values if isinstance(values, np.ndarray) else list(values or [])
 
 

@@ -328,9 +328,9 @@ class CellRank(CellProcess):
         return any(map(is_compiling, sys._current_frames()))  # A backward pass has its own thread.
 
     def last_result(self) -> object:
-        """Return the result of the last `attempt` again, for a driver whose call was interrupted.
+        """Return the result of the last `attempt` again, for a driver that lost its connection during that call.
 
-        It runs after earlier work.
+        This call is queued behind the rank's earlier work, so the attempt has ended by then.
         """
         return self._last_result
 

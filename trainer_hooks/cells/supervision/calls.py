@@ -102,7 +102,10 @@ def collect(
 
 
 def blame(kind: DeathKind, detail: str, answers: Mapping[int, Any]) -> DeathCause:
-    """Return a cause of death that carries the most serious diagnosis among a cell's votes or errors, keyed by rank."""
+    """Build the `DeathCause` of a cell from its ranks' votes or errors, which `answers` holds by rank.
+
+    The cause gets the most serious diagnosis among them, such as a faulty GPU, and the rank that it came from.
+    """
     diagnoses = {rank: answer.diagnosis for rank, answer in answers.items() if isinstance(answer, Vote)}
     diagnoses |= {rank: diagnose(answer) for rank, answer in answers.items() if isinstance(answer, Exception)}
     # Once a rank has run out of memory, its peers may fail in any way.

@@ -105,7 +105,7 @@ class Fleet:
         """Hook: the cell is about to be killed, so unblock everything that waits for it."""
 
     def gone(self, index: int) -> None:
-        """Hook: the cell was suspended or given up."""
+        """Hook, called when a cell leaves the run because it was suspended or is out of restarts."""
 
     def needed_for(self, index: int) -> str:
         """Return why the run cannot continue without this cell, or "" if it can."""
@@ -120,7 +120,7 @@ class Fleet:
         return ()
 
     def up(self, cell: Cell) -> None:
-        """Hook: a replacement has started and is empty."""
+        """Hook, called when a replacement cell has started, but has not yet received the training state or the weights."""
 
     def inspect(self) -> None:
         """Hook: a round of heartbeats has been checked."""
@@ -447,7 +447,10 @@ class Fleet:
                 self._decide(cell)
 
     def _find_places(self) -> None:
-        """Move the cells that have lost a node or are out of restarts, and restart those that have moved or are due."""
+        """Move the dead cells that have lost a node or are out of restarts to other GPUs.
+
+        A cell that is out of restarts is restarted once it has moved, or when its next retry is due.
+        """
         for cell in self.those(State.DEAD, State.GIVEN_UP):
             self._places.replace_lost(cell)
         for cell in self.those(State.GIVEN_UP):

@@ -163,8 +163,8 @@ class SlotTable(Hardware):
     def suspect_part(self, span: range, ranks: Sequence[int]) -> Sequence[int]:
         """Return the indices of the slots in `span` that should move to other GPUs after `ranks` have failed.
 
-        These are the blocks that touch a node of those ranks or a node with a faulty GPU. If there is no such node, all
-        of `span` moves.
+        Slots move in blocks of `block_size`. A block moves if it uses the node of a failed rank or a node with a faulty
+        GPU. If there is no such node, all of `span` moves.
         """
         slots = dict(enumerate(self._slots[span.start : span.stop]))
         nodes = {slot.node for rank, slot in slots.items() if rank in ranks or place_of([slot]) & self._faulty}
@@ -193,9 +193,9 @@ class SlotTable(Hardware):
                 self._slots[index] = slot
 
     def release(self, slots: list[Slot]) -> None:
-        """Give up a set of slots.
+        """Stop using a set of slots.
 
-        Those that the run has used are kept in `idle`, and an unused reservation is cancelled.
+        If the run has used their GPUs, they are kept in `idle`. Otherwise their Ray reservation is cancelled.
         """
         if slots[0].address:
             self.idle.append(slots)

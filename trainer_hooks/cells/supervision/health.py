@@ -257,13 +257,13 @@ class Pulse:
 
     @property
     def activity(self) -> str:
-        """The activity in the latest heartbeat."""
+        """What the cell was doing at its latest heartbeat, such as "idle", "working" or "waiting"."""
         _, activity, _ = self._last
         return activity
 
     @property
     def phase(self) -> str:
-        """The phase in the latest heartbeat."""
+        """The kind of work (see `Phase`) that the cell reported in its latest heartbeat."""
         _, _, phase = self._last
         return phase
 

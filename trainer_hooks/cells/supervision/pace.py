@@ -105,7 +105,10 @@ class HangTimeouts:
                 heartbeat.patience_s = self._patience_s(cell, heartbeat.round_s)
 
     def _follow(self, cell: Cell, pulse: Pulse) -> _Stall:
-        """Return the cell's current stall. If the previous one has ended by itself, learn from it."""
+        """Return the cell's current stall, which is the period since its last progress.
+
+        If the previous stall has ended without an abort or a failure, the adaptive timeout learns from its length.
+        """
         stall = self._stalls.get(cell)
         if stall is None or pulse.has_moved:
             if stall is not None and stall.interrupted_at == math.inf and not stall.has_failed:

@@ -140,9 +140,9 @@ class Relocation:
                 self.note(named, failed_on if is_there else (), "abandoned")
 
     def replace_lost(self, named: Named, table: SlotTable, span: range) -> None:
-        """Move a cell that has lost its node to the best idle GPU set, however suspect, if Ray finds no new node for it.
+        """Move a cell that has lost its node to the best idle GPU set, if Ray finds no new node for the cell.
 
-        Call this repeatedly.
+        Even GPUs on which cells have failed before may be chosen. Call this repeatedly.
         """
         owner = owner_of(named)
         with self._lock:
@@ -202,7 +202,10 @@ class Relocation:
         return best
 
     def _free_unused_spares(self) -> None:
-        """Release the unused GPUs that Ray has reserved to replace suspect or lost ones, because a cell has none at all."""
+        """Cancel the reservations of spare GPUs that Ray has filled but nobody uses yet, for a cell that has lost its node.
+
+        Reservations that replace confirmed faulty GPUs on a live node are kept.
+        """
         for owner, request in list(self._requests.items()):
             is_suspect = self.ledger.proved.isdisjoint(place_of(request.instead_of))
             if (is_suspect or has_lost_node(request.instead_of)) and is_placed(request.slots):

@@ -157,7 +157,11 @@ class RolloutFleet(Fleet):
         return [cell.index for cell in waiting if self._clock() >= cell.retry_at]
 
     def tried(self, cells: Sequence[int]) -> None:
-        """Record a refit attempt. Cells that missed it back off, and are replaced after repeated misses."""
+        """Record that a weight update was attempted for these cells.
+
+        A cell that still lacks the weights is retried with exponential backoff, and is replaced after repeated
+        failures.
+        """
         for cell in (self.cells[index] for index in cells):
             with self.changed:
                 if not cell.alive:  # Its replacement is already scheduled.

@@ -335,7 +335,10 @@ def _adopt(assignment: _Assignment) -> None:
 
 
 def _problem() -> str:
-    """Return why this process should not stay as a spare, or ""."""
+    """Return why this process should not remain a warm spare, or "" if it may.
+
+    The reasons are that it holds GPU memory, or that its node is low on CPU memory.
+    """
     if "torch" in sys.modules:
         from megatron_rollout.device import holds_gpu_memory
 

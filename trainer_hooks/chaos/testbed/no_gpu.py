@@ -59,7 +59,7 @@ def stand_in_for_cuda(_: Any) -> None:
 
 @wrapt.when_imported(f"{FRAMEWORK}.utils.misc")
 def stay_on_this_machine(misc: Any) -> None:
-    """Make the framework advertise the loopback address, except on a host that has its own."""
+    """Make the framework advertise the loopback address, except on a simulated host, which has its own IP address."""
     if ADDRESS_VARIABLE not in os.environ:
         _stand_in(misc, "get_current_node_ip", lambda: "127.0.0.1")
 

@@ -110,7 +110,11 @@ class Trial(GatedRun):
         self._tasks.append(self._threads.submit(self._inflict))
 
     def _inflict(self) -> None:
-        """Inject the two faults. A rank of cell 0 stops itself at the schedule's point, so they land exactly there."""
+        """Inject the trial's two faults.
+
+        Unless they are due during generation, this first waits until a rank of cell 0 has stopped itself at the
+        schedule's injection point, so that the first fault happens exactly there.
+        """
         schedule = self._schedule
         held = self._ranks[schedule.held_rank]
         if schedule.point == "generate":
@@ -206,7 +210,10 @@ class Trial(GatedRun):
         self.driver.kill()
 
     def _later(self, undo: Callable[[], object], delay_s: float = _AWAY_S) -> None:
-        """Have the main thread run `undo` after `delay_s`, because a Ray node exits with the thread that started it."""
+        """Schedule `undo`, which reverts a fault, to run on the main thread after `delay_s` seconds.
+
+        It must be the main thread, because a Ray node that `undo` starts exits with the thread that started it.
+        """
         self._due.append((time.monotonic() + delay_s, undo))
 
     def _settle(self) -> None:

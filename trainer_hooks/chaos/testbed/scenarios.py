@@ -161,7 +161,10 @@ class Scenarios(GatedRun):
         self._break_a_server("nan")
 
     def _break_a_server(self, fault: str) -> None:
-        """Break the oldest server, which the router prefers. The rollout must end without it, and it must come back."""
+        """Inject `fault` into the oldest server, which the router prefers.
+
+        Expect the rollout to finish without that server, and the server to be replaced.
+        """
         victim = min(self._servers(), key=psutil.Process.create_time)
         processes = [victim, *victim.children()]
         server_faults.inflict(victim, fault)

@@ -22,7 +22,10 @@ from trainer_hooks.trainer.step.objectives import OBJECTIVES
 def _run_schedule(
     model: torch.nn.Module, batches: Sequence[MicroBatch], use: Callable[[MicroBatch, torch.Tensor], Any], train: bool
 ) -> list[Any]:
-    """Run the schedule. The last pipeline stage returns the result of `use` per micro-batch (in training, its metrics)."""
+    """Run Megatron's pipeline schedule over the micro-batches, with backward passes if `train` is set.
+
+    The last pipeline stage returns the result of `use` for each micro-batch (in training, only its metrics).
+    """
 
     def step(iterator: Any, model: torch.nn.Module) -> tuple[Any, Callable[..., Any]]:
         def result(output: Any, non_loss_data: bool = False) -> Any:
