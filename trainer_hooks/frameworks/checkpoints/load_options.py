@@ -116,7 +116,9 @@ def wanted_rollout(
     for warning in filter(None, dict.fromkeys(warnings)):
         logger.warning(warning)
     for name in sorted({name for role in roles for name in left_out(args, role, history, rollout)}):
-        logger.warning("%s applies to the checkpoint of rollout %d.", _flag(name), rollout)
+        logger.warning(
+            "%s applies to the checkpoint of rollout %d, so that state is not restored.", _flag(name), rollout
+        )
     return rollout
 
 

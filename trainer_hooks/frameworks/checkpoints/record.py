@@ -126,7 +126,9 @@ class CheckpointRecord:
         if Settings(args).resumes_run and position != self._loaded["schedule"]:
             self._position = self._loaded["schedule"]
             logger.warning(
-                "The schedule was loaded at %d samples. It continues at %d, as saved.", position, self._position
+                "The learning rate schedule was loaded at %d samples, but continues at %d, where it was saved.",
+                position,
+                self._position,
             )
 
     def restore_schedule(self, scheduler: OptimizerParamScheduler | None) -> None:

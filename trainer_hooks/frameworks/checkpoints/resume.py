@@ -111,8 +111,8 @@ def _announce(args: Namespace, rollout: int, source: str | None, save: str | Non
     interval = option(args, "ref_update_interval")
     if interval and rollout + 1 >= interval and not option(args, "lora_rank"):  # An adapter's checkpoint holds it.
         logger.warning(
-            "The reference model is that of --ref-load again until after rollout %d, because checkpoints do not hold the "
-            "one that --ref-update-interval has moved.",
+            "The reference model reverts to --ref-load until after rollout %d, because checkpoints do not hold its "
+            "updates from --ref-update-interval.",
             ((rollout + 1) // interval + 1) * interval - 1,
         )
 

@@ -138,7 +138,9 @@ class Pruner:
         args, unreplaced = self._roles[role], self._unreplaced[role]
         path = path_of(args.save, rollout)
         if path in self._deletions and wait([self._deletions[path]], _DELETE_S).not_done:
-            raise TimeoutError(f"{path} cannot be saved: its deletion has taken {_DELETE_S:g} s. Check that storage.")
+            raise TimeoutError(
+                f"{path} cannot be saved: deleting the old checkpoint there has taken {_DELETE_S:g} s. Check that storage."
+            )
         if overwrites:
             directories.mark_incomplete(args.save, rollout)
         marker = {"identity": Settings(args).checkpoint_identity, "follows": unreplaced[-1] if unreplaced else None}

@@ -298,7 +298,10 @@ class RoleSaver:
     def _await_log(self) -> None:
         log = self._cells.log
         if not wait_until(log.flush, _LOG_WAIT_S, 1.0):
-            logger.warning("Until %s can be written, the next checkpoint needs a new --output-dir.", log.path)
+            logger.warning(
+                "The event log %s cannot be written. Until it can, loading the next checkpoint needs a new --output-dir.",
+                log.path,
+            )
 
 
 def _report_of(results: Sequence[object]) -> SaveReport:

@@ -38,7 +38,11 @@ def save_live_state(error: Exception) -> None:
             lock.release()
     except Exception as failure:
         reason = failure if isinstance(failure, _CannotSave) else first_line(failure)
-        logger.warning("The cells have not saved before the %s: %s.", "restart" if restarts else "end", reason)
+        logger.warning(
+            "The trainer cells have not saved a checkpoint before the run's %s: %s.",
+            "restart" if restarts else "end",
+            reason,
+        )
 
 
 def _save(actor: FrameworkCells, restarts: bool) -> None:

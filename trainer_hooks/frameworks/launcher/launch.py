@@ -322,7 +322,9 @@ def submit_by_shell(command_utils: ModuleType, name: str, framework: str, option
         if _SUBMIT in command:
             job, python, script = command.partition(" -- python3 ")
             if not python:
-                raise ConfigError([f"this {framework} does not submit `python3 SCRIPT`; see docs/compatibility.md"])
+                raise ConfigError(
+                    [f"{framework}'s `ray job submit` does not run `python3 SCRIPT`; see docs/compatibility.md"]
+                )
             command = f"{job}{python}-m trainer_hooks.{framework} {script} {options}"
         return original(command, *given, **named)
 

@@ -84,7 +84,9 @@ def _claim(directory: str) -> Path:
     """Create the scratch directory and return its path. Reject a directory with other files, which may be a real run's."""
     scratch = Path(os.path.abspath(directory))  # Ray's actors may start elsewhere.
     if not directory or re.search("[{}]", str(scratch)):
-        raise ConfigError([f"{FLAG} {directory!r}: name a directory without braces, which the frameworks fill in"])
+        raise ConfigError(
+            [f"{FLAG} {directory!r}: name a directory without braces, which slime and Miles treat as placeholders"]
+        )
     try:
         with needed_directory(FLAG, scratch):
             scratch.mkdir(parents=True, exist_ok=True)
@@ -184,8 +186,13 @@ def _check_the_rest(args: Namespace) -> None:
         raise ConfigError([f"{FLAG} cannot move the `save` of each adapter with multi-LoRA; try a single adapter"])
     has_external_services = option(args, "rollout_external") or option(args, "sglang_router_ip")
     if has_external_services and not option(args, "debug_train_only"):
-        logger.warning("%s: the run changes its external servers or router. No other run may be using them.", FLAG)
+        logger.warning(
+            "%s does not isolate external servers or routers. This run changes them, so no other run may use them.",
+            FLAG,
+        )
     for key, value in vars(args).items():
         is_path = isinstance(value, str) and value.startswith(("/", "./", "../", "~/")) and not key.endswith("endpoint")
         if is_path and listed_name(key) not in READ | WRITTEN.keys() | {"scratch_dir"}:
-            logger.warning("%s does not know the option %s, and leaves it at %s.", FLAG, key, value)
+            logger.warning(
+                "%s does not know the option %s, and leaves it at %s. The run may write there.", FLAG, key, value
+            )

@@ -131,7 +131,9 @@ def check_trainer_cells(args: argparse.Namespace) -> None:
             problems.append("a critic in miles-rl needs as many GPUs as the actor, and no --kl-coef or --colocate")
     on_gpu = option(args, "use_precision_aware_optimizer") and not args.optimizer_cpu_offload
     if on_gpu and is_package() and args.save and not args.no_save_optim:
-        logger.warning("--use-precision-aware-optimizer: miles-rl cannot restart from its state; add --no-save-optim.")
+        logger.warning(
+            "--use-precision-aware-optimizer: miles-rl cannot restart from that optimizer's state; add --no-save-optim."
+        )
     raise_if(problems, CELLS)
 
 

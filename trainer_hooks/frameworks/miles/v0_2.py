@@ -58,7 +58,9 @@ def _refuse_fault_tolerance(args: Namespace) -> None:
         )
     raise_if(problems, "Miles 0.2.0 or later")
     if "train" in components:
-        logger.warning("--ft-components train: from Miles 0.2.0 on these are its own trainer cells")
+        logger.warning(
+            "--ft-components train: from Miles 0.2.0 on, this selects Miles' own trainer cells, not the plugin's"
+        )
 
 
 def _problems(args: Namespace) -> list[str]:

@@ -112,8 +112,8 @@ def record_settings(
         and "--rollout-num-gpus" in typed_options
     ):
         logger.warning(
-            "With --debug-rollout-only, Miles obeys --rollout-num-gpus, which a colocated run ignores. For a recording "
-            "of that run's load, leave it out."
+            "With --debug-rollout-only, Miles obeys --rollout-num-gpus, which a colocated run ignores. To record "
+            "the colocated run's load, leave out --rollout-num-gpus."
         )
     if os.path.exists(args.hf_checkpoint or ""):
         options["--hf-checkpoint"] = [os.path.abspath(args.hf_checkpoint)]
@@ -154,7 +154,7 @@ def add_comment(archive: Path, text: str) -> None:
     with open(archive, "r+b") as file:
         end = file.seek(-_ZIP_END_BYTES, os.SEEK_END) + _ZIP_END_BYTES
         if not file.read().startswith(_ZIP_END):
-            raise ValueError(f"{archive} is not a ZIP archive without a comment")
+            raise ValueError(f"{archive} is not a ZIP archive, or already has a comment")
         file.write(comment)
         file.flush()  # Readers ignore these bytes until the length field covers them.
         file.seek(end - len(length))

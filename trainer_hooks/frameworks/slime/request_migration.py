@@ -196,7 +196,10 @@ class RequestMigration:
         if migrations:
             tokens = sum(len(response.tokens) for _, response in migrations)
             logger.warning(
-                "%d requests of the server at %s continue from %d saved tokens", len(migrations), url, tokens
+                "%d requests of the dead server at %s continue elsewhere from %d saved tokens",
+                len(migrations),
+                url,
+                tokens,
             )
 
     def rebalance(self, url: str) -> None:
@@ -268,7 +271,7 @@ def retry_streams() -> None:
             try:
                 if (await generate(args, sample, dict(sampling_params))).status != sample.Status.PENDING:
                     return sample
-                raise httpx.ReadError("the stream ended before its response")
+                raise httpx.ReadError("the server's stream ended before the response was complete")
             except httpx.HTTPError as error:
                 rejected = isinstance(error, httpx.HTTPStatusError) and error.response.is_client_error
                 if rejected or attempt == _ATTEMPTS:

@@ -56,7 +56,7 @@ def install(rank: FrameworkRank) -> None:
     def micro_batches_of_cell(args: Namespace, model: object, rollout_data: object) -> Any:
         """Return the micro-batches that the driver scheduled. Miles would assume equally many samples on all ranks."""
         if rank.data is None:
-            raise RuntimeError("a rollout came to this cell without its micro-batches")
+            raise RuntimeError("this trainer cell got a rollout without the driver's micro-batch schedule")
         rank_batches = rank.data.micro_batches[mpu.get_data_parallel_rank(with_context_parallel=False)]
         stages = mpu.get_virtual_pipeline_model_parallel_world_size() or 1
         return [DataIterator(rollout_data, None, rank_batches) for _ in range(stages)], list(rank.data.counts)

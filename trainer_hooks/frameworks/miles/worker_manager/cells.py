@@ -209,7 +209,9 @@ def use_trainer_cells(args: Namespace) -> None:
     """Make Miles train in cells. Call this in the driver."""
     if option(args, "recovery_save_interval"):
         raise ConfigError(
-            ["--recovery-save-interval: Miles' development commit lacks it; use --save-interval or v0.1.0"]
+            [
+                "--recovery-save-interval: not supported with Miles' development commit; use --save-interval or Miles v0.1.0"
+            ]
         )
     args.delay_split_train_data_by_dp = True  # Only the controller knows which cells are alive.
     args.output_dir = os.path.abspath(args.output_dir)  # The controller has another working directory.
