@@ -192,9 +192,9 @@ class TrainGroup(Membership):
             self.disconnect()
             if self._started_over == had_started_over:  # Starting over with a replacement is no failure.
                 self._recovery.note_failure(f"{left[0]} was discarded: {discard.cause}")
-            self._judge(left[0], discard)
+            self._kill_cells_at_fault(left[0], discard)
 
-    def _judge(self, step: Step, discard: _Discard) -> None:
+    def _kill_cells_at_fault(self, step: Step, discard: _Discard) -> None:
         """After a discarded attempt, kill the cells that caused it. Raises StepFailed if no retry can succeed."""
         for cell, cell_votes in discard.votes.items():
             if any(vote.diagnosis.needs_new_process for vote in cell_votes):  # It would fail every attempt.
