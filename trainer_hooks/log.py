@@ -203,7 +203,7 @@ class EventLog:
             self._failing = True
         else:
             if self._failing:
-                logger.warning("%s is complete again.", self.path)
+                logger.warning("%s is writable again, and now has the events that were kept in memory.", self.path)
             self._failing = self._may_be_torn = False
 
     def _write(self, line: bytes) -> None:

@@ -129,7 +129,7 @@ class Ballot:
         try:
             return self._decisions.get(timeout=timeout_s)
         except queue.Empty:
-            raise TimeoutError(f"no decision on step {vote.position} within {timeout_s:g} s") from None
+            raise TimeoutError(f"the driver sent no decision on step {vote.position} within {timeout_s:g} s") from None
 
     def end(self, vote: Vote) -> None:
         """Cast the closing vote after the work has finished or failed."""
@@ -156,7 +156,7 @@ class Ballot:
                 self._decisions.put(commit)
             self._turns = max(self._turns, asked + 1)
             if not self._changed.wait_for(lambda: votes[asked:] or (votes and votes[-1].position is None), timeout_s):
-                raise TimeoutError(f"no vote within {timeout_s:g} s")
+                raise TimeoutError(f"the rank cast no vote within {timeout_s:g} s")
             return votes[min(asked, len(votes) - 1)]
 
 

@@ -138,7 +138,7 @@ def _rewards(output: Path, name: str) -> list[float]:
     rows = [json.loads(line) for line in (output / "metrics.jsonl").read_text().splitlines()]
     by_rollout = {row["rollout_id"]: row[name] for row in rows if name in row}
     if not by_rollout:
-        raise SessionFailed(f"{output} holds no {name}")
+        raise SessionFailed(f"the run in {output} has logged no metric {name}")
     return [by_rollout[rollout] for rollout in sorted(by_rollout)]
 
 

@@ -236,8 +236,12 @@ class NetworkRun:
         seconds = time.monotonic() - began
         self._advance()
         self._expect("the restarts", len(self._new("restored")), 1)
-        if not 0 < sum(self._in_service()) < self._layout.cells + self._layout.servers:
-            raise SessionFailed(f"it has resumed with {self._in_service()} cells and servers")
+        cells, servers = self._in_service()
+        if not 0 < cells + servers < self._layout.cells + self._layout.servers:
+            raise SessionFailed(
+                f"the run restarted with {cells} of {self._layout.cells} trainer cells and {servers} of "
+                f"{self._layout.servers} servers; with one host off, some but not all should be in service"
+            )
         return seconds
 
     def restart_grows(self) -> float:
@@ -303,7 +307,7 @@ class NetworkRun:
         self._gate.unlink()
         self._until(lambda: self._holds.holder() or self._gate.exists(), f"the point {point}")
         if self._gate.exists():
-            raise SessionFailed(f"none of {hosts} has reached the point {point}")
+            raise SessionFailed(f"the rollout ended, but no process on {hosts} reached the injection point {point}")
         return next(host for host in hosts if host.name == self._holds.holder())
 
     def _lose(self, host: Host) -> float:
@@ -370,7 +374,7 @@ class NetworkRun:
         if status() is not None:
             lines = (self._output / "output.txt").read_text(errors="replace").strip().splitlines()
             last = next((line for line in reversed(lines) if "error:" in line.lower()), "".join(lines[-1:]))
-            raise SessionFailed(f"status {status()} before {what}: {last}")
+            raise SessionFailed(f"the run exited with status {status()} before {what}: {last}")
 
     @staticmethod
     def _expect(what: str, found: object, expected: object) -> None:

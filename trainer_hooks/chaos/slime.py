@@ -123,7 +123,7 @@ class SlimeChaos(Chaos):
             start, end = (weights(path) for path in (self.directory / "job" / "hf", output / f"weights-{self.longest}"))
             if (moved := distance(start, end)) < MOVED:
                 raise SessionFailed(
-                    f"the fault-free baseline is not a valid reference: its weights moved by {moved:.1e}"
+                    f"the fault-free baseline is not a valid reference: training changed its weights by only {moved:.1e}"
                 )
             output.rename(kept)
         self._undisturbed = kept

@@ -333,7 +333,7 @@ class TrainerRun:
             last = next((line for line in reversed(words) if "error:" in line), words[-1] if words else "")
             raise SessionFailed(f"status {status}: {last}")
         if not wait_until(lambda: not self.left_behind(), _GONE_S, 0.2) and (left := self.left_behind()):
-            raise SessionFailed(f"it left behind {', '.join(left)}")
+            raise SessionFailed(f"the finished run left behind {', '.join(left)}")
 
     @property
     def pids(self) -> list[int]:
@@ -414,7 +414,10 @@ class Chaos:
             events = self.run(setup, self.longest + 1, [])
             weights = weights_by_version(events)
             if len(set(weights.values())) != self.longest + 2:
-                raise SessionFailed(f"the fault-free baseline is not a valid reference: its weights are {weights}")
+                raise SessionFailed(
+                    f"the fault-free baseline is not a valid reference: each rollout must change its weights, "
+                    f"but their checksums by version are {weights}"
+                )
             self._references[setup] = events
         return self._references[setup]
 

@@ -166,7 +166,7 @@ def _parse(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Options, lis
     raise_if(out_of_range(compare_parser, args))
     others = by_name(rest)
     if "" in others:
-        raise ValueError(f"{others[''][0]}: the dumps must stand together, before the options")
+        raise ValueError(f"{others[''][0]}: unexpected argument; list all dumps together, before the options")
     for name in others:
         similar = difflib.get_close_matches(name.replace("_", "-"), compare_parser._option_string_actions, 1, 0.9)
         if similar and not is_passed_on(name):

@@ -103,11 +103,11 @@ class Client:
             async with await self._send(self._url + route, body, key) as response, self._readers:
                 reply = await response.read()
         except (aiohttp.ClientError, OSError) as error:
-            raise ServerError(f"it does not answer {route} ({str(error) or type(error).__name__})") from error
+            raise ServerError(f"the server does not answer {route} ({str(error) or type(error).__name__})") from error
         if response.status != 200:
             text = " ".join(reply.decode(errors="replace").split())
             kind = _BadRequest if response.status == 400 else ServerError
-            raise kind(f"it has answered {route} with HTTP {response.status}: {text[:300]}")
+            raise kind(f"the server has answered {route} with HTTP {response.status}: {text[:300]}")
         return reply
 
     async def _send(self, url: str, body: Mapping[str, Any] | None, key: str) -> aiohttp.ClientResponse:
@@ -144,7 +144,9 @@ class Client:
         try:
             return dict(orjson.loads(reply)["meta_info"])
         except (ValueError, KeyError, TypeError) as error:
-            raise ServerError("its reply to /generate has no `meta_info`, so it is not SGLang's API") from error
+            raise ServerError(
+                "the server's reply to /generate has no `meta_info`, so it is not SGLang's API"
+            ) from error
 
     async def replay(
         self,
@@ -229,9 +231,11 @@ class Client:
         entries = meta.get("output_token_logprobs") or ()
         reason = meta.get("finish_reason")
         if not 0 < len(entries) <= end - start or (isinstance(reason, dict) and reason.get("type") == "abort"):
-            raise ServerError(f"it has returned {len(entries)} of {end - start} tokens, with the reason {reason}")
+            raise ServerError(
+                f"the server has returned {len(entries)} of {end - start} tokens, with the finish reason {reason}"
+            )
         if self._routed_experts and not meta.get("routed_experts"):
-            raise ServerError("its answer has no routed experts; start it with --enable-return-routed-experts")
+            raise ServerError("the reply has no routed experts; start the server with --enable-return-routed-experts")
         if len(entries) == end - start:
             episode.tokens[start:end] = [entry[1] for entry in entries]
             if episode.logprobs is not None:

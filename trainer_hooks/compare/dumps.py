@@ -77,7 +77,9 @@ def read_settings(dump: Path) -> RunSettings | None:
             # A recording may come from anyone, so it must not choose a program to run or a file to write.
             has_option = len(values) > 1 and any(value.startswith("--") for value in values)
             if name == "--sglang-python" or not is_setting(name) or has_option:
-                raise ValueError(f"{name} is not a setting of a run")
+                raise ValueError(
+                    f"{name} is not a setting that a dump may contain, or has another option among its values"
+                )
         may_wait = bool(saved.get("may_wait", True))  # Earlier releases did not save it.
         seconds = float(saved["seconds"])
         return RunSettings(options, str(saved["backend"]), seconds, int(saved["dropped_groups"]), may_wait)

@@ -149,7 +149,9 @@ def _started(text: str, script: argparse.Namespace, others: Options, gpus: int |
     kind, args, changed = _variant(text, script)
     for name in _SEVERAL_KINDS_OF_SERVERS:
         if name in others | changed:
-            raise ValueError(f"{name}: such servers cannot be started here; start them yourself, and give --url")
+            raise ValueError(
+                f"{name}: compare cannot start several kinds of servers; start them yourself, and give --url"
+            )
     passed = {name: values for name, values in (others | changed).items() if is_passed_on(name)}
     size, stages = args.rollout_num_gpus_per_engine, args.sglang_pp_size
     if (gpus or size) % size or size % stages:

@@ -89,7 +89,9 @@ async def _score(client: Client, tokens: np.ndarray, start: int, **fields: Any) 
     names = ["input_token_logprobs", *(["input_top_logprobs"] if "top_logprobs_num" in fields else [])]
     for name in names:
         if len(meta.get(name) or ()) < len(tokens) - start:
-            raise ServerError(f"its reply lacks `{name}` for some of the {len(tokens) - start} tokens to be scored")
+            raise ServerError(
+                f"the server's reply lacks `{name}` for some of the {len(tokens) - start} tokens to be scored"
+            )
     if any(entry[0] is None for entry in meta["input_token_logprobs"][start - len(tokens) :]):
-        raise ServerError("its logprobs are not numbers, so its weights are broken")
+        raise ServerError("the server's logprobs are not numbers, so its weights are broken")
     return meta

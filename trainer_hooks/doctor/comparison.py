@@ -65,7 +65,9 @@ def judge(engine: Sequence[float], reference: Sequence[float], round_again: Call
         return False, "a weight update has changed no logprob"
     if passed and tolerances.mean() > _MOST_TOLERANCE:
         effect = tolerances.mean() / _FACTOR
-        raise NotChecked(f"rounding alone changes this model's logprobs by {effect:.2f} on average")
+        raise NotChecked(
+            f"rounding alone changes this model's logprobs by {effect:.2f} on average, which could hide a bug"
+        )
     mean = f"{differences.mean():.4f} on average (tolerance {tolerances.mean():.4f})"
     return passed, f"logprobs differ by {mean} and {differences.max():.3f} at most (tolerance {tolerances.max():.3f})"
 
@@ -325,7 +327,7 @@ class Comparison:
 
         responses = self._server.generate(self._prompts(8), 2 * self._tokens, interrupt)
         if not any(unfinished):
-            raise NotChecked("the requests had finished before the pause")
+            raise NotChecked("all test requests had finished before generation was paused")
         return self._compare(responses)
 
     def _sleep(self) -> None:

@@ -113,7 +113,9 @@ class Server:
         for prompt, reply in zip(prompts, replies, strict=True):
             meta = reply["meta_info"]
             if (count := len(reply["output_ids"])) != tokens and meta["finish_reason"]["type"] != "stop":
-                raise ServerFailed(f"a response has {count} of {tokens} tokens: {meta['finish_reason']}")
+                raise ServerFailed(
+                    f"a response has {count} of the {tokens} requested tokens; finish reason: {meta['finish_reason']}"
+                )
             logprobs = [entry[0] for entry in meta["output_token_logprobs"]]
             accepted, tops = meta.get("spec_accepted_drafts", 0), meta.get("output_top_logprobs", ())
             ids, cached = reply["output_ids"], meta["cached_tokens"]

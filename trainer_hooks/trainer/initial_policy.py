@@ -43,9 +43,9 @@ def find_initial_policy(args: argparse.Namespace) -> None:
         args.reference_checkpoint = str(policy.absolute())
     elif not has_reference(args):
         raise ValueError(
-            f"--load {args.load} has no reference model for the KL term, because its run had no such term and the policy "
-            "after its warm-up is not there; resume without the term, or export the policy with --save-hf and start a "
-            "new run from that"
+            f"--load {args.load} has no reference model for the KL term, because the saved run had no KL term and "
+            "its warmed-up initial policy is missing; resume without the term, or export the policy with --save-hf and "
+            "start a new run from that"
         )
 
 

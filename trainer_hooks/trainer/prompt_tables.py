@@ -199,7 +199,7 @@ def _is_unquoted(lines: list[str], header: _Header, rows: list[_Row], source: st
             )
             if is_rectangular:
                 raise ValueError(problem)
-            logger.warning("%s. It is read as one value.", problem)
+            logger.warning("%s. The quoted text is read as one value.", problem)
             return False
     # A program that quotes would have quoted a cell with a quote inside.
     return is_rectangular and any(

@@ -195,15 +195,15 @@ def count_cells(args: argparse.Namespace) -> None:
     critic_gpus = args.num_trainer_cells * args.trainer_cell_size
     if args.use_critic and args.critic_num_gpus not in (None, critic_gpus):
         raise ValueError(
-            f"--critic-num-gpus {args.critic_num_gpus}: there are as many critic cells as trainer cells, of as many "
-            f"ranks, which makes {critic_gpus}"
+            f"--critic-num-gpus {args.critic_num_gpus}: must be {critic_gpus}, because the critic has as many cells and "
+            "ranks per cell as the actor"
         )
     available_gpus, count = gpu_count(), processes(args)
     needed = count * args.num_gpus_per_actor
     if 0 < available_gpus < needed and args.ray_address is None:  # An existing cluster may still grow.
         raise ValueError(
-            f"{count} processes need {needed:g} GPUs, this machine has {available_gpus}: fewer cells or --colocate need "
-            "fewer, and with --num-gpus-per-actor below 1 colocated cells share one"
+            f"{count} processes need {needed:g} GPUs, this machine has {available_gpus}: use fewer cells or "
+            "--colocate; with --num-gpus-per-actor below 1, colocated cells can share a GPU"
         )
 
 

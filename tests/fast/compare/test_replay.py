@@ -312,7 +312,7 @@ def test_a_server_that_is_not_there_gets_one_line(tmp_path, capsys):
     with StandIn().serving() as gone:
         torch.save({"samples": gone.record()}, tmp_path / "0.pt")
     assert main([str(tmp_path / "0.pt"), "--url", f"a={gone.url}", "--url", f"b={gone.url}"]) == 1
-    assert [line.startswith("error: a: it does not answer") for line in errors(capsys.readouterr())] == [True]
+    assert [line.startswith("error: a: the server does not answer") for line in errors(capsys.readouterr())] == [True]
 
 
 @pytest.mark.e2e

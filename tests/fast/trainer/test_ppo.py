@@ -149,7 +149,7 @@ def test_missing_gpus_and_mismatched_critic_cell_counts_are_rejected(
         with pytest.raises(ValueError, match="11 processes need 11 GPUs, this machine has 10") if there < 11 else ok():
             count_cells(args)
     args.critic_num_gpus = 2
-    with pytest.raises(ValueError, match="--critic-num-gpus 2.*makes 4"):
+    with pytest.raises(ValueError, match="--critic-num-gpus 2: must be 4"):
         count_cells(args)
 
 

@@ -36,7 +36,7 @@ class Snapshot:
             written = hashlib.blake2b(data, digest_size=16).hexdigest()
         fault_point("checkpoint")
         if _digest(partial) != written:
-            raise CheckpointDamaged(f"{partial} does not hold what was written to it")
+            raise CheckpointDamaged(f"{partial} is damaged: reading it back gave other data than was just written")
         os.replace(partial, path)
         return written
 

@@ -223,7 +223,9 @@ class Fleet:
         with self.changed:
             cell = self.cells[index]
             if not self.replaces:
-                raise ValueError("this run does not replace cells (--use-fault-tolerance)")
+                raise ValueError(
+                    "this run does not replace cells; that needs --use-fault-tolerance and --max-cell-restarts above 0"
+                )
             if not cell.out:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: there is nothing to resume")
             self._relocation.readmit(self._named(cell), self._places.next_slots(cell))

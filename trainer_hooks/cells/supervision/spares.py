@@ -308,7 +308,7 @@ def _deferrable(cls: Any) -> type:
                 _adopt(assignment)
                 super().__init__(*args, **kwargs)
             except Exception:  # As in Ray, an actor dies if its constructor fails.
-                logger.exception("A warm spare could not take over")
+                logger.exception("A warm spare could not take over from a dead rank, and exits")
                 os._exit(1)
 
         def ray_assignment(self) -> Any:

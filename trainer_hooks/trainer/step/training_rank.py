@@ -195,7 +195,7 @@ class TrainerRank:
         """Apply the gradient, which the caller has checked to be finite, and return `grad_norm` and `lr`."""
         success, grad_norm, _ = self.optimizer.step()
         if not success:
-            raise FloatingPointError("the optimizer found an overflow")
+            raise FloatingPointError("the optimizer found an overflow (NaN or infinite gradients), and took no step")
         self.scheduler.step(1)
         return {"grad_norm": float(grad_norm), "lr": self.learning_rate}
 

@@ -279,7 +279,9 @@ class TrainerWorker(CellRank, RolloutWorker):
     def read_checkpoint(self, directory: str, digests: Mapping[str, str]) -> None:
         """Load this rank's file, or raise CheckpointDamaged if it does not match its entry in `digests`."""
         if self._state_file not in digests:
-            raise CheckpointDamaged(f"{directory} holds {', '.join(sorted(digests))}, not {self._state_file}")
+            raise CheckpointDamaged(
+                f"the checkpoint {directory} lacks {self._state_file}; it has {', '.join(sorted(digests))}"
+            )
         self.applied, state = read_state(Path(directory) / self._state_file, digests[self._state_file])
         self.trainer.load_state(state, keep_schedule=False)  # A resumed run may change its learning rate.
 
