@@ -81,6 +81,11 @@ class RecoveryDeadline:
         """Count one failure for each of these cells or servers, by name. The timeout's message lists the most frequent."""
         self._failures.update(parties)
 
+    def most_failures(self) -> str:
+        """Name the cells and servers that have failed most often in this recovery, with their counts."""
+        counts = self._failures.most_common(_NAMED)
+        return "; ".join(f"{party}: {count}" for party, count in counts) or "no single cell"
+
     def note_failure(self, cause: str) -> None:
         """Record that the attempt has failed. Raise RecoveryTimeout if the recovery has used up its time."""
         now = self._now()
@@ -89,8 +94,7 @@ class RecoveryDeadline:
         stalled_s = now - self._failed_at[0]
         if stalled_s <= max(self._timeout_s, SLOWEST * self._longest_s):
             return
-        failing = "; ".join(f"{party}: {count}" for party, count in self._failures.most_common(_NAMED))
         raise RecoveryTimeout(
             f"{self._what} has failed {len(self._failed_at)} times in {stalled_s:.0f} s, which exceeds "
-            f"--recovery-timeout. Most failures: {failing or 'no single cell'}. Last error: {cause}"
+            f"--recovery-timeout. Most failures: {self.most_failures()}. Last error: {cause}"
         )

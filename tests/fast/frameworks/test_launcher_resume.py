@@ -16,6 +16,7 @@ from megatron_rollout.ray_utils import process_stat
 from trainer_hooks import run_base
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.frameworks.checkpoints import history, refusals, restart, resume
@@ -301,6 +302,20 @@ def test_restarts_from_one_checkpoint_are_bounded(args, monkeypatch):
     assert commands[0][-2:] == ["--output-dir", args.output_dir]
     with pytest.raises(SystemExit, match="restarted 2 times from the checkpoint of rollout 3"):
         restart.restart(args, LOSS)
+
+
+@pytest.mark.parametrize("kind", [RecoveryTimeout, restart.UpdateKeepsFailing])
+def test_one_rollout_between_two_failed_recoveries_is_no_progress(args, monkeypatch, kind):
+    monkeypatch.setattr(restart, "_replace_process", lambda _, variables: monkeypatch.setenv(*variables.popitem()))
+    drive(args, range(6))
+    for checkpoint in (0, 1, 3, 4):
+        save(args, checkpoint)
+        restart.restart(args, kind("it keeps failing"))
+    save(args, 5)
+    with pytest.raises(
+        SystemExit, match="restarted 2 times in a row, and has only reached the checkpoint of rollout 5"
+    ):
+        restart.restart(args, kind("it keeps failing"))
 
 
 def test_only_lost_processes_cause_a_restart():

@@ -95,7 +95,7 @@ def test_any_single_cut_costs_no_cell_and_at_most_one_server(cells, is_independe
 def test_the_run_restarts_if_no_live_server_can_be_updated():
     hosts = Hosts(cells="AB", servers="CD", cuts="AC BC")
     hosts.drop(1, None)
-    with pytest.raises(NoLiveEngines, match="no server accepts the weights"):
+    with pytest.raises(NoLiveEngines, match="no server accepts the weights.* Most failures: rollout server 0"):
         hosts.update.send(0)
 
 

@@ -45,7 +45,7 @@ class Cell:
         died_at: When it has died.
         down_since: When the cell's current outage began: the first death since any incarnation last did useful work.
         starter: The thread that starts a replacement. It outlives a suspension, and holds the GPUs until it ends.
-        has_failed_to_send: Whether its last attempt at a weight update has failed.
+        has_failed_to_send: Whether its last attempt to send the weights to a server has failed.
     """
 
     index: int

@@ -26,7 +26,7 @@ from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.refusals import explain_loss
 from trainer_hooks.log import iter_events
 
-#: Holds "ROLLOUT:COUNT": how often the run has been restarted from the checkpoint of that rollout.
+#: Holds "ROLLOUT:COUNT": the checkpoint of the last restart, and the number of restarts in a row.
 _RESTARTS = "TRAINER_HOOKS_RESTARTS"
 #: The environment at launch. Trackers such as wandb later add the addresses of helpers that do not survive a restart.
 _ENVIRONMENT = dict(os.environ)
@@ -34,6 +34,10 @@ _ENVIRONMENT = dict(os.environ)
 
 class NoLiveEngines(RuntimeError):
     """No rollout engine is left to generate."""
+
+
+class UpdateKeepsFailing(NoLiveEngines):
+    """The servers are alive, but no trainer cell can update any of them."""
 
 
 def fatal_loss(error: BaseException | None) -> str:
@@ -72,10 +76,13 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
     history = _history(args)
     if (rollout := history.resume_point(args)) is None:
         raise SystemExit(f"error: {failure} {explain_loss(history, args)}")
-    restarts = _restarts_from(rollout)
+    # New processes may train one more rollout before a lasting fault stops them again. That does not count as progress.
+    is_failed_recovery = isinstance(error, RecoveryTimeout | UpdateKeepsFailing)
+    restarts = _restarts_from(range(rollout - is_failed_recovery, rollout + 1))
     if restarts >= args.max_run_restarts:
+        how = "in a row, and has only reached" if is_failed_recovery else "from"
         raise SystemExit(
-            f"error: {failure} It was restarted {restarts} times from the checkpoint of rollout {rollout}, the limit "
+            f"error: {failure} It was restarted {restarts} times {how} the checkpoint of rollout {rollout}, the limit "
             f"of --max-run-restarts. To resume, run the same command with --output-dir {args.output_dir}."
         )
     attempt = f"restart {restarts + 1} of {args.max_run_restarts}"
@@ -93,10 +100,10 @@ def _history(args: Namespace) -> History:
     return History(iter_events(log) if log.exists() else ())
 
 
-def _restarts_from(rollout: int) -> int:
-    """Return how often the run has already been restarted from the checkpoint of `rollout`."""
+def _restarts_from(rollouts: range) -> int:
+    """Return how often the run has been restarted in a row, or 0 unless the last restart was from one of `rollouts`."""
     previous, _, count = os.environ.get(_RESTARTS, "").partition(":")
-    restarts = int(count) if previous == str(rollout) else 0
+    restarts = int(count) if previous in map(str, rollouts) else 0
     return restarts
 
 

@@ -22,7 +22,7 @@ from trainer_hooks.cells.supervision.errors import rank_of
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line, is_interrupted
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, UpdateKeepsFailing
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.launcher.args import wants_megatron
@@ -342,13 +342,14 @@ class WeightUpdate:
         self._has_lost_a_sender = not all(cell.alive for cell in assigned)
         self._connections.update(dict.fromkeys(failed))
         for cell, servers in assigned.items():
-            cell.has_failed_to_send = cell.index in failed
-            if cell.has_failed_to_send:
+            if cell.index in failed:
+                cell.has_failed_to_send = True
                 self._updated = {n: sender for n, sender in self._updated.items() if n not in _live_numbers(servers)}
                 self._cells.pace.note_failed_update(cell)
                 self._recovery.blame(f"rollout server {number}" for number in sorted(_live_numbers(servers)))
                 self._recovery.blame([f"trainer cell {cell.index} ({self._cells.describe(cell)})"])
             else:
+                cell.has_failed_to_send &= not servers
                 self._updated |= dict.fromkeys(_live_numbers(servers), cell)
             self._log(cell.index, servers, checksums.get(cell.index), failed.get(cell.index))
         if failed:
@@ -440,14 +441,15 @@ class WeightUpdate:
             self._pool.drop(group[misfit].number, error)
 
     def _give_up(self, error: Exception) -> bool:
-        """Handle an update that no removal can fix: raise NoLiveEngines to restart the run, or return False.
+        """Handle an update that no removal can fix: raise UpdateKeepsFailing to restart the run, or return False.
 
         A restart is worthwhile only if earlier updates have worked, because they may then work again with new
         processes.
         """
         if self._cells.version:
             what = "the trainer cannot send" if _is_the_trainers(error) else "no server accepts"
-            raise NoLiveEngines(f"{what} the weights any more ({first_line(error)})") from error
+            details = f"({first_line(error)}). Most failures: {self._recovery.most_failures()}"
+            raise UpdateKeepsFailing(f"{what} the weights any more {details}") from error
         return False
 
     def _a_server_is_updated(self) -> bool:

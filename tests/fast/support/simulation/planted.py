@@ -108,7 +108,7 @@ BUGS = {
     ),
     "the limit of run restarts is never counted": (
         "frameworks/checkpoints/restart.py",
-        "restarts = int(count) if previous == str(rollout) else 0",
+        "restarts = int(count) if previous in map(str, rollouts) else 0",
         "restarts = 0",
         "drivers_crash",
     ),
