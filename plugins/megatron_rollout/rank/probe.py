@@ -77,7 +77,7 @@ class Probe:
             NonFiniteLogits: All fixed prompts have failed in one group.
         """
         if output.request_id.startswith(self._prefix):
-            return self._judge(output) if output.request_id in self._running else []
+            return self._end_probe(output) if output.request_id in self._running else []
         if not _is_not_finite(output):
             return [output]
         self._held.append(output)
@@ -94,7 +94,7 @@ class Probe:
         self._running |= {request.request_id: (group, request) for group, request in probes}
         self._submit(probes)
 
-    def _judge(self, output: GenerationOutput) -> list[GenerationOutput]:
+    def _end_probe(self, output: GenerationOutput) -> list[GenerationOutput]:
         group, request = self._running.pop(output.request_id)
         if _is_not_finite(output):
             if group in self._in_doubt and all(group != probed_group for probed_group, _ in self._running.values()):

@@ -303,7 +303,7 @@ class ServerSupervisor:
             probe = Probe() if server.probe.exception() else server.probe.result()
             server.probe = None
             server.probed_epoch = server.probe_epoch
-            self._judge(server, probe)
+            self._stop_if_failed(server, probe)
         now = self._clock()
         if server.process is None or server.state is ServerState.STARTING or server.probe or now < server.probe_at:
             return
@@ -314,7 +314,7 @@ class ServerSupervisor:
         if with_version:
             server.version_at = now + _VERSION_S
 
-    def _judge(self, server: SupervisedServer, probe: Probe) -> None:
+    def _stop_if_failed(self, server: SupervisedServer, probe: Probe) -> None:
         if cause := probe.failure or self._wrong_version(server, probe.version):
             self._stop(server, cause, timed_out=probe.timed_out, stacks=probe.stacks)
             if probe.non_finite and self._restarts is not None:

@@ -33,7 +33,7 @@ class AdapterPush:
     @contextmanager
     def broadcasting(self, engines: Sequence[ActorHandle]) -> Iterator[None]:
         def replace_adapter(original: Original, matrices: object) -> None:
-            """Unload the adapter wherever it is, and stop the next one's broadcast when an engine has died."""
+            """Unload the old LoRA adapter from every server, and abort the new one's broadcast if a server dies."""
             self._replace(engines, functools.partial(original, matrices))
 
         # Miles unloads only if this process has sent an adapter before, but cells and engines are replaced separately.
