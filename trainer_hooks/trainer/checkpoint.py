@@ -140,7 +140,8 @@ class Checkpoints:
     def recover(self, cause: NoLiveCells) -> int:
         """Restore the newest checkpoint after all trainer cells were lost, and return the next rollout id.
 
-        After a `RecoveryTimeout`, the cells are still alive. They save the last trained rollout, and are then replaced.
+        After a `RecoveryTimeout`, the cells are still alive. They save the last trained rollout, before the stuck
+        role's cells are replaced.
 
         Raises:
             RunLost: Fault tolerance is off, no cell could be restarted, no checkpoint is usable, or the spill hangs.
@@ -149,7 +150,7 @@ class Checkpoints:
         if isinstance(cause, RecoveryTimeout):
             self._save_last_rollout()
             for group in self.groups.values():
-                group.kill_live_cells(str(cause))
+                group.kill_stuck_cells()
         checkpoints = self._resumable()
         if not checkpoints or not self.args.use_fault_tolerance:
             raise RunLost(f"{cause}; {_hint(checkpoints)}") from cause

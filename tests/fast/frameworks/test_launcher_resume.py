@@ -307,13 +307,16 @@ def test_restarts_from_one_checkpoint_are_bounded(args, monkeypatch):
 @pytest.mark.parametrize("kind", [RecoveryTimeout, restart.UpdateKeepsFailing])
 def test_one_rollout_between_two_failed_recoveries_is_no_progress(args, monkeypatch, kind):
     monkeypatch.setattr(restart, "_replace_process", lambda _, variables: monkeypatch.setenv(*variables.popitem()))
-    drive(args, range(6))
-    for checkpoint in (0, 1, 3, 4):
+    drive(args, range(7))
+    save(args, 0)
+    for _ in range(2):  # Other failures do not count towards the row.
+        restart.restart(args, LOSS)
+    for checkpoint in (1, 2, 4, 5):
         save(args, checkpoint)
         restart.restart(args, kind("it keeps failing"))
-    save(args, 5)
+    save(args, 6)
     with pytest.raises(
-        SystemExit, match="restarted 2 times in a row, and has only reached the checkpoint of rollout 5"
+        SystemExit, match="restarted 2 times in a row, and has only reached the checkpoint of rollout 6"
     ):
         restart.restart(args, kind("it keeps failing"))
 

@@ -65,7 +65,7 @@ class Group:
 
         return digests
 
-    def kill_live_cells(self, reason: str) -> None:
+    def kill_stuck_cells(self) -> None:
         self.weight = None
 
     def restart_from(self, directory: str, digests: dict[str, str]) -> None:

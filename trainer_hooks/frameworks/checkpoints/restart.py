@@ -26,7 +26,7 @@ from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.refusals import explain_loss
 from trainer_hooks.log import iter_events
 
-#: Holds "ROLLOUT:COUNT": the checkpoint of the last restart, and the number of restarts in a row.
+#: Holds "ROLLOUT:COUNT[:recovery]": the last restart's checkpoint, the restarts in a row, and if a recovery had failed.
 _RESTARTS = "TRAINER_HOOKS_RESTARTS"
 #: The environment at launch. Trackers such as wandb later add the addresses of helpers that do not survive a restart.
 _ENVIRONMENT = dict(os.environ)
@@ -76,9 +76,8 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
     history = _history(args)
     if (rollout := history.resume_point(args)) is None:
         raise SystemExit(f"error: {failure} {explain_loss(history, args)}")
-    # New processes may train one more rollout before a lasting fault stops them again. That does not count as progress.
     is_failed_recovery = isinstance(error, RecoveryTimeout | UpdateKeepsFailing)
-    restarts = _restarts_from(range(rollout - is_failed_recovery, rollout + 1))
+    restarts = _restarts_in_a_row(rollout, is_failed_recovery)
     if restarts >= args.max_run_restarts:
         how = "in a row, and has only reached" if is_failed_recovery else "from"
         raise SystemExit(
@@ -92,7 +91,7 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
         *sys.orig_argv[1:],
         *([] if os.environ.get(_RESTARTS) else ["--output-dir", args.output_dir]),
     ]
-    _replace_process(command, {_RESTARTS: f"{rollout}:{restarts + 1}"})
+    _replace_process(command, {_RESTARTS: f"{rollout}:{restarts + 1}" + ":recovery" * is_failed_recovery})
 
 
 def _history(args: Namespace) -> History:
@@ -100,11 +99,14 @@ def _history(args: Namespace) -> History:
     return History(iter_events(log) if log.exists() else ())
 
 
-def _restarts_from(rollouts: range) -> int:
-    """Return how often the run has been restarted in a row, or 0 unless the last restart was from one of `rollouts`."""
-    previous, _, count = os.environ.get(_RESTARTS, "").partition(":")
-    restarts = int(count) if previous in map(str, rollouts) else 0
-    return restarts
+def _restarts_in_a_row(rollout: int, is_failed_recovery: bool) -> int:
+    """Return how often the run has been restarted without progress, now that it has the checkpoint of `rollout`.
+
+    One rollout between two failed recoveries is no progress, because a lasting fault may let each restart get that far.
+    """
+    previous, count, *was_failed_recovery = os.environ.get(_RESTARTS, "0:0").split(":")
+    tolerated = 1 if is_failed_recovery and was_failed_recovery else 0
+    return int(count) if 0 <= rollout - int(previous) <= tolerated else 0
 
 
 def grow() -> NoReturn:

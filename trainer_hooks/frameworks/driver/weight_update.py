@@ -349,7 +349,7 @@ class WeightUpdate:
                 self._recovery.blame(f"rollout server {number}" for number in sorted(_live_numbers(servers)))
                 self._recovery.blame([f"trainer cell {cell.index} ({self._cells.describe(cell)})"])
             else:
-                cell.has_failed_to_send &= not servers
+                cell.has_failed_to_send &= not _live_numbers(servers)
                 self._updated |= dict.fromkeys(_live_numbers(servers), cell)
             self._log(cell.index, servers, checksums.get(cell.index), failed.get(cell.index))
         if failed:

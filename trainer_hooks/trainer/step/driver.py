@@ -128,6 +128,7 @@ class ModelGroup(TrainGroup):
     ) -> None:
         self.spec = spec
         self._colocated = colocated
+        self._stuck_cause = ""
         split = functools.partial(split_batch, args)
         # A colocated `Generation` starts on the processes of all cells.
         super().__init__(spec.role, make_actors, split=split, start_complete=colocated is not None, **cells)
@@ -154,16 +155,17 @@ class ModelGroup(TrainGroup):
         """
         try:
             yield
-        except RecoveryTimeout:  # Their state is intact, so `Checkpoints.recover` saves it before it kills them.
-            raise
         except NoCellCanGoOn as error:
-            self.kill_live_cells(str(error))
+            self._stuck_cause = str(error)
+            if not isinstance(error, RecoveryTimeout):  # After that, `Checkpoints.recover` first saves their state.
+                self.kill_stuck_cells()
             raise
 
-    def kill_live_cells(self, reason: str) -> None:
-        """Kill every cell that holds the run's state, so that new processes load the next checkpoint."""
-        for cell in self.live:
-            self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, reason))
+    def kill_stuck_cells(self) -> None:
+        """Kill the live cells if their last call has shown that none of them can go on."""
+        cause, self._stuck_cause = self._stuck_cause, ""
+        for cell in self.live if cause else ():
+            self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, cause))
 
     def logprobs(self, data: Mapping[str, Any], *, reference: bool = False) -> list[Any]:
         """Return the policy's or the reference's response logprobs, [R] per sample, in the order of `data`."""

@@ -108,8 +108,8 @@ BUGS = {
     ),
     "the limit of run restarts is never counted": (
         "frameworks/checkpoints/restart.py",
-        "restarts = int(count) if previous in map(str, rollouts) else 0",
-        "restarts = 0",
+        "return int(count) if 0 <= rollout - int(previous) <= tolerated else 0",
+        "return 0",
         "drivers_crash",
     ),
     "a restart reuses weight versions": (

@@ -58,12 +58,12 @@ class AdapterPush:
             updater.use_distribute = False
 
         def send_base(original: Original, tensors: object) -> object:
-            """Broadcast the base weights to a dead cell's servers too."""
+            """Also broadcast the base weights to the colocated servers whose own trainer cell is dead."""
             with patched(updater, "use_distribute", bool(self._adopted), reason="Their offload has discarded them."):
                 return original(tensors)
 
         def send_adapter(original: Original, matrices: object) -> object:
-            """Broadcast the adapter to a dead cell's servers too."""
+            """Also broadcast the LoRA adapter to the colocated servers whose own trainer cell is dead."""
             if self._adopted and updater._is_distributed_src_rank:
                 remote = SimpleNamespace(**vars(updater) | {"rollout_engines": self._adopted})
                 broadcast = UpdateWeightFromDistributed._update_lora_weight_implementation
