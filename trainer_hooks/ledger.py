@@ -202,7 +202,7 @@ class Ledger:
         return bool(place & self.proved) or any(node in nodes for node, _ in place for nodes in self.unreachable[-1:])
 
     def describe(self) -> list[str]:
-        """Return a line for each GPU set used by a cell or server that has ever failed, with the most failures first."""
+        """For each cell or server that has ever failed, return one line per GPU set that it used, most failures first."""
         entries = [
             (record, f"{record.gpus}, under {role} cell {cell}: {record.describe(self.now)}")
             for (role, cell), records in sorted(self.records.items())

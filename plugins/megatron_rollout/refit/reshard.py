@@ -215,7 +215,7 @@ def _whole_shape(metadata: ParameterMetadata) -> tuple[int, ...]:
 
 
 def _check_match(sources: Sources, destinations: Destinations) -> None:
-    """Raise BadWeights listing every tensor that is missing on one side or differs in shape."""
+    """Raise BadWeights if tensors are missing on one side or differ in shape. The error names them."""
     problems = []
     wanted = {name: m for tensors in destinations.values() for name, m in tensors.items()}
     # A tied output layer duplicates the embedding on the last pipeline stage, so either side may lack it.

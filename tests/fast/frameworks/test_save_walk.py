@@ -287,7 +287,7 @@ class Walk(Script):
             self.launch(words, interrupts=self.rng.random() < 0.5)
             self.counts["rollbacks" if self.has_loaded else "interrupted rollbacks"] += 1
             self.wanted = None
-            if any(directory == backup for _, backup in self.backups):  # Only that --load has led to the backup.
+            if directory not in self.record.saves:  # Only that --load has led to this backup.
                 self.is_disturbed = True
 
     def move(self):

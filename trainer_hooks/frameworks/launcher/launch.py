@@ -323,7 +323,10 @@ def submit_by_shell(command_utils: ModuleType, name: str, framework: str, option
             job, python, script = command.partition(" -- python3 ")
             if not python:
                 raise ConfigError(
-                    [f"{framework}'s `ray job submit` does not run `python3 SCRIPT`; see docs/compatibility.md"]
+                    [
+                        f"the plugin cannot add its launcher to the job, because {framework}'s `ray job submit` does not "
+                        "run `python3 SCRIPT`; use a version that docs/compatibility.md lists"
+                    ]
                 )
             command = f"{job}{python}-m trainer_hooks.{framework} {script} {options}"
         return original(command, *given, **named)
