@@ -11,6 +11,8 @@ STALL_S = 3600.0
 FIRST_SAVE_S = 3600.0
 #: The documented wait for the storage, once a save has stalled on two cells in turn.
 STORAGE_OUTAGE_S = 4 * 3600.0
+#: The last resort allows three attempts after the first failure, and acts when the next one has failed too.
+ATTEMPTS = 5
 LAST_RESORTS = "last resorts"
 
 
@@ -32,6 +34,9 @@ class StallRules:
         self._has_stalled_save = False
         #: The documented timeouts beyond `STALL_S` of the saves that have hung since the last commit.
         self._hung_saves_s = 0.0
+        self._attempt_began = 0.0
+        #: The longest attempt at a step that has hung since the last commit.
+        self._hung_attempt_s = 0.0
         self._faults_s = sum(fault.duration_s for fault in plan.faults if fault.duration_s < math.inf)
 
     def note_driver(self):
@@ -45,6 +50,10 @@ class StallRules:
     def check_event(self, event):
         if event.kind == "committed":
             self.end_stall()
+        elif event.kind == "attempt":
+            self._attempt_began = kernel.now()
+        elif event.kind == "cell_dead" and "no progress in phase 'train'" in event.get("detail", ""):
+            self._hung_attempt_s = max(self._hung_attempt_s, kernel.now() - self._attempt_began)
         elif event.kind == "checkpoint":
             self._has_saved = True
         elif event.kind == "cell_dead" and event.fields["cause"] == "stalled_save":
@@ -54,7 +63,7 @@ class StallRules:
     def end_stall(self):
         stall_s = kernel.now() - self._began
         self.longest_s = max(self.longest_s, stall_s)
-        allowed_s = STALL_S
+        allowed_s = max(STALL_S, ATTEMPTS * self._hung_attempt_s)
         if self._plan.options["on_cell_failure"] == "wait":
             allowed_s += self._plan.args(self._world.storage).cell_start_timeout
         is_too_long = stall_s > self._drivers * allowed_s + self._faults_s + self._hung_saves_s
@@ -63,7 +72,7 @@ class StallRules:
         self._began = kernel.now()
         self._drivers = 1
         self._has_stalled_save = False
-        self._hung_saves_s = 0.0
+        self._hung_saves_s = self._hung_attempt_s = 0.0
 
     def check_last_resort(self, error):
         """The last resort needs a lasting fault, and must not lose a trained rollout that the cells could have saved."""
