@@ -90,10 +90,16 @@ def interpreted_servers(tmp_path_factory):
         yield
 
 
+async def alternating_reward(args, sample):
+    """Random rewards may be equal within a group, and its step would then leave the weights as they are."""
+    return sample.index % 2
+
+
 def launch(directory, options, rollouts=3, experts=0, prepare=lambda job: None):
     """Run the framework's training script. Return all differences of old logprobs, and each logged metric's values."""
     prepare(make_moe_job(directory / "job", rollouts=rollouts, experts=experts))
     sizes = "--rollout-batch-size 2 --global-batch-size 4 --rollout-max-response-len 4"
+    options += f" --custom-rm-path {__name__}.alternating_reward"
     train(directory, f"{INTERPRETED} {sizes} --rollout-temperature 0.8 {options}", rollouts)
     differences = []
     for path in (directory / "trained").iterdir():
