@@ -34,6 +34,7 @@ class StallRules:
         self._has_stalled_save = False
         #: The documented timeouts beyond `STALL_S` of the saves that have hung since the last commit.
         self._hung_saves_s = 0.0
+        self._has_failed_start = False
         self._attempt_began = 0.0
         #: The longest attempt at a step that has hung since the last commit.
         self._hung_attempt_s = 0.0
@@ -54,6 +55,8 @@ class StallRules:
             self._attempt_began = kernel.now()
         elif event.kind == "cell_dead" and "no progress in phase 'train'" in event.get("detail", ""):
             self._hung_attempt_s = max(self._hung_attempt_s, kernel.now() - self._attempt_began)
+        elif event.kind == "cell_dead" and event.fields["cause"] == "never_started":
+            self._has_failed_start = True
         elif event.kind == "checkpoint":
             self._has_saved = True
         elif event.kind == "cell_dead" and event.fields["cause"] == "stalled_save":
@@ -64,14 +67,17 @@ class StallRules:
         stall_s = kernel.now() - self._began
         self.longest_s = max(self.longest_s, stall_s)
         allowed_s = max(STALL_S, ATTEMPTS * self._hung_attempt_s)
-        if self._plan.options["on_cell_failure"] == "wait":
+        # A colocated run also waits for a replacement that is starting, because that holds GPU memory.
+        if self._plan.options["on_cell_failure"] == "wait" or (
+            self._plan.options["colocate"] and self._has_failed_start
+        ):
             allowed_s += self._plan.args(self._world.storage).cell_start_timeout
         is_too_long = stall_s > self._drivers * allowed_s + self._faults_s + self._hung_saves_s
         has_faults = bool(self._plan.faults)  # The worlds of `timed` have steps of any length.
         self._world.violate_if(has_faults and is_too_long, f"the run commits no step for {stall_s:.0f} s")
         self._began = kernel.now()
         self._drivers = 1
-        self._has_stalled_save = False
+        self._has_stalled_save = self._has_failed_start = False
         self._hung_saves_s = self._hung_attempt_s = 0.0
 
     def check_last_resort(self, error):
