@@ -15,6 +15,7 @@ from megatron_rollout import device
 from megatron_rollout.config import rollout_spec
 from megatron_rollout.distributed.parallel import init_megatron, init_world
 from megatron_rollout.generation import Generation
+from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.log import EventLog
 from trainer_hooks.trainer.loop import train
 from trainer_hooks.trainer.options import parse_args
@@ -39,6 +40,7 @@ class Cell:
         self.use_optimizer = self.trainer.use_optimizer
         self.save_hf, self.load_hf = self.trainer.save_hf, self.trainer.load_hf
         self.log = log
+        self.arbiter = Arbiter(log)
         self.version = 0
         self.live = [0]
 

@@ -34,7 +34,8 @@ def test_no_step_is_repeated_although_no_checkpoint_was_due(tmp_path, monkeypatc
         --inject-fault forward:exception:trainer:1@2 --inject-fault backward:exception:trainer:1@2"""
     run(tmp_path / "run", *options.split(), modules=tmp_path)
     events = read_events(tmp_path / "run" / "events.jsonl")
-    assert audit(events).problems == []
+    kills = [f"trainer cell {cell} died (exception) without an injected fault" for cell in range(2)]
+    assert [problem.partition(": ")[2] for problem in audit(events).problems] == kills
     assert [event["checkpoint"] for event in events if event.kind == "restored"] == ["rollout-0000001"]
     assert [event["rollout_id"] for event in events if event.kind == "committed"] == [0, 1, 2, 3]
     deaths = [event["detail"] for event in events if event.kind == "cell_dead"]
