@@ -29,6 +29,7 @@ def test_the_run_restarts_from_its_last_trained_rollout(tmp_path, monkeypatch):
     more = f"""--num-rollout 4 --num-trainer-cells 2 --recovery-timeout 0.001 --output-dir {tmp_path}
         --save {tmp_path}/save --save-interval 100
         --inject-fault forward:exception:trainer:1@2 --inject-fault backward:exception:trainer:1@2"""
+    more += " --disable-rollout-global-dataset" * (FRAMEWORK == "miles")  # The job has no prompt file.
     command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", script, *options(job, *more.split(), gpus=2)]
     for name, value in forks().variables.items():
         monkeypatch.setenv(name, value)
