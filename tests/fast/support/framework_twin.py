@@ -51,9 +51,8 @@ class Twin:
         One is --ckpt-step. Once that option is gone, the user has to edit the tracker file, which `rewind` does.
         """
         rollout = tracked(directory)
-        if rollout is not None and not self._has_same(
-            directory, rollout
-        ):  # The script may have adopted a recovery save.
+        # The twin has a recovery checkpoint too if the script has adopted it.
+        if rollout is not None and not self._has_same(directory, rollout):
             rollout = self._tracked_then.get(weights_file(directory, rollout).read_bytes(), rollout)
         self.of(directory).mkdir(parents=True, exist_ok=True)
         (self.of(directory) / _REWOUND).write_text(str(rollout or 0))
