@@ -35,6 +35,15 @@ from benchmarks.trainer.bench_training import PROMPT, Batch, make_batch, print_p
 from megatron_rollout import device
 
 
+def require_kernels(parser: argparse.ArgumentParser, *, quick: bool) -> None:
+    """Exit unless the Triton kernels can run, either on a GPU or, for a `quick` rehearsal, in Triton's interpreter."""
+    if device.on_gpu():
+        return
+    if not quick:
+        parser.error("this needs a GPU; --quick rehearses it on a CPU")
+    runpy.run_path(str(ROOT / "tests/fast/support/true_on_policy.py"))["use_interpreter"]()
+
+
 def rollout_speed(checkpoint: str, vocab: int, work: Workload, *, exact: bool) -> float:
     """Return generated tokens per second, after a warm-up with short answers."""
     from megatron_rollout.config import EngineConfig
@@ -104,10 +113,7 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=RESULTS / "true-on-policy-h200.json")
     parser.add_argument("--quick", action="store_true")
     args = parser.parse_args()
-    if not device.on_gpu():
-        if not args.quick:
-            parser.error("this needs a GPU; --quick rehearses it on a CPU")
-        runpy.run_path(str(ROOT / "tests/fast/support/true_on_policy.py"))["use_interpreter"]()
+    require_kernels(parser, quick=args.quick)
     model = "tiny-cpu" if args.quick else args.model
     vocab = SHAPES[model]["vocab_size"]
     workloads = {"": WORKLOADS["math"], "_256_requests": WORKLOADS["medium"]}

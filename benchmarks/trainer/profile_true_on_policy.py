@@ -11,15 +11,14 @@ from __future__ import annotations
 
 import argparse
 import json
-import runpy
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from benchmarks import ROOT
 from benchmarks.drafts.draft_cases import LOADS, decoding_engines
 from benchmarks.drafts.profile_drafts import kernels, step_ms
 from benchmarks.result_file import commit, machine, write_json
+from benchmarks.trainer.bench_true_on_policy import require_kernels
 from megatron_rollout import device
 
 _ENGINES = [({"true_on_policy": True}, {"exact": 0}), ({}, {"plain": 0})]
@@ -31,10 +30,7 @@ def main() -> None:
     parser.add_argument("--output", type=Path)
     parser.add_argument("--quick", action="store_true")
     args = parser.parse_args()
-    if not device.on_gpu():
-        if not args.quick:
-            parser.error("this needs a GPU; --quick rehearses it on a CPU")
-        runpy.run_path(str(ROOT / "tests/fast/support/true_on_policy.py"))["use_interpreter"]()
+    require_kernels(parser, quick=args.quick)
     if args.quick:
         cases = decoding_engines("tiny-cpu", {1: 4}, _ENGINES)
     else:

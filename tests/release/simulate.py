@@ -10,7 +10,7 @@ may last. The weights must equal those of a fault-free run, no request may reach
 explains may be killed or excluded, and the run must return to its full size. Over hours of a lasting fault, it must
 keep 0.8 of the throughput that its working hardware allows. One schedule in forty has a fault that all nodes share,
 that follows a cell, or that is easily misjudged. The run must then be back at full size within 30 minutes or two
-rollouts, or one start and one rollout after ten times the cost of a try. No cell may take more than two extra places.
+rollouts, or one start and one rollout after ten times the cost of an attempt. No cell may take more than two extra GPU sets.
 
 Every schedule then goes on for a calm day, in which the clock skips the time between two rollouts. The run must still be at
 its full size, unless a GPU is broken and has no spare. Training may have ended only for bad samples, with its restarts used

@@ -107,7 +107,7 @@ def test_a_cell_that_crashes_now_and_then_stays_without_restarts_until_they_leav
     for step in (*range(7), 200):
         found.append(budget.note_failure(step, cost_s=900.0, stalled=False))
         budget.note_useful_work(step)
-    assert found == [(False, 0)] * 5 + [(True, 60)] * 2 + [(False, 0)], "a lost step is no cost of a try"
+    assert found == [(False, 0)] * 5 + [(True, 60)] * 2 + [(False, 0)], "a lost step is no cost of an attempt"
 
 
 def test_a_start_is_bounded_by_earlier_ones_and_gets_longer_after_a_timeout():

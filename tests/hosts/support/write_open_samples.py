@@ -26,7 +26,7 @@ MODES = {"ahead": AHEAD, "filtered": FILTERED, "partial": PARTIAL}
 
 
 def run_until_groups_are_set_aside(run):
-    """Return the first rollout after which some slow groups wait and others are on their second try."""
+    """Return the first rollout after which some slow groups wait and others are on their second attempt."""
     for number in range(40):
         run.rollout(number)
         rollouts = run.source.rollouts

@@ -100,7 +100,7 @@ BUGS = {
         "slow_starts",
     ),
     "a restart forgets the excluded GPUs": ("frameworks/checkpoints/log_replay.py", "self.ledger.see(event)", "pass"),
-    "useful work counts as the cost of a try": (
+    "useful work counts as the cost of an attempt": (
         "cells/supervision/restarts.py",
         "cost_s = cost_s if self.failures or self.retries else 0.0",
         "pass",

@@ -9,10 +9,10 @@ from simulation import kernel
 from simulation.plan import FOLLOWING, SHARED
 from trainer_hooks.ledger import Ledger
 
-#: After a fault, the run is at full size within this time or two rollouts. After a try that has failed, the next one is due
-#: within ten times its cost, and that replacement joins with the first step after its start.
+#: After a fault, the run is at full size within this time or two rollouts. After a failed attempt to replace a cell,
+#: the next attempt is due within ten times its cost, and that replacement joins with the first step after its start.
 RETURN_S = 1800.0
-#: The causes by which a replacement can fail in its first step, which is then the cost of its try.
+#: The causes by which a replacement can fail in its first step, which is then the cost of that attempt.
 _FAILING_IN_STEPS = "cell_crashes", "cell_hangs", "occupied"
 #: The count of the runs whose closing message begins with the node that keeps crashing.
 LISTED_FIRST = "nodes that crash now and then, listed first"
@@ -37,7 +37,7 @@ class RecoveryRules:
         self._versions_sent = 0
         self._fault_ends = math.inf
         self._period_s = 0.0
-        self._try_s = 0.0
+        self._longest_attempt_s = 0.0
         self._probes_at = []
         self._trained_at = None
         self.note_operator()
@@ -94,11 +94,11 @@ class RecoveryRules:
             stay.failures += 1
             stay.in_a_row += 1
         if self.plan.options["colocate"] and self._stays[owner] and self._stays[owner][-1].in_a_row > 1:
-            try_s = kernel.now() - self._started_at[owner]
-            # The limit of a start is still growing towards what starts now take, so the next try is due after this one.
-            if self.plan.cause == "slow_starts" and try_s > 1.5 * self._try_s:
+            attempt_s = kernel.now() - self._started_at[owner]
+            # The start timeout is still growing towards what starts now take, so the next attempt follows this one.
+            if self.plan.cause == "slow_starts" and attempt_s > 1.5 * self._longest_attempt_s:
                 self.world.calm_at = max(self.world.calm_at, kernel.now())
-            self._try_s = max(self._try_s, try_s)
+            self._longest_attempt_s = max(self._longest_attempt_s, attempt_s)
         if self.plan.cause in FOLLOWING and self.plan.cause != "cell_cannot_start":
             self._fault_ends = kernel.now()
 
@@ -131,7 +131,7 @@ class RecoveryRules:
             self._versions_sent = event["version"] if is_written() else self._versions_sent
 
     def _check_probes(self):
-        """Each failed round of probes has stopped the run for 30 s. A cell that starts late may add one to a try."""
+        """Each failed round of probes has stopped the run for 30 s. A cell that starts late may add one to an attempt."""
         if not self._probes_at or kernel.now() > self._probes_at[-1] + 29.0:
             self._probes_at.append(kernel.now())
         allowed_s = 120.0 + 0.25 * (kernel.now() - self._probes_at[0])
@@ -169,7 +169,7 @@ class RecoveryRules:
             self._period_s = max(self._period_s, kernel.now() - self._trained_at)
         self._trained_at = kernel.now()
         if self.plan.cause in _FAILING_IN_STEPS:
-            self._try_s = max(self._try_s, seconds if self._has_failed_twice() else 0.0)
+            self._longest_attempt_s = max(self._longest_attempt_s, seconds if self._has_failed_twice() else 0.0)
 
     def _has_failed_twice(self):
         return any(stay.in_a_row > 1 for stays in self._stays.values() for stay in stays)
@@ -177,17 +177,19 @@ class RecoveryRules:
     @property
     def retry_ends_s(self):
         """The time until a cell that is retried by the rule of `check_return` has trained a rollout."""
-        return 10 * self._try_s + self.world.start_s + 2 * self._period_s if self._try_s else 0.0
+        if not self._longest_attempt_s:
+            return 0.0
+        return 10 * self._longest_attempt_s + self.world.start_s + 2 * self._period_s
 
     def check_return(self):
         world = self.world
         if kernel.now() < self._fault_ends or world.group is None:
             return
         if self.plan.cause in _FAILING_IN_STEPS and self._has_failed_twice() and world.phase == "train":
-            return  # The cost of this try is known once the step has ended.
+            return  # The cost of this attempt is known once the step has ended.
         running_s = kernel.now() - (self._trained_at or kernel.now())
         period_s = max(self._period_s, running_s)
-        limit_s = max(RETURN_S, 2 * period_s, 10 * self._try_s + world.start_s + period_s)
+        limit_s = max(RETURN_S, 2 * period_s, 10 * self._longest_attempt_s + world.start_s + period_s)
         late_s = kernel.now() - self._fault_ends
         self._violate_if(
             late_s > limit_s, f"the run is not at full size {late_s:.0f} s after {self.plan.cause} has ended"

@@ -1,6 +1,7 @@
 """How long a run may go without a commit, and when it may use the last resort, which is a restart."""
 
 import math
+from dataclasses import dataclass
 
 from simulation import kernel
 from simulation.plan import LASTING
@@ -16,6 +17,22 @@ ATTEMPTS = 5
 LAST_RESORTS = "last resorts"
 
 
+@dataclass
+class _Stall:
+    """What has happened since the last commit."""
+
+    began: float
+    #: The drivers that have run.
+    drivers: int
+    #: The longest attempt at a step that has hung.
+    hung_attempt_s: float = 0.0
+    #: The documented timeouts beyond `STALL_S` of the saves that have hung.
+    hung_saves_s: float = 0.0
+    #: Whether a save of the current driver has hung.
+    has_hung_save: bool = False
+    has_failed_start: bool = False
+
+
 class StallRules:
     """A stall is the time between two commits, without the generation that the schedule plans and its calm hours.
 
@@ -25,60 +42,63 @@ class StallRules:
 
     def __init__(self, world):
         self._world = world
-        self._plan = plan = world.plan
+        self._plan = world.plan
         self.longest_s = 0.0
-        self._began = 0.0
-        #: The drivers that have run since the last commit.
-        self._drivers = 0
-        self._has_saved = False
-        self._has_stalled_save = False
-        #: The documented timeouts beyond `STALL_S` of the saves that have hung since the last commit.
-        self._hung_saves_s = 0.0
-        self._has_failed_start = False
+        self._stall = _Stall(began=0.0, drivers=0)
+        self._driver_has_saved = False
         self._attempt_began = 0.0
-        #: The longest attempt at a step that has hung since the last commit.
-        self._hung_attempt_s = 0.0
-        self._faults_s = sum(fault.duration_s for fault in plan.faults if fault.duration_s < math.inf)
 
     def note_driver(self):
-        self._drivers += 1
-        self._has_saved = self._has_stalled_save = False
+        self._stall.drivers += 1
+        self._driver_has_saved = self._stall.has_hung_save = False
 
     def excuse(self, seconds):
         """Leave out time that the schedule itself spends."""
-        self._began += seconds
+        self._stall.began += seconds
 
     def check_event(self, event):
+        stall = self._stall
         if event.kind == "committed":
             self.end_stall()
         elif event.kind == "attempt":
             self._attempt_began = kernel.now()
-        elif event.kind == "cell_dead" and "no progress in phase 'train'" in event.get("detail", ""):
-            self._hung_attempt_s = max(self._hung_attempt_s, kernel.now() - self._attempt_began)
-        elif event.kind == "cell_dead" and event.fields["cause"] == "never_started":
-            self._has_failed_start = True
         elif event.kind == "checkpoint":
-            self._has_saved = True
-        elif event.kind == "cell_dead" and event.fields["cause"] == "stalled_save":
-            self._hung_saves_s += STORAGE_OUTAGE_S if self._has_stalled_save else FIRST_SAVE_S * (not self._has_saved)
-            self._has_stalled_save = True
+            self._driver_has_saved = True
+        elif event.kind != "cell_dead":
+            return
+        elif "no progress in phase 'train'" in event.get("detail", ""):
+            stall.hung_attempt_s = max(stall.hung_attempt_s, kernel.now() - self._attempt_began)
+        elif event.fields["cause"] == "never_started":
+            stall.has_failed_start = True
+        elif event.fields["cause"] == "stalled_save":
+            stall.hung_saves_s += (
+                STORAGE_OUTAGE_S if stall.has_hung_save else FIRST_SAVE_S * (not self._driver_has_saved)
+            )
+            stall.has_hung_save = True
+
+    def _documented_waits_s(self):
+        """Return the parts of the time that the current stall may take."""
+        stall, plan = self._stall, self._plan
+        # A colocated run also waits for a replacement that is starting, because that holds GPU memory.
+        awaits_start = plan.options["on_cell_failure"] == "wait" or (
+            plan.options["colocate"] and stall.has_failed_start
+        )
+        start_s = plan.args(self._world.storage).cell_start_timeout if awaits_start else 0.0
+        return {
+            "recovery": stall.drivers * max(STALL_S, ATTEMPTS * stall.hung_attempt_s),
+            "starts of replacements": stall.drivers * start_s,
+            "hung saves": stall.hung_saves_s,
+            "passing faults": sum(fault.duration_s for fault in plan.faults if fault.duration_s < math.inf),
+        }
 
     def end_stall(self):
-        stall_s = kernel.now() - self._began
+        stall_s = kernel.now() - self._stall.began
         self.longest_s = max(self.longest_s, stall_s)
-        allowed_s = max(STALL_S, ATTEMPTS * self._hung_attempt_s)
-        # A colocated run also waits for a replacement that is starting, because that holds GPU memory.
-        if self._plan.options["on_cell_failure"] == "wait" or (
-            self._plan.options["colocate"] and self._has_failed_start
-        ):
-            allowed_s += self._plan.args(self._world.storage).cell_start_timeout
-        is_too_long = stall_s > self._drivers * allowed_s + self._faults_s + self._hung_saves_s
+        waits_s = self._documented_waits_s()
         has_faults = bool(self._plan.faults)  # The worlds of `timed` have steps of any length.
-        self._world.violate_if(has_faults and is_too_long, f"the run commits no step for {stall_s:.0f} s")
-        self._began = kernel.now()
-        self._drivers = 1
-        self._has_stalled_save = self._has_failed_start = False
-        self._hung_saves_s = self._hung_attempt_s = 0.0
+        is_too_long = has_faults and stall_s > sum(waits_s.values())
+        self._world.violate_if(is_too_long, f"the run commits no step for {stall_s:.0f} s, and may wait {waits_s}")
+        self._stall = _Stall(began=kernel.now(), drivers=1)
 
     def check_last_resort(self, error):
         """The last resort needs a lasting fault, and must not lose a trained rollout that the cells could have saved."""
