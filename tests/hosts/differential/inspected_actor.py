@@ -13,8 +13,7 @@ import torch
 from framework_modules import framework_module
 from megatron.core import parallel_state as mpu
 from megatron.core.dist_checkpointing import strategies
-from megatron.core.fusions import fused_cross_entropy
-from megatron.core.tensor_parallel import vocab_parallel_cross_entropy
+from unrounded_gradient import use_unfused_cross_entropy
 from worlds import TrainActor
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
@@ -37,10 +36,6 @@ class _FileQueue:
         return result
 
 
-def _unfused_cross_entropy(logits: torch.Tensor, tokens: torch.Tensor, group: object) -> torch.Tensor:
-    return vocab_parallel_cross_entropy(logits, tokens)
-
-
 class InspectedActor(TrainActor):
     """Appends its metrics to the file `args.metrics_file`, where they outlive it."""
 
@@ -53,8 +48,8 @@ class InspectedActor(TrainActor):
     def init(self, args, *arguments, **options):
         if writer := getattr(strategies, "filesystem_async", None):  # megatron-core 0.20 saves with torch's writer.
             writer._results_queue = _FileQueue(Path(f"{args.metrics_file}.{os.getpid()}"))
-        if not args.bf16:  # Miles takes its logprobs from the fused form, which rounds their gradient to bfloat16.
-            fused_cross_entropy.fused_vocab_parallel_cross_entropy = _unfused_cross_entropy
+        if not args.bf16:
+            use_unfused_cross_entropy()
         start = super().init(args, *arguments, **options)
         if FRAMEWORK == "miles":  # After an offload, it would create its process groups with NCCL.
             creators = framework_module("utils.reloadable_process_group").old_new_group_dict

@@ -24,7 +24,8 @@ pytestmark = [
 LOGPROBS = {"float32": 1e-5, "bfloat16": 0.02}
 #: Each rollout has two steps. The reference model takes over the adapter after rollouts 1 and 3.
 TRAINING = """--num-rollout 5 --lr-decay-style linear --lr-decay-iters 12 --lr-warmup-iters 1 --lr-warmup-init 2e-3
-    --use-kl-loss --kl-loss-coef 0.5 --kl-loss-type low_var_kl --ref-update-interval 2"""
+    --use-kl-loss --kl-loss-coef 0.5 --kl-loss-type low_var_kl --ref-update-interval 2
+    --custom-megatron-init-path unrounded_gradient.use_unfused_cross_entropy"""
 #: A server dies in the adapter's broadcast. Cell 0 dies between two steps, and its replacement then saves and sends. At
 #: last both cells die, and the run goes back by one rollout.
 FAULTS = (

@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from megatron.core.fusions import fused_cross_entropy
-from megatron.core.tensor_parallel import vocab_parallel_cross_entropy
+from unrounded_gradient import use_unfused_cross_entropy
 from worlds import Harness, TrainActor, World, answers, call, without_failures
 
 from trainer_hooks.chaos.testbed import job as jobs
@@ -34,7 +33,7 @@ class StepActor(TrainActor):
     def init(self, args: Any, *arguments: Any, **options: Any) -> Any:
         # Miles' fused cross entropy rounds its gradient to bfloat16. A temperature or an entropy makes it round twice.
         if not args.bf16 or args.rollout_temperature != 1 or args.entropy_coef:
-            fused_cross_entropy.fused_vocab_parallel_cross_entropy = _unfused_cross_entropy
+            use_unfused_cross_entropy()
         start = super().init(args, *arguments, **options)
         step = self.optimizer.step
 
@@ -48,10 +47,6 @@ class StepActor(TrainActor):
     def outcome(self) -> tuple[Any, dict[str, float]]:
         logged = {name: float(value) for row in self.metrics() for name, value in row.items()}
         return self._gradient, {f"{self.role} {name}": logged[name] for name in logged if "perf/" not in name}
-
-
-def _unfused_cross_entropy(logits: torch.Tensor, tokens: torch.Tensor, group: object) -> torch.Tensor:
-    return vocab_parallel_cross_entropy(logits, tokens)
 
 
 @dataclass
