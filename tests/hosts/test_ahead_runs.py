@@ -102,9 +102,14 @@ def records(events):
 def test_batches_follow_the_rule_with_routing_replay(tmp_path):
     make_moe_job(tmp_path / "job", rollouts=0)
     options = "--num-rollout 3 --num-trainer-cells 1 --max-cell-restarts 0 --rollout-num-gpus 1"
+    options += f" --save-debug-rollout-data {tmp_path}/samples-{{rollout_id}}.pt"
     events = train(tmp_path, f"{options} --use-rollout-routing-replay --colocate")
-    last = records(events)[2]["trained"]
-    assert [row[0] for row in last] == list(range(32, 48)) and {(0, 0), (0, 2)} <= {tuple(row[1:]) for row in last}
+    quota = 24 // 3  # The responses have up to 24 tokens, and about half of them are that long.
+    for rollout in range(3):
+        lengths = {sample["index"]: sample["response_length"] for sample in trained_samples(tmp_path, rollout)}
+        indices = range(16 * rollout, 16 * (rollout + 1))
+        first_and_last_steps = [[index, 0, min(rollout, (lengths[index] - 1) // quota)] for index in indices]
+        assert records(events)[rollout]["trained"] == first_and_last_steps
     assert [sorted(event["trained"]) for event in events if event.kind == "weight_versions"][-1] == ["1", "2", "3"]
     rows = map(json.loads, (tmp_path / "run/metrics.jsonl").read_text().splitlines())
     assert all(0 < row["train/ess"] <= 1.001 for row in rows)
