@@ -17,7 +17,8 @@ The exit status is 1 if a step of any tier has failed, or if one outside the rot
 --rotate, it is about the chosen steps, and --only needs a pass of each.
 
 Several processes may run at once, each with its own --only and --work. The steps slow-* and simulated-gpu-* use two cores.
-The frameworks give SGLang the ports from 15,000 on, so run only one step with a real SGLang at a time.
+Run the steps *-sglang and network alone. The frameworks give SGLang a port from 15,000 on without holding it, so a server of
+another step can take that port first.
 """
 
 from __future__ import annotations
