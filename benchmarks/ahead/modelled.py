@@ -90,7 +90,7 @@ DISTRIBUTIONS = {draw.__name__: draw for draw in (independent, reasoning, two_ta
 
 
 def length_of(case: Namespace, prompt: list[int], seed: int, number: int) -> int:
-    """Return the length of a response's attempt `number`. The first, 0, is the same in all runs, and the others are new."""
+    """Return a response's length after it has started over `number` times. Each new start draws another length."""
     of_prompt = random.Random(f"{case.seed}/{prompt}")
     rng = random.Random(f"{case.seed}/{prompt}/{seed}" + "/again" * number)
     return math.ceil(DISTRIBUTIONS[case.distribution](case, of_prompt, rng))
@@ -220,7 +220,7 @@ def run(job: Path, case: Namespace, ahead: int) -> dict[str, Any]:
 
 
 def compare_lengths(case: Namespace, trained: list[int], servers: Servers) -> dict[str, float]:
-    """Compare the `trained` lengths with the policy's own, which are the whole first attempts of the prompts that pass."""
+    """Compare the `trained` lengths with the full lengths of the first responses to the prompts that pass the filter."""
     begun = [(list(prompt), seed) for prompt, seed in servers.tries if passes(case, prompt.decode())]
     own = [min(case.limit, length_of(case, prompt, seed, 0)) for prompt, seed in begun]
     figures = {"mean_length": round(fmean(trained), 2), "length_ratio": round(fmean(trained) / fmean(own), 3)}

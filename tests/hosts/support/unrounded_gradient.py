@@ -9,7 +9,7 @@ from megatron.core.tensor_parallel import vocab_parallel_cross_entropy
 
 
 def use_unfused_cross_entropy(args=None):
-    """Replace the fused function in this process. The argument lets this serve as a --custom-megatron-init-path."""
+    """Make this process use Megatron's unfused cross entropy. `args` lets it serve as a --custom-megatron-init-path."""
     fused_cross_entropy.fused_vocab_parallel_cross_entropy = _unfused_cross_entropy
 
 

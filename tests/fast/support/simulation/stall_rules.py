@@ -19,7 +19,7 @@ LAST_RESORTS = "last resorts"
 
 @dataclass
 class _Stall:
-    """What has happened since the last commit."""
+    """The restarts and hangs since the last training step that the cells have committed."""
 
     began: float
     #: The drivers that have run.
