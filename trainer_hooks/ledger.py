@@ -45,8 +45,8 @@ class Record:
     Attributes:
         gpus: The name of the GPU set, for an operator.
         since: When its current period of service began, or None. `served_s` is the total length of the earlier periods.
-        failures: All its failures: deaths in service, plus `failed_tries`, the failed attempts to start or to connect
-            to other cells. The last one was at `failed_at`.
+        failures: All its failures: deaths in service, plus `failed_attempts`, those to start or to connect to other
+            cells. The last one was at `failed_at`.
         is_doubtful: Whether its last attempt to start or connect failed, and is not explained by an outage that has
             since ended.
         left_at: When it moved to other GPUs because it kept failing.
@@ -56,7 +56,7 @@ class Record:
     served_s: float = 0.0
     since: float | None = None
     failures: int = 0
-    failed_tries: int = 0
+    failed_attempts: int = 0
     failed_at: float = -math.inf
     is_doubtful: bool = False
     left_at: float = -math.inf
@@ -71,9 +71,9 @@ class Record:
         self.since = None
 
     def describe(self, now: float) -> str:
-        tries = self.failed_tries
-        service = f"{self.failures - tries} failure(s) in {self.service_s(now) / 3600:.1f} h of service"
-        return service + (f", and {tries} failed start(s) or link(s)" if tries else "")
+        attempts = self.failed_attempts
+        service = f"{self.failures - attempts} failure(s) in {self.service_s(now) / 3600:.1f} h of service"
+        return service + (f", and {attempts} failed start(s) or link(s)" if attempts else "")
 
 
 class Ledger:
@@ -85,14 +85,14 @@ class Ledger:
         now: The time of the latest event. The caller may advance it.
         records: The history of each cell or server on each GPU set. The GPU sets are in the order of their first use.
         exclusions: The `gpus_excluded` events that come from a confirmed hardware fault and were not lifted.
-        proved: The GPUs of those events, on which nothing may start.
+        excluded_gpus: The GPUs of those events, on which nothing may start.
     """
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self.now = 0.0
         self.records: dict[Owner, dict[GpuSet, Record]] = defaultdict(dict)
         self.exclusions: list[Event] = []
-        self.proved: set[Gpu] = set()
+        self.excluded_gpus: set[Gpu] = set()
         self._unreachable: list[tuple[float, set[str]]] = []
         for event in events:
             self.see(event)
@@ -105,13 +105,13 @@ class Ledger:
         place = _place_in(event)
         if event.kind == "gpus_excluded" and "chance" not in event.fields:  # Earlier releases also logged guesses.
             self.exclusions.append(event)
-            self.proved |= place
+            self.excluded_gpus |= place
         elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
-            self.proved -= place
+            self.excluded_gpus -= place
             self.exclusions = [
                 exclusion
                 for exclusion in self.exclusions
-                if _place_in(exclusion) & self.proved or not _place_in(exclusion)
+                if _place_in(exclusion) & self.excluded_gpus or not _place_in(exclusion)
             ]
         elif event.kind == "place":
             self._record(owner_of(event.fields), place, event["gpus"], event["outcome"])
@@ -134,7 +134,7 @@ class Ledger:
         if outcome in ("failed", "cut_off"):
             record.is_doubtful = outcome == "cut_off" or record.since is None
             record.failures += 1
-            record.failed_tries += record.is_doubtful
+            record.failed_attempts += record.is_doubtful
             record.failed_at = self.now
         record.end_service(self.now)
         if outcome == "abandoned":
@@ -184,7 +184,7 @@ class Ledger:
     def is_free(self, place: GpuSet) -> bool:
         """Return whether no cell or server is running on these GPUs, and none of them is confirmed faulty."""
         is_used = any(gpus & place and record.since is not None for gpus, record in self._all())
-        return self.proved.isdisjoint(place) and not is_used
+        return self.excluded_gpus.isdisjoint(place) and not is_used
 
     @property
     def unreachable(self) -> list[set[str]]:
@@ -199,7 +199,8 @@ class Ledger:
 
         It should if one of them is confirmed faulty, or is on a node that was unreachable at the latest such restart.
         """
-        return bool(place & self.proved) or any(node in nodes for node, _ in place for nodes in self.unreachable[-1:])
+        was_unreachable = any(node in nodes for node, _ in place for nodes in self.unreachable[-1:])
+        return bool(place & self.excluded_gpus) or was_unreachable
 
     def describe(self) -> list[str]:
         """For each cell or server that has ever failed, return one line per GPU set that it used, most failures first."""

@@ -6,7 +6,7 @@ import math
 from argparse import Namespace
 
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.cells.supervision.limits import LearnedLimit
+from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.restarts import StartLimit
 from trainer_hooks.frameworks.settings import option
 
@@ -43,11 +43,11 @@ def cell_timeouts(args: Namespace) -> CellTimeouts:
     )
 
 
-def command_limit(args: Namespace) -> LearnedLimit:
+def command_limit(args: Namespace) -> AdaptiveTimeout:
     """Return a new adaptive timeout for one kind of call to the servers, such as an offload."""
     given_s = args.cell_progress_timeout
     is_external = option(args, "rollout_external")  # Nothing could restart such a server after a false alarm.
-    return LearnedLimit(math.inf if is_external else _margin_s(args, given_s), given_s or _PROGRESS_S)
+    return AdaptiveTimeout(math.inf if is_external else _margin_s(args, given_s), given_s or _PROGRESS_S)
 
 
 def start_limit(args: Namespace) -> StartLimit:

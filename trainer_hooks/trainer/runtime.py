@@ -140,7 +140,7 @@ class Runtime(RunBase[ModelGroup]):
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
         warm = args.use_fault_tolerance and args.max_cell_restarts > 0 and not getattr(args, "no_warm_spares", False)
         spares = started.enter_context(closing(WarmSpares(enabled=warm)))
-        make_actors, hardware = _place_cells(args, spares, self.relocation.ledger.proved)
+        make_actors, hardware = _place_cells(args, spares, self.relocation.ledger.excluded_gpus)
         make_rollouts = partial(make_actors, "rollout")
 
         def start_trainers(spec: TrainSpec) -> ModelGroup:

@@ -12,7 +12,7 @@ from ray_nodes import add_node, ray_nodes
 from trainer_hooks.cells.supervision import hardware
 from trainer_hooks.cells.supervision import relocation as relocation_module
 from trainer_hooks.cells.supervision.fleet import Fleet, RestartPolicy, State
-from trainer_hooks.cells.supervision.hardware import SharedHardware, Slot, SlotTable, place_of
+from trainer_hooks.cells.supervision.hardware import SharedHardware, Slot, SlotTable, gpu_set_of
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.spares import ActorRequest
@@ -34,7 +34,7 @@ def test_an_excluded_cell_moves_to_a_spare_and_follows_it_to_a_new_node(relocati
     with ray_nodes([node]) as cluster:
         group = ray.util.placement_group([{"CPU": 1, "GPU": 1}] * 2)
         assert group.wait(60)
-        table = SlotTable([Slot(group, gpu, gpu=gpu) for gpu in range(2)], 2, relocation.ledger.proved)
+        table = SlotTable([Slot(group, gpu, gpu=gpu) for gpu in range(2)], 2, relocation.ledger.excluded_gpus)
         first = table.of_cell(0)
 
         def available():
@@ -43,11 +43,11 @@ def test_an_excluded_cell_moves_to_a_spare_and_follows_it_to_a_new_node(relocati
             return table.get(0, 2) is not None
 
         assert table.describe(0, [1]) == f"GPU 1 of {first[0].address}"
-        relocation.exclude(CELL, place_of(first), "", "")
+        relocation.exclude(CELL, gpu_set_of(first), "", "")
         assert not available()
         relocation.readmit(CELL, first)
         assert table.get(0, 2) == first
-        relocation.exclude(CELL, place_of(first), "", "")
+        relocation.exclude(CELL, gpu_set_of(first), "", "")
         for _ in range(2):
             spare = add_node(cluster, **node)
             wait_for(available, 120)
@@ -62,8 +62,8 @@ def test_an_excluded_cell_returns_when_its_node_is_replaced(relocation):
     with ray_nodes([{"num_cpus": 0}]) as cluster:
         faulty, group = add_node(cluster, **node), ray.util.placement_group([{"CPU": 1, "GPU": 1}] * 2)
         assert group.wait(60)
-        table = SlotTable([Slot(group, gpu, gpu=gpu) for gpu in range(2)], 1, relocation.ledger.proved)
-        relocation.exclude(CELL, place_of(table.of_cell(0)), "", "")
+        table = SlotTable([Slot(group, gpu, gpu=gpu) for gpu in range(2)], 1, relocation.ledger.excluded_gpus)
+        relocation.exclude(CELL, gpu_set_of(table.of_cell(0)), "", "")
         cluster.remove_node(faulty, allow_graceful=False)
         wait_for(lambda: table.refresh(force=True) or not table.available(1), 120)
         new = add_node(cluster, **node)
@@ -168,7 +168,7 @@ def test_a_spare_that_waits_for_a_suspect_cell_goes_back_when_another_has_no_gpu
     placed["first"] = {0: "z", 1: "z"}
     other = {**CELL, "cell": 1}
     if loss == "proof":
-        relocation.exclude(other, place_of(table.of_cell(1)), "", "")
+        relocation.exclude(other, gpu_set_of(table.of_cell(1)), "", "")
         relocation.move(other, table, table.span(1), table.of_cell(1))
     else:
         placed[four_nodes[0].group.id] |= {2: "", 3: ""}
@@ -184,10 +184,10 @@ def test_only_a_proof_takes_a_node_at_once_that_may_replace_a_lost_one(four_node
     monkeypatch.setattr(hardware, "time", SimpleNamespace(monotonic=lambda: now[0]))
     with monkeypatch.context() as before:
         before.setattr(hardware, "live_nodes", lambda: {name: name for name in "abcd"})
-        table = SlotTable(four_nodes, 2, relocation.ledger.proved)
+        table = SlotTable(four_nodes, 2, relocation.ledger.excluded_gpus)
     first, found = table.of_cell(0), []
     if is_proved:
-        relocation.exclude(CELL, place_of(first), "", "")
+        relocation.exclude(CELL, gpu_set_of(first), "", "")
     for _ in range(3):
         relocation.move(CELL, table, table.span(0), first)
         found.append(nodes_of(table))
@@ -216,14 +216,14 @@ def test_a_place_that_was_left_comes_before_new_gpus_if_it_is_free_and_has_had_n
     if outcomes:
         relocation.note({**CELL, "role": "critic"}, left, outcomes[0])
     if "proof" in outcomes:
-        relocation.exclude(CELL, place_of(left[:1]), "", "")
+        relocation.exclude(CELL, gpu_set_of(left[:1]), "", "")
     relocation.move({**CELL, "cell": 1}, table, table.span(1), table.of_cell(1))
     assert nodes_of(table) == "zz" and "".join(slot.node for slot in table.of_cell(1)) == nodes
 
 
 @pytest.mark.parametrize("loss", ["proof", "node"])
 def test_a_cell_without_gpus_takes_a_part_of_a_suspect_place(four_nodes, relocation, monkeypatch, loss):
-    table = SlotTable(four_nodes[:4], 4, relocation.ledger.proved, block_size=1)
+    table = SlotTable(four_nodes[:4], 4, relocation.ledger.excluded_gpus, block_size=1)
     table.release(suspect := hardware._locate(four_nodes[4:], hardware.live_nodes()))
     relocation.note(CELL, suspect, "failed")
     relocation.note(CELL, suspect, "abandoned")
@@ -233,7 +233,7 @@ def test_a_cell_without_gpus_takes_a_part_of_a_suspect_place(four_nodes, relocat
     relocation.move(CELL, table, table.span(0), table.of_cell(0))
     assert nodes_of(table) == "aabb", "a cell that has a place does not move to a worse one"
     if loss == "proof":
-        relocation.exclude(CELL, place_of(table.of_cell(0)[3:]), "", "")
+        relocation.exclude(CELL, gpu_set_of(table.of_cell(0)[3:]), "", "")
         relocation.move(CELL, table, table.span(0), table.of_cell(0), [3])
     else:
         nodes |= {2: "", 3: ""}

@@ -48,13 +48,13 @@ def test_places_are_ordered_by_their_failures_per_hour_and_none_is_excluded_for_
 def test_a_guess_of_an_earlier_release_excludes_nothing():
     named = dict(side="trainer", cell=0, gpus="", cause="", chance=0.0, places=[["a", 0]])
     ledger = Ledger([Event(0, 0.0, "gpus_excluded", named)])
-    assert ledger.proved == set() and ledger.is_free(place("a"))
+    assert ledger.excluded_gpus == set() and ledger.is_free(place("a"))
 
 
 def test_an_exclusion_is_listed_until_all_its_gpus_are_cleared():
     named = dict(side="trainer", cell=0, gpus="", cause="", places=[["a", 0], ["b", 0]])
     ledger = Ledger([Event(0, 0.0, "gpus_excluded", named), entry(1, "a", "cleared")])
-    assert len(ledger.exclusions) == 1 and ledger.proved == place("b")
+    assert len(ledger.exclusions) == 1 and ledger.excluded_gpus == place("b")
     ledger.see(entry(2, "b", "cleared"))
     assert ledger.exclusions == []
 
@@ -77,7 +77,7 @@ def test_the_time_between_two_drivers_is_no_service_and_earlier_exclusions_are_p
     events = [entry(0, "a", "serving"), *crashes("a", [HOUR]), Event(0, 2 * HOUR, "gpus_excluded", earlier_release)]
     ledger = Ledger([*events, Event(0, 9 * HOUR, "run_started", {})])
     assert ledger.describe() == ["GPU 0 of a, under actor cell 0: 1 failure(s) in 2.0 h of service"]
-    assert ledger.proved == place("z")
+    assert ledger.excluded_gpus == place("z")
 
 
 @pytest.mark.e2e

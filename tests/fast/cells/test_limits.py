@@ -25,7 +25,7 @@ from trainer_hooks.cells.supervision import health, save_watch
 from trainer_hooks.cells.supervision.calls import collect, failed_calls
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.health import CellTimeouts, Phase, Pulse
-from trainer_hooks.cells.supervision.limits import MEMORY, LearnedLimit, Stopwatch
+from trainer_hooks.cells.supervision.limits import MEMORY, AdaptiveTimeout, Stopwatch
 from trainer_hooks.cells.supervision.pace import HangTimeouts
 from trainer_hooks.cells.supervision.stacks import stacks_of, summarize
 from trainer_hooks.frameworks.driver.manager_watch import ManagerWatch
@@ -35,7 +35,7 @@ TIMES = CellTimeouts(heartbeat_s=1.0, progress_s=1200.0, progress_margin_s=120.0
 
 
 def test_a_limit_is_long_until_a_case_is_known_and_forgets_old_ones():
-    limit = LearnedLimit(margin_s=120.0, longest_s=1200.0)
+    limit = AdaptiveTimeout(margin_s=120.0, longest_s=1200.0)
     assert limit.seconds() == 1200
     limit.observe(30.0)
     limit.observe(10.0)
@@ -198,7 +198,7 @@ def answered(seconds=0.0):
 
 
 def test_servers_that_are_all_slow_keep_the_long_limit_and_a_single_late_one_does_not():
-    limit = LearnedLimit(margin_s=0.05, longest_s=600.0)
+    limit = AdaptiveTimeout(margin_s=0.05, longest_s=600.0)
     limit.observe(0.0)
     with Threads():
         assert [key for key, _ in failed_calls({0: answered(), 1: Future()}, limit)] == [1]

@@ -24,7 +24,7 @@ class Hosts(Sender):
         self.is_independent = is_independent
         self.cell_hosts, self.server_hosts, self.cuts = cells, servers, cuts.split()
         self.handles = [MagicMock() for _ in servers]
-        self.failed_tries = 0
+        self.failed_attempts = 0
         self.dropped = []
         self.cells = MagicMock(version=1, live=[Cell(index, state=State.READY) for index in range(len(cells))])
         self.cells.timeouts = CellTimeouts()
@@ -45,7 +45,7 @@ class Hosts(Sender):
 
     def restart(self):
         self.handles = [handle or MagicMock() for handle in self.handles]
-        self.failed_tries = 0
+        self.failed_attempts = 0
 
     def send(self, version, assigned, reconnect):
         failed = {}
@@ -53,8 +53,8 @@ class Hosts(Sender):
             hosts = {self.cell_hosts[cell.index], *(self.server_hosts[one.number] for one in own if one.handle)}
             if any(hosts.issuperset(cut) for cut in self.cuts):
                 failed[cell.index] = EngineLost("timed out")
-        self.failed_tries += bool(failed)
-        assert self.failed_tries < 30
+        self.failed_attempts += bool(failed)
+        assert self.failed_attempts < 30
         return {}, failed
 
 
@@ -67,7 +67,7 @@ def test_a_server_that_its_cell_cannot_reach_is_dropped_after_two_tries_each_tim
     hosts = Hosts(cells="AB", servers="BC", cuts="BC")
     for dropped in ([1], [1, 1]):
         hosts.update.send(0)
-        assert (hosts.failed_tries, hosts.dropped) == (2, dropped)
+        assert (hosts.failed_attempts, hosts.dropped) == (2, dropped)
         hosts.restart()
     hosts.cells.mark_dead.assert_not_called()
 
@@ -78,7 +78,7 @@ def test_a_cell_that_reaches_no_server_stops_sending(servers, dropped):
     hosts.update.send(0)
     hosts.restart()
     hosts.update.send(1)
-    assert (hosts.failed_tries, hosts.dropped) == (0, dropped)
+    assert (hosts.failed_attempts, hosts.dropped) == (0, dropped)
     hosts.cells.mark_dead.assert_not_called()
 
 
@@ -88,7 +88,7 @@ def test_any_single_cut_costs_no_cell_and_at_most_one_server(cells, is_independe
     for cut in map("".join, itertools.combinations("ABCDEF", 2)):
         hosts = Hosts(cells, "CDEF", cut, is_independent)
         hosts.update.send(0)
-        assert len(hosts.dropped) <= 1 and hosts.failed_tries <= 6, cut
+        assert len(hosts.dropped) <= 1 and hosts.failed_attempts <= 6, cut
         hosts.cells.mark_dead.assert_not_called()
 
 

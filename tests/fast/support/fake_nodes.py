@@ -29,7 +29,7 @@ class Nodes:
         relocation = Relocation(log)
         group = SimpleNamespace(id=0, bundle_specs=[{"GPU": 1}] * len(self._groups[0]))
         slots = [Slot(group, bundle, gpu=bundle % self._ranks) for bundle in self._groups[0]]
-        self.table = SlotTable(slots, self._ranks, relocation.ledger.proved)
+        self.table = SlotTable(slots, self._ranks, relocation.ledger.excluded_gpus)
         return dict(hardware=SharedHardware(self.table, {}), relocation=relocation)
 
     def of_cell(self, cell):

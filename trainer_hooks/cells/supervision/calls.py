@@ -21,7 +21,7 @@ from trainer_hooks.cells.supervision.health import (
     is_interrupted,
     is_link_error,
 )
-from trainer_hooks.cells.supervision.limits import LearnedLimit, Stopwatch
+from trainer_hooks.cells.supervision.limits import AdaptiveTimeout, Stopwatch
 
 #: Seconds after a rank's exception at which the unfinished ranks of its cell count as blocked.
 _GRACE_S = 10.0
@@ -128,7 +128,7 @@ def finished_calls(calls: list[Any], timeout_s: float) -> list[Any]:
     return list(done)
 
 
-def failed_calls[K](calls: Mapping[K, Any], limit: LearnedLimit) -> Iterator[tuple[K, Exception]]:
+def failed_calls[K](calls: Mapping[K, Any], limit: AdaptiveTimeout) -> Iterator[tuple[K, Exception]]:
     """Wait for one call to each of several servers, and yield the key and error of each call that fails or times out.
 
     `limit` is an adaptive timeout, which learns from the answers. Until the first of several servers answers, they may

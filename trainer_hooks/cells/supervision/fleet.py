@@ -27,7 +27,7 @@ from trainer_hooks.cells.supervision.cell import Cell as Cell
 from trainer_hooks.cells.supervision.cell import State as State
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.errors import death_by
-from trainer_hooks.cells.supervision.hardware import Hardware, place_of
+from trainer_hooks.cells.supervision.hardware import Hardware, gpu_set_of
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Hung, first_line
 from trainer_hooks.cells.supervision.places import FleetGpus
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
@@ -289,7 +289,7 @@ class Fleet:
         """Charge a cell's death to its restart budget. Return (whether it is out of restarts, seconds until its restart)."""
         if cell.faulty_ranks or self.hardware.known_faulty(cell.index):
             return True, math.inf
-        place = place_of(cell.failed_on)
+        place = gpu_set_of(cell.failed_on)
         if self.restarts[cell.index].place != place:
             self.restarts[cell.index] = RestartBudget(self._policy, place)
         hangs = cell.timed_out or (cell.cause is not None and cell.cause.kind in (DeathKind.HANG, *OF_LINKS))

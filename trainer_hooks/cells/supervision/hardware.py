@@ -141,7 +141,7 @@ class SlotTable(Hardware):
     def get(self, first: int, count: int) -> list[Slot] | None:
         """Return `count` consecutive slots, or None if one of them has no hardware or a faulty GPU."""
         slots = self._slots[first : first + count]
-        return slots if all(slot.node for slot in slots) and self._faulty.isdisjoint(place_of(slots)) else None
+        return slots if all(slot.node for slot in slots) and self._faulty.isdisjoint(gpu_set_of(slots)) else None
 
     def of_cell(self, cell: int) -> list[Slot]:
         """Return the cell's slots by rank, whether or not they have hardware."""
@@ -154,7 +154,7 @@ class SlotTable(Hardware):
         return self.of_cell(cell)
 
     def known_faulty(self, cell: int) -> bool:
-        return not self._faulty.isdisjoint(place_of(self.of_cell(cell)))
+        return not self._faulty.isdisjoint(gpu_set_of(self.of_cell(cell)))
 
     def span(self, cell: int) -> range:
         """Return the indices of the cell's slots."""
@@ -167,7 +167,7 @@ class SlotTable(Hardware):
         GPU. If there is no such node, all of `span` moves.
         """
         slots = dict(enumerate(self._slots[span.start : span.stop]))
-        nodes = {slot.node for rank, slot in slots.items() if rank in ranks or place_of([slot]) & self._faulty}
+        nodes = {slot.node for rank, slot in slots.items() if rank in ranks or gpu_set_of([slot]) & self._faulty}
         blocks = {rank // self._block_size for rank, slot in slots.items() if slot.node in nodes}
         return [span[rank] for rank in slots if rank // self._block_size in blocks] or span
 
@@ -283,7 +283,7 @@ def describe_gpus(slots: Iterable[Slot]) -> str:
     return " and ".join(f"GPU {', '.join(gpus)} of {address}" for address, gpus in by_node.items())
 
 
-def place_of(slots: Iterable[Slot]) -> GpuSet:
+def gpu_set_of(slots: Iterable[Slot]) -> GpuSet:
     """Return the set of GPUs behind these slots, as the ledger identifies them. Slots without a node are left out."""
     return frozenset(
         (slot.node, f"{slot.group.id}/{slot.bundle}" if slot.gpu is None else slot.gpu) for slot in slots if slot.node

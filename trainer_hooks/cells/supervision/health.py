@@ -19,7 +19,7 @@ from megatron_rollout.stacks import COMPILE_S
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis
 from trainer_hooks.cells.supervision.exits import VANISHED, describe_exit, how_it_ended
 from trainer_hooks.cells.supervision.hardware import live_nodes
-from trainer_hooks.cells.supervision.limits import LearnedLimit, without_pause
+from trainer_hooks.cells.supervision.limits import AdaptiveTimeout, without_pause
 
 #: The timeout in seconds for fetching a finished heartbeat.
 _BEAT_S = 1.0
@@ -99,20 +99,20 @@ class Phase(StrEnum):
     SAVE = "save"
 
 
-def limits_by_phase(timeouts: CellTimeouts) -> dict[str, LearnedLimit]:
+def limits_by_phase(timeouts: CellTimeouts) -> dict[str, AdaptiveTimeout]:
     """Return new timeouts for how long a cell may make no progress in each phase. An infinite margin makes one fixed."""
     progress_s = timeouts.progress_s
     margin_s = timeouts.progress_margin_s
     return {
-        Phase.START: LearnedLimit(math.inf, timeouts.start_s),
-        Phase.TRAIN: LearnedLimit(margin_s, progress_s),
-        Phase.COMPILE: LearnedLimit(math.inf, max(COMPILE_S, progress_s)),
-        Phase.OFFLOAD: LearnedLimit(margin_s, progress_s),
+        Phase.START: AdaptiveTimeout(math.inf, timeouts.start_s),
+        Phase.TRAIN: AdaptiveTimeout(margin_s, progress_s),
+        Phase.COMPILE: AdaptiveTimeout(math.inf, max(COMPILE_S, progress_s)),
+        Phase.OFFLOAD: AdaptiveTimeout(margin_s, progress_s),
         # The update's own timeout comes first, because it gives a better error.
-        Phase.REFIT: LearnedLimit(margin_s, timeouts.refit_s + progress_s),
-        Phase.HEAL: LearnedLimit(margin_s, progress_s),
-        Phase.CHECKPOINT: LearnedLimit(math.inf, timeouts.checkpoint_s),
-        Phase.SAVE: LearnedLimit(timeouts.save_margin_s, timeouts.save_stall_s),
+        Phase.REFIT: AdaptiveTimeout(margin_s, timeouts.refit_s + progress_s),
+        Phase.HEAL: AdaptiveTimeout(margin_s, progress_s),
+        Phase.CHECKPOINT: AdaptiveTimeout(math.inf, timeouts.checkpoint_s),
+        Phase.SAVE: AdaptiveTimeout(timeouts.save_margin_s, timeouts.save_stall_s),
     }
 
 

@@ -8,7 +8,7 @@ from collections import deque
 
 #: An adaptive timeout allows this many times the duration of the slowest earlier operation of its kind.
 SLOWEST = 3.0
-#: A duration is forgotten after this many calls of `LearnedLimit.age`.
+#: A duration is forgotten after this many calls of `AdaptiveTimeout.age`.
 MEMORY = 20
 
 
@@ -40,7 +40,7 @@ class Stopwatch:
         return self._seconds
 
 
-class LearnedLimit:
+class AdaptiveTimeout:
     """An adaptive timeout: `SLOWEST` times the slowest earlier duration of an operation, plus a margin.
 
     Use it only where a false alarm is cheap, that is, for the work of one cell or server among several.

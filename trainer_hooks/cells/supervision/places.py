@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from trainer_hooks.cells.supervision.cell import Cell
 from trainer_hooks.cells.supervision.exits import VANISHED, describe_process, last_signal
-from trainer_hooks.cells.supervision.hardware import Hardware, Slot, has_lost_node, place_of
+from trainer_hooks.cells.supervision.hardware import Hardware, Slot, gpu_set_of, has_lost_node
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.supervision.relocation import Named, Relocation
 
@@ -90,7 +90,7 @@ class FleetGpus:
             elif len(cell.failed_on or cell.actors) == 1:
                 cell.faulty_ranks = [0]
         if cell.faulty_ranks:
-            gpus = place_of(slot for rank, slot in enumerate(cell.failed_on) if rank in cell.faulty_ranks)
+            gpus = gpu_set_of(slot for rank, slot in enumerate(cell.failed_on) if rank in cell.faulty_ranks)
             self._relocation.exclude(self._named(cell), gpus, self.describe(cell, cell.faulty_ranks), str(cause))
 
     def replace_lost(self, cell: Cell) -> None:
@@ -110,7 +110,7 @@ class FleetGpus:
         slots = table.get(span.start, len(span))
         if slots is None:
             return False
-        if place_of(slots) != place_of(cell.failed_on):
+        if gpu_set_of(slots) != gpu_set_of(cell.failed_on):
             return True
         # An operator may have lifted the exclusion through another role's cell.
         return cell.retry_at == math.inf and not self._relocation.avoids(slots)

@@ -8,7 +8,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, describe_gpus, has_lost_node, is_placed, place_of
+from trainer_hooks.cells.supervision.hardware import (
+    Slot,
+    SlotTable,
+    describe_gpus,
+    gpu_set_of,
+    has_lost_node,
+    is_placed,
+)
 from trainer_hooks.ledger import GpuSet, Ledger, Owner, owner_of
 from trainer_hooks.log import EventLog
 
@@ -57,7 +64,7 @@ class Relocation:
 
     def note(self, named: Named, slots: Sequence[Slot], outcome: str) -> None:
         """Log a `place` event with the `outcome` for a cell or server on these GPUs, if the GPUs are known."""
-        if place := place_of(slots):
+        if place := gpu_set_of(slots):
             self._append("place", named, place, gpus=_name(slots), outcome=outcome)
 
     def exclude(self, named: Named, place: GpuSet, gpus: str, evidence: str) -> None:
@@ -69,13 +76,13 @@ class Relocation:
     def readmit(self, named: Named, slots: Sequence[Slot]) -> None:
         """Log that a cell is resumed on these GPUs, and lift their exclusion."""
         self._withdraw(owner_of(named))
-        self._append("cell_resumed", named, place_of(slots) & self.ledger.proved)
+        self._append("cell_resumed", named, gpu_set_of(slots) & self.ledger.excluded_gpus)
 
     def avoids(self, slots: Sequence[Slot]) -> bool:
         """Return whether a restarted run should avoid these GPUs, because they are faulty or were unreachable."""
         with self._lock:
             self.ledger.now = time.time()
-            return self.ledger.avoids(place_of(slots))
+            return self.ledger.avoids(gpu_set_of(slots))
 
     def note_useful_work(self, named: Named, *, still_wants_spare: bool) -> None:
         """Record that a cell has done useful work, and cancel its request for other GPUs unless `still_wants_spare`."""
@@ -100,16 +107,16 @@ class Relocation:
         owner, ledger = owner_of(named), self.ledger
         with self._lock:
             slots = table.slots
-            place = place_of(slots[span.start : span.stop])
-            is_there = place_of(failed_on) <= place
-            must_leave = not ledger.proved.isdisjoint(place)
-            may_leave = is_there and not ledger.may_work_now(owner, place_of(failed_on))
+            place = gpu_set_of(slots[span.start : span.stop])
+            is_there = gpu_set_of(failed_on) <= place
+            must_leave = not ledger.excluded_gpus.isdisjoint(place)
+            may_leave = is_there and not ledger.may_work_now(owner, gpu_set_of(failed_on))
             if not (all(slots[index].node for index in span) and (may_leave or must_leave)):
                 return
             ledger.now = time.time()
             movers = self._movers.setdefault((table, span), set())
             movers.add(owner)
-            tried = [gpus for mover in movers for gpus in ledger.left_lately(mover) if gpus != place_of(failed_on)]
+            tried = [gpus for mover in movers for gpus in ledger.left_lately(mover) if gpus != gpu_set_of(failed_on)]
             may_request = len(tried) < _OTHER_PLACES
             if not (may_request or must_leave or owner in self._stuck):
                 logger.warning(
@@ -128,7 +135,7 @@ class Relocation:
                     return True
                 if may_request and not any(other & gpus for gpus in tried):
                     return True
-                return ledger.may_return(owner, place_of(failed_on), other)
+                return ledger.may_return(owner, gpu_set_of(failed_on), other)
 
             # Ray replaces all lost GPUs at once, so taking a single GPU for a merely suspect cell can keep whole cells
             # waiting.
@@ -177,7 +184,7 @@ class Relocation:
         for slots in table.idle:
             if len(slots) == len(like) and is_placed(slots):
                 # After a node loss, Ray has given these slots other GPUs.
-                place = frozenset() if has_lost_node(slots) else place_of(slots)
+                place = frozenset() if has_lost_node(slots) else gpu_set_of(slots)
                 if self.ledger.is_free(place) and may_use(place):
                     ranked.append((self.ledger.sort_key(place), slots))
         (is_doubtful, failure_rate), best = min(ranked, key=lambda entry: entry[0], default=((True, 0.0), None))
@@ -188,7 +195,7 @@ class Relocation:
                 request = request or _Request(table, table.reserve(like), time.monotonic(), like)
                 self._requests[owner] = request
             if is_placed(request.slots):
-                if self.ledger.proved.isdisjoint(place_of(like)) and table.has_new_node(request.slots):
+                if self.ledger.excluded_gpus.isdisjoint(gpu_set_of(like)) and table.has_new_node(request.slots):
                     return None  # If a node turns out to be lost, `_free_unused_spares` gives these GPUs back.
                 self._requests = {
                     requester: pending for requester, pending in self._requests.items() if pending is not request
@@ -207,7 +214,7 @@ class Relocation:
         Reservations that replace confirmed faulty GPUs on a live node are kept.
         """
         for owner, request in list(self._requests.items()):
-            is_suspect = self.ledger.proved.isdisjoint(place_of(request.instead_of))
+            is_suspect = self.ledger.excluded_gpus.isdisjoint(gpu_set_of(request.instead_of))
             if (is_suspect or has_lost_node(request.instead_of)) and is_placed(request.slots):
                 self._withdraw(owner)
 

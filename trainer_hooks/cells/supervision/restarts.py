@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from megatron_rollout.compat._adapters import old_members
 from trainer_hooks.cells.supervision.limits import SLOWEST as SLOWEST
-from trainer_hooks.cells.supervision.limits import LearnedLimit
+from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 
 #: After this many hangs or timeouts without useful work in between, a cell is out of restarts on its current GPUs.
 _STALLS = 2
@@ -109,7 +109,7 @@ class StartLimit:
     """
 
     def __init__(self, margin_s: float, longest_s: float) -> None:
-        self._limit = LearnedLimit(margin_s, longest_s)
+        self._limit = AdaptiveTimeout(margin_s, longest_s)
         self._timeouts: Counter[int] = Counter()
 
     def observe(self, seconds: float) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
-from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, place_of
+from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, gpu_set_of
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
 
 _STALLS = 2
@@ -21,7 +21,7 @@ def gpus_of(slots: Iterable[Slot]) -> list[tuple[str, int]]:
 def reserve(table: SlotTable, like: Sequence[Slot]) -> list[Slot]:
     """Return an idle place of the same shape, or request one."""
     for slots in table.idle:
-        if len(slots) == len(like) and table._faulty.isdisjoint(place_of(slots)):
+        if len(slots) == len(like) and table._faulty.isdisjoint(gpu_set_of(slots)):
             table.idle.remove(slots)
             return slots
     return table.reserve(like)
@@ -165,7 +165,7 @@ class FleetMembers:
 
     def report_exclusion(self: Any, cell: Cell, gpus: str, slots: Sequence[Slot], evidence: str) -> None:
         """Tell the operator and the event log that the run no longer uses `slots`, which `gpus` describes."""
-        self._relocation.exclude(self._named(cell), place_of(slots), gpus, evidence)
+        self._relocation.exclude(self._named(cell), gpu_set_of(slots), gpus, evidence)
 
 
 def follow_own_exclusions(fleet: Fleet, given: Mapping[str, Any]) -> None:

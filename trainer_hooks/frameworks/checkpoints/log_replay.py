@@ -43,7 +43,7 @@ class LogReplay:
         self.has_checkpoint = False
         self.drivers: set[str] = set()
         self.ledger = ledger or Ledger()
-        self.excluded_gpus = self.ledger.proved
+        self.excluded_gpus = self.ledger.excluded_gpus
         self.excluded_gpus.update(excluded_gpus)
         self.known_saves: set[tuple[int, str]] = set()
         self.save_directories: dict[str, list[str]] = defaultdict(list)

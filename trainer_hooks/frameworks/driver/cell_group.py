@@ -164,7 +164,7 @@ class FrameworkCells:
         self._slots = self.run.slots
         if self._slots is None or not self.shares_gpus:
             slots = [Slot(group, bundle, gpu=int(gpu or 0)) for bundle, gpu in zip(bundles, gpus, strict=True)]
-            self._slots = SlotTable(slots, self.size, self.run.relocation.ledger.proved, self._block_size())
+            self._slots = SlotTable(slots, self.size, self.run.relocation.ledger.excluded_gpus, self._block_size())
         self.run.slots = self.run.slots or self._slots
         return SharedHardware(self._slots, self._places)
 

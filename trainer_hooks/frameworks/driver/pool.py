@@ -17,7 +17,7 @@ from megatron_rollout.threads import wait_until
 from trainer_hooks.cells.supervision.calls import failed_calls
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.cells.supervision.limits import LearnedLimit
+from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
@@ -76,7 +76,7 @@ class ServerPool:
         self._deaths = 0
         self._deaths_before_try = 0
         self._closed = threading.Event()
-        self._limits: dict[str, LearnedLimit] = defaultdict(lambda: command_limit(args))
+        self._limits: dict[str, AdaptiveTimeout] = defaultdict(lambda: command_limit(args))
         self.manager_watch = ManagerWatch(args, manager, log)
         self.threads = RayThreads()
 

@@ -19,7 +19,7 @@ from ray.actor import ActorHandle
 from megatron_rollout.threads import Background
 from trainer_hooks.cells.supervision.calls import failed_calls
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.cells.supervision.limits import LearnedLimit
+from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
@@ -89,7 +89,7 @@ class ServerService:
         #: The timeout of every wait for a server to come back.
         self._limit_s = return_limit_s(self._start_timeout_s)
         #: The adaptive timeouts of the calls that release or resume GPU memory, by method and tags.
-        self._memory_limits: dict[tuple[str, ...], LearnedLimit] = defaultdict(lambda: command_limit(self._args))
+        self._memory_limits: dict[tuple[str, ...], AdaptiveTimeout] = defaultdict(lambda: command_limit(self._args))
         self._supervisors = {
             (model.router_ip.strip("[]"), int(model.router_port)): self._supervise(model, layout, routers, restarts)
             for model in manager.servers.values()

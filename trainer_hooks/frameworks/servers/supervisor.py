@@ -17,7 +17,7 @@ from concurrent.futures import Future
 
 from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.cells.supervision.limits import LearnedLimit
+from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.restarts import RestartBudget, RestartPolicy, StartLimit
 from trainer_hooks.frameworks.servers.routing import RouterControl, Routing
 from trainer_hooks.frameworks.servers.states import (
@@ -95,7 +95,7 @@ class ServerSupervisor:
         clock: Callable[[], float],
         *,
         silence_s: float = SILENCE_S,
-        memory_limit: LearnedLimit | None = None,
+        memory_limit: AdaptiveTimeout | None = None,
     ) -> None:
         self.servers = [SupervisedServer(number, is_colocated) for number, is_colocated in enumerate(colocated)]
         self.routing = Routing(router, clock)
@@ -107,7 +107,7 @@ class ServerSupervisor:
         self.withholds_routes = False
         self.broken_weights = ""
         self.start_limit = StartLimit(_START_MARGIN_S, start_timeout_s)
-        self.memory_limit = memory_limit or LearnedLimit(math.inf, start_timeout_s)
+        self.memory_limit = memory_limit or AdaptiveTimeout(math.inf, start_timeout_s)
         self.memory = ALL_MEMORY
         self.offloaded = False
         self._launcher = launcher
