@@ -1,20 +1,19 @@
 """Run the checks that CI leaves out and that need no GPU, and record each verdict with its commit and time.
 
-    .ci/release CHECKOUTS                          before a tag: the release tier, and changed benchmarks and recipes
+    .ci/release CHECKOUTS                          before a tag: the steps of the release tier that still have to pass
     .ci/release CHECKOUTS --rotate --minutes 60    the rotation, the oldest verdict first
     .ci/release CHECKOUTS --only PATTERN ...       steps of any tier, such as those that cover a fix
-    .ci/release --status
+    .ci/release --status                           each step's last result, and whether the source has changed since
 
 A step that has a verdict for the present commit is left out unless you give --again, so an interrupted check continues.
-A pass of the release tier ends when the release is recorded, and any other when the step's tests or scripts change. The step
-is then "not run".
+The source is the two packages, pyproject.toml and install.py. It also counts as changed after a run with uncommitted edits.
 
 Only "passed" is a pass. A step with a skipped test is "partly skipped", and one that passes at the commit at which it has
 failed is "passed on retry". Random trials draw a new seed, after repeating the last one if that has failed. A verdict for
 another commit of a framework than the given or tested one is "other framework".
 
-The exit status is 1 if a step of any tier has failed, or if one outside the rotation has not passed. With --only or
---rotate, it is about the chosen steps, and --only needs a pass of each.
+The exit status is 1 if a step of any tier has failed, or if one of the release tier has not passed on the present source.
+With --only or --rotate, it is about the chosen steps, and --only needs such a pass of each.
 
 Several processes may run at once, each with its own --only and --work. The steps slow-* and simulated-gpu-* use two cores.
 Run the steps *-sglang and network alone. The frameworks give SGLang a port from 15,000 on without holding it, so a server of
@@ -60,17 +59,26 @@ def needs(step: Step) -> list[str]:
 
 def standing(step: Step, verdict: Verdict | None, commits: Mapping[str, str]) -> str:
     """Return what the record says about a step, with the frameworks at `commits`."""
-    if verdict is None or verdicts.is_outdated(step, verdict):
+    if verdict is None:
         return "not run"
     if verdict["status"] not in FAILURES and verdict.get("frameworks", {}) != commits_of(step, commits):
         return "other framework"
     return verdict["status"]
 
 
+def has_current_pass(step: Step, verdict: Verdict | None, commits: Mapping[str, str]) -> bool:
+    """Return whether the step has passed on the present source, with the frameworks at `commits`."""
+    if verdict is None or standing(step, verdict, commits) != "passed":
+        return False
+    return not verdicts.source_has_changed(verdict)
+
+
 def _line(step: Step, status: str, verdict: Verdict | None) -> str:
     line = f"{step.name:22} {step.tier.value:9} {status:16}"
-    if verdict and status != "not run":
-        line += f" {verdict['seconds']:5.0f} s  {verdict['commit']}, {verdicts.age(verdict)}  {verdict['counts']}"
+    if verdict:
+        source = "source changed" if verdicts.source_has_changed(verdict) else "same source"
+        line += f" {source:14} {verdict['seconds']:5.0f} s  {verdict['commit']}, {verdicts.age(verdict)}"
+        line += f"  {verdict['counts']}"
     return line.rstrip()
 
 
@@ -127,12 +135,11 @@ def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) 
     """Run the steps that have no verdict for the present commit, and write the record after each."""
     for number, step in enumerate(steps, 1):
         commit, frameworks = commit_of(ROOT), commits_of(step, release.commits)
-        scope = verdicts.scope_of(step)
         before = verdicts.read().get(step.name)
         is_repeat = before is not None and (before["commit"], before.get("frameworks", {})) == (commit, frameworks)
         progress = f"[{number}/{len(steps)}]"
         is_edited = any(one.endswith("+edited") for one in (commit, *frameworks.values()))
-        if before and is_repeat and not (again or is_edited or verdicts.is_outdated(step, before)):
+        if is_repeat and not (again or is_edited):
             continue
         if missing := release.missing_checkouts(step):
             print(f"{progress} {step.name} needs {' and '.join(missing)}", flush=True)
@@ -149,7 +156,6 @@ def run_steps(release: Release, steps: Sequence[Step], again: bool, end: float) 
         is_count = re.match(r"\d+ (passed|failed|skipped|errors?)\b", str(found["result"]))
         counts = found["result"].partition(" in ")[0] if is_count else ""
         verdict = dict(status=status, counts=counts, seconds=found["seconds"], commit=commit, time=verdicts.now())
-        verdict["scope"] = scope
         if "$SEED" in step.command:
             verdict["seed"] = found["seed"]
         if frameworks:
@@ -162,9 +168,11 @@ def report(steps: Sequence[Step], commits: Mapping[str, str], all_must_pass: boo
     """Print the steps' verdicts, and return the exit status."""
     record, blocking = verdicts.read(), []
     for step in steps:
-        status = standing(step, record.get(step.name), commits)
-        print(_line(step, status, record.get(step.name)))
-        if verdicts.blocks_a_release(step, status) or (all_must_pass and status != "passed"):
+        verdict = record.get(step.name)
+        status = standing(step, verdict, commits)
+        print(_line(step, status, verdict))
+        must_pass = all_must_pass or step.tier is Tier.RELEASE
+        if status in FAILURES or (must_pass and not has_current_pass(step, verdict, commits)):
             blocking.append(step.name)
     for tier in Tier:
         if times := [record[step.name]["seconds"] for step in steps if step.tier is tier and step.name in record]:
@@ -173,12 +181,6 @@ def report(steps: Sequence[Step], commits: Mapping[str, str], all_must_pass: boo
             )
     print(f"These steps still have to pass: {', '.join(blocking)}." if blocking else "None of them blocks a release.")
     return int(bool(blocking))
-
-
-def _precedes_a_tag(step: Step, commits: Mapping[str, str]) -> bool:
-    if step.tier is Tier.SCRIPT:
-        return standing(step, verdicts.read().get(step.name), commits) != "passed"
-    return step.tier is Tier.RELEASE
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -210,7 +212,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     elif args.rotate:
         shown = steps = verdicts.oldest_first([step for step in STEPS if step.tier is Tier.ROTATION], verdicts.read())
     else:
-        shown, steps = list(STEPS), [step for step in STEPS if _precedes_a_tag(step, commits)]
+        shown, record = list(STEPS), verdicts.read()
+        steps = [step for step in STEPS if step.tier is Tier.RELEASE]
+        if not args.again:
+            steps = [step for step in steps if not has_current_pass(step, record.get(step.name), commits)]
     if not args.status:
         if not commit_of(ROOT):
             parser.error(f"{ROOT} is no git checkout, so a verdict would have no commit; run this in a clone")

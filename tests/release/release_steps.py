@@ -16,8 +16,6 @@ class Tier(Enum):
     RELEASE = "release"
     #: It runs when there is time, the oldest verdict first.
     ROTATION = "rotation"
-    #: A benchmark or a recipe. It runs before a tag if its script has changed since its verdict.
-    SCRIPT = "script"
 
 
 class Framework(NamedTuple):
@@ -139,6 +137,7 @@ _BEFORE_A_TAG = (
     *(Step(f"{name}-sglang", 40, _hosts(name, f"{_BESIDE_SGLANG} -m slow")) for name in ("slime", "miles")),
     Step("slime-only", 90, _hosts("slime", "tests/hosts/slime_only")),
     *_in_parts("slime-shared", "slime", "a-c", "d-k", "l-r", "s-z"),
+    *(Step(f"simulated-gpu-{initials}", 60, _simulated_gpu(initials)) for initials in ("a-d", "e-f", "g-r", "s-z")),
 )
 _IN_ROTATION = (
     Step("slime-slow", 90, _hosts("slime", f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")),
@@ -154,7 +153,6 @@ _IN_ROTATION = (
     ),
     *(Step(f"slow-{name}", 60, _slow(f"tests/fast/{name}")) for name in _SLOW),
     Step("slow-others", 60, _slow("tests/fast" + "".join(f" --ignore tests/fast/{name}" for name in _SLOW))),
-    *(Step(f"simulated-gpu-{initials}", 60, _simulated_gpu(initials)) for initials in ("a-d", "e-f", "g-r", "s-z")),
     Step(
         "differential",
         30,
@@ -163,8 +161,6 @@ _IN_ROTATION = (
             f'--first-seed "$SEED" --seconds 300 {_TO_FILE}'
         ),
     ),
-)
-_SCRIPTS = (
     # These are the quick forms of the benchmarks that also run on a GPU.
     Step("benchmarks-gpu", 30, _python(f'benchmarks/run_gpu.py --quick --without-tests {_PYTHONS} --output "$OUT"')),
     Step(
@@ -215,8 +211,4 @@ _SCRIPTS = (
     ),
     Step("recipe-sums-ppo", 20, f"{_RUN} python docs/recipes/sums_ppo.py {_SHORT_RECIPE}"),
 )
-STEPS = (
-    *(replace(step, tier=Tier.RELEASE) for step in _BEFORE_A_TAG),
-    *_IN_ROTATION,
-    *(replace(step, tier=Tier.SCRIPT) for step in _SCRIPTS),
-)
+STEPS = (*(replace(step, tier=Tier.RELEASE) for step in _BEFORE_A_TAG), *_IN_ROTATION)

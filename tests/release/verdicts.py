@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import json
 import random
-import re
 import subprocess
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from release_steps import STEPS, Step, Tier
+from release_steps import STEPS, Step
 from step_runner import ROOT, write_record
 
 Verdict = Mapping[str, Any]
 RECORD = ROOT / "benchmarks/results/release.json"
 FAILURES = ("failed", "out of time", "passed on retry")
-#: Each release is recorded by a snapshot of its interfaces.
-_RELEASES = "tests/fast/compat/api_*.json"
-_PATH = re.compile(r"(?<![\w/$])(?:tests|benchmarks|docs)/[\w./-]+")
-_MODULE = re.compile(r"\bbenchmarks(?:\.\w+)+")
+#: What users install. A change to these files ends the passes of the release tier.
+SOURCE = ("plugins", "trainer_hooks", "pyproject.toml", "install.py")
 
 
 def read() -> dict[str, Verdict]:
@@ -37,36 +33,18 @@ def add(name: str, verdict: Verdict) -> None:
         write_record(RECORD, {step.name: record[step.name] for step in STEPS if step.name in record})
 
 
-def blocks_a_release(step: Step, status: str) -> bool:
-    """A failure blocks in any tier, and the steps outside the rotation must also have passed."""
-    return status in FAILURES or (step.tier is not Tier.ROTATION and status != "passed")
+def source_has_changed(verdict: Verdict) -> bool:
+    """Return whether the source in the working tree may differ from the source that the step ran on.
 
-
-def scope_of(step: Step) -> str:
-    """Return a digest of what a pass of the step holds for.
-
-    In the release tier, that is the list of recorded releases, so a pass ends with the release that it was for. In the
-    other tiers, it is the tests or scripts that the command names.
+    That cannot be ruled out if the step ran with uncommitted edits, or if this clone lacks its commit.
     """
-    digest = hashlib.sha256()
-    if step.tier is Tier.RELEASE:
-        digest.update(" ".join(sorted(path.name for path in ROOT.glob(_RELEASES))).encode())
-    elif paths := files_of(step):
-        for name in sorted(_git(ROOT, "ls-files", "--cached", "--others", "--exclude-standard", *paths).splitlines()):
-            if (ROOT / name).is_file():
-                digest.update(name.encode() + (ROOT / name).read_bytes())
-    return digest.hexdigest()[:12]
-
-
-def files_of(step: Step) -> list[str]:
-    """Return the files and folders that the step's command names, as paths or as modules."""
-    modules = [f"{module.replace('.', '/')}.py" for module in _MODULE.findall(step.command)]
-    return [*_PATH.findall(step.command), *modules]
-
-
-def is_outdated(step: Step, verdict: Verdict) -> bool:
-    """A failure never is, so that only a new run ends it."""
-    return verdict["status"] not in FAILURES and verdict.get("scope") != scope_of(step)
+    if verdict["commit"].endswith("+edited"):
+        return True
+    diff = subprocess.run(
+        ["git", "diff", "--quiet", verdict["commit"], "--", *SOURCE], cwd=ROOT, capture_output=True, timeout=60
+    )
+    new_files = _git(ROOT, "ls-files", "--others", "--exclude-standard", "--", *SOURCE)
+    return diff.returncode != 0 or bool(new_files)
 
 
 def oldest_first(steps: Sequence[Step], record: Mapping[str, Verdict]) -> list[Step]:

@@ -23,10 +23,8 @@ LIMIT = 0.03 if "sleep" in open("../behavior").read() else 1
 STEPS = (
     Step("unit", LIMIT, "echo $SEED >>../seeds; source ../behavior", Tier.RELEASE),
     Step("host", 1, 'ls "$ENVS/slime/"', Tier.RELEASE),
-    *(Step(f"long-{name}", 1, f"echo {name} >>../order; source ../behavior # tests/{name}") for name in "abc"),
+    *(Step(f"long-{name}", 1, f"echo {name} >>../order; source ../behavior") for name in "abc"),
 )
-if "script" in open("../behavior").read():
-    STEPS += (Step("bench", 1, "echo -m benchmarks.bench_a >>../scripts", Tier.SCRIPT),)
 """
 NOT_RUN = dict.fromkeys(["unit", "host", "long-a", "long-b", "long-c"], "not run")
 PASSED = NOT_RUN | {"unit": "passed", "host": "passed"}
@@ -50,7 +48,7 @@ def release(tmp_path):
     copied = [f"tests/release/{name}.py" for name in ("release_check", "release_steps", "verdicts", "step_runner")]
     files = {name: (ROOT / name).read_text() for name in (*copied, ".gitignore")}
     files["tests/release/release_steps.py"] += STEPS.replace("TESTED", commit(tmp_path / "slime", "tested"))
-    files["benchmarks/results/a"] = ""
+    files["benchmarks/results/a"] = files["plugins/engine.py"] = ""
     for name, text in files.items():
         (repository / name).parent.mkdir(parents=True, exist_ok=True)
         (repository / name).write_text(text)
@@ -64,9 +62,7 @@ def release(tmp_path):
             return 2, done.stderr.splitlines()[-1]
         assert "Traceback" not in done.stderr, done.stderr
         release.output = done.stdout
-        return done.returncode, dict(
-            re.findall(r"(?m)^(\S+) +(?:release|rotation|script) +([a-z ]*[a-z])", done.stdout)
-        )
+        return done.returncode, dict(re.findall(r"(?m)^(\S+) +(?:release|rotation) +([a-z]+(?: [a-z]+)*)", done.stdout))
 
     return release
 
@@ -85,38 +81,56 @@ def write(tmp_path, name, text):
     commit(tmp_path / "repository", name)
 
 
-def test_the_status_fails_after_a_release_is_recorded_until_the_tier_has_run_again(release, tmp_path):
+def with_changed_source(output):
+    return re.findall(r"(?m)^(\S+) .* source changed ", output)
+
+
+@pytest.mark.parametrize("name", ["plugins/engine.py", "trainer_hooks/new.py", "pyproject.toml", "install.py"])
+def test_the_status_fails_after_a_change_of_the_source_until_the_tier_has_run_again(release, tmp_path, name):
     assert release("--slime", tmp_path / "slime") == (0, PASSED)
-    write(tmp_path, "tests/fast/compat/api_1234567.json", "{}")
-    assert release("--status") == (1, NOT_RUN)
+    write(tmp_path, name, "raise SystemExit")
+    assert release("--status") == (1, PASSED) and with_changed_source(release.output) == ["unit", "host"]
     assert release("--slime", tmp_path / "slime") == release("--status") == (0, PASSED)
+    assert with_changed_source(release.output) == []
 
 
-def test_a_pass_of_the_rotation_ends_when_its_tests_change_and_a_failure_does_not(release, tmp_path):
-    release("--rotate", behavior="[[ $(tail -1 ../order) != b ]]")
-    for name in "ab":
-        write(tmp_path, f"tests/{name}/test_new.py", "")
-    assert release("--status", "--rotate") == (1, {"long-a": "not run", "long-b": "failed", "long-c": "passed"})
+def test_a_change_of_tests_or_docs_keeps_a_pass_and_repeats_nothing(release, tmp_path):
+    release("--slime", tmp_path / "slime")
+    write(tmp_path, "tests/test_new.py", "")
+    write(tmp_path, "docs/page.md", "")
+    assert release("--slime", tmp_path / "slime") == (0, PASSED) and release.output.count(" same source ") == 2
+    assert len((tmp_path / "seeds").read_text().split()) == 1
+    release("--again")
+    assert len((tmp_path / "seeds").read_text().split()) == 2
 
 
-def test_a_benchmark_runs_when_its_script_has_changed_and_is_not_in_the_rotation(release, tmp_path):
-    def check(*options):
-        return release("--slime", tmp_path / "slime", *options, behavior=": script")
-
-    write(tmp_path, "benchmarks/bench_a.py", "first")
-    assert "bench" not in check("--rotate")[1]
-    assert check()[0] == 0
-    write(tmp_path, "benchmarks/bench_b.py", "")
-    assert check()[0] == 0 and len((tmp_path / "scripts").read_text().splitlines()) == 1
-    write(tmp_path, "benchmarks/bench_a.py", "second")
-    status, standings = check("--status")
-    assert (status, standings["bench"]) == (1, "not run")
-    assert check()[0] == 0 and len((tmp_path / "scripts").read_text().splitlines()) == 2
+@pytest.mark.parametrize("name", ["plugins/engine.py", "plugins/untracked.py"])
+def test_uncommitted_source_ends_a_pass_and_a_pass_with_it_holds_for_no_commit(release, tmp_path, name):
+    release("--only", "unit")
+    (tmp_path / "repository" / name).write_text("edited")
+    assert release("--status", "--only", "unit") == (1, {"unit": "passed"})
+    release("--only", "unit")
+    subprocess.run(
+        "git checkout -q plugins && git clean -qf plugins", shell=True, cwd=tmp_path / "repository", check=True
+    )
+    assert release("--status", "--only", "unit") == (1, {"unit": "passed"})
 
 
-def test_every_step_outside_the_release_tier_names_its_files():
-    others = [step for step in release_steps.STEPS if step.tier is not release_steps.Tier.RELEASE]
-    assert [step.name for step in others if not verdicts.files_of(step)] == []
+def test_a_pass_at_a_commit_that_the_clone_lacks_does_not_count(release, tmp_path):
+    release("--only", "unit")
+    unknown = record(tmp_path)["unit"] | {"commit": "123456789"}
+    (tmp_path / "repository/benchmarks/results/release.json").write_text(json.dumps({"unit": unknown}))
+    assert release("--status", "--only", "unit") == (1, {"unit": "passed"})
+
+
+def test_the_rotation_shows_a_change_of_the_source_and_blocks_only_with_a_failure(release, tmp_path):
+    release("--only", "long-a")
+    write(tmp_path, "plugins/engine.py", "second")
+    assert release("--status", "--rotate") == (0, {"long-a": "passed", "long-b": "not run", "long-c": "not run"})
+    assert with_changed_source(release.output) == ["long-a"]
+    release("--only", "long-b", behavior="false")
+    write(tmp_path, "plugins/engine.py", "third")
+    assert release("--status", "--rotate") == (1, {"long-a": "passed", "long-b": "failed", "long-c": "not run"})
 
 
 def test_a_verdict_has_its_commit_and_age_and_only_another_commit_repeats_it(release, tmp_path):
