@@ -29,6 +29,8 @@ FAULTS = {
     "draw": ("sampling", "x += tl.where(greedy,", "x += 0.9 * tl.where(greedy,"),
     "counter": ("sampling", "tl.store(DRAW + slot, drawn + 1)", "tl.store(DRAW + slot, drawn)"),
     "chunk": ("sampling", "tl.where(chunks < chosen, weight, 0.0)", "tl.where(chunks <= chosen, weight, 0.0)"),
+    "top-k": ("top_k_top_p", "tl.load(TOP_K + slot)", "(tl.load(TOP_K + slot) * 2)"),
+    "top-p": ("top_k_top_p", "needed = tl.ceil(", "needed = tl.floor("),
     "locate": ("verification", "(tl.load(COUNTS + slot) - 1) *", "(tl.load(COUNTS + request) - 1) *"),
     "accept": ("verification", "tl.min(tl.where(right, DRAFTS, draft), 0)", "tl.sum(right.to(tl.int32), 0)"),
     "accept-counter": ("verification", "drawn + accepted + 1)", "drawn + 1)"),
@@ -87,6 +89,8 @@ def test_sound_kernels_pass_at_real_vocabulary_sizes(world, vocab_size, gumbel):
         ("chunk", "uniform", "SAMPLING"),
         ("counter", "plain", "SAMPLING"),
         ("chunk", "plain", "SAMPLING"),
+        ("top-k", "default", "SAMPLING"),
+        ("top-p", "plain", "SAMPLING"),
     ],
 )
 def test_a_kernel_fault_ends_the_start_and_its_remedy_gives_sound_tokens(

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 from dist_utils import RankPool
 
 LOGPROB_TOLERANCE = 1e-4
@@ -235,3 +236,15 @@ def test_sampling_follows_the_distribution(one_rank: RankPool, checkpoints: dict
     assert result["top-k and top-p"]
     assert result["top-k"]
     assert result["top_p 0"]
+
+
+@pytest.mark.parametrize("vocab_size", [4, 64, 32000, 262144])
+def test_rounding_cannot_change_what_the_start_checks_top_k_and_top_p_keep(vocab_size):
+    from megatron_rollout.engine.speculation.start_check import TRUNCATED_REQUESTS, kept_by_torch, ranked_logits
+
+    for logits, params in zip(ranked_logits(len(TRUNCATED_REQUESTS), vocab_size), TRUNCATED_REQUESTS, strict=True):
+        assert torch.equal(logits.bfloat16().float(), logits)
+        kept = kept_by_torch(logits, params)
+        assert kept.all() or logits[kept].min() > logits[~kept].max()
+        for shift in (-0.01, 0.01) if params.top_p < 1 else ():
+            assert torch.equal(kept_by_torch(logits, replace(params, top_p=params.top_p + shift)), kept)

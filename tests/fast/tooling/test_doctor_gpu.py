@@ -85,6 +85,7 @@ log, *flags = sys.argv[1:]
 print([one.subject for one in gpu.examine(flags, *gpu._settings(flags), pathlib.Path(log), {}) if one.level != "ok"])
 """
 STRAY = "engine/runner.py", "torch.cuda.mem_get_info()[0]", "torch.cuda.mem_get_info(0)[0]"
+OTHER_SEED = "engine/runner.py", "sample.params, sample.seed,", "sample.params, sample.seed + 1,"
 NO_MEMORY = "engine/speculation/start_check.py", "torch.cuda.mem_get_info()[0]", "0"
 
 
@@ -94,7 +95,8 @@ NO_MEMORY = "engine/speculation/start_check.py", "torch.cuda.mem_get_info()[0]",
     [
         pytest.param(CI_FAULTS["one random number"].change, "", "start", id="counter"),
         pytest.param(NO_MEMORY, "", "default drafts", id="memory"),
-        pytest.param(CI_FAULTS["top-p without the temperature"].change, "", "draws", id="nucleus"),
+        pytest.param(CI_FAULTS["top-p without the temperature"].change, "", "start", id="nucleus"),
+        pytest.param(OTHER_SEED, "", "draws", id="seed"),
         # This batch merges two parts at a time. In a larger one, the long request would hardly get a third part.
         pytest.param(
             CI_FAULTS["a merge without rescaling"].change,

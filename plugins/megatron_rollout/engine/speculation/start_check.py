@@ -7,6 +7,7 @@ kernels that choose and accept its tokens with torch, and refuses to start if th
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 
 import torch
 import torch.distributed as dist
@@ -16,7 +17,13 @@ from megatron_rollout.device import device, on_gpu
 from megatron_rollout.distributed.parallel import engine_groups
 from megatron_rollout.engine.runner import ModelRunner
 from megatron_rollout.engine.sampler.memory import sampling_bytes
-from megatron_rollout.engine.sampler.sampler import KERNELS_VARIABLE, RequestSampler, gumbel_noise, uniform
+from megatron_rollout.engine.sampler.sampler import (
+    KERNELS_VARIABLE,
+    RequestSampler,
+    apply_top_k_top_p,
+    gumbel_noise,
+    uniform,
+)
 from megatron_rollout.engine.speculation.drafter import DRAFT_KERNELS_VARIABLE
 from megatron_rollout.engine.speculation.runner import SpeculativeRunner
 from megatron_rollout.types import SamplingParams
@@ -35,6 +42,18 @@ _ROWS_AT_ONCE = 8
 _TEMPERATURES = (1.0, 0.7, 0.0, 1.5)
 #: How far rounding may move a noisy logit or a cumulative probability. Float32 itself is at least ten times as precise.
 _ROUNDING = 2e-4
+#: The requests that test top-k and top-p. On `ranked_logits`, each top-p is at least 0.01 away from every cumulative
+#: probability, so rounding cannot change which tokens are kept.
+TRUNCATED_REQUESTS = (
+    SamplingParams(top_k=2),
+    SamplingParams(top_k=50, temperature=0.7),
+    SamplingParams(top_p=0.7),
+    SamplingParams(top_p=0.9, temperature=0.7),
+    SamplingParams(top_p=0.55, temperature=1.5),
+    SamplingParams(top_k=2, top_p=0.9),
+    SamplingParams(top_k=3, top_p=0.7),
+    SamplingParams(top_k=3, top_p=0.7, top_p_first=True),
+)
 
 
 def reason_to_drop_drafts(runner: ModelRunner) -> str:
@@ -79,7 +98,7 @@ def require_sound_kernels(runner: ModelRunner) -> None:
 def samples_like_torch(vocab_size: int, dtype: torch.dtype, gumbel: bool, *, bound_noise: bool, drafts: bool) -> bool:
     """Return whether the sampling kernels draw the same tokens as torch on test logits, and advance the RNG counters.
 
-    With `drafts`, the test includes a step that verifies draft tokens.
+    Top-k and top-p must also keep the same tokens. With `drafts`, the test includes a step that verifies draft tokens.
     """
     logits = _test_logits(vocab_size).to(dtype).to(device())
     sampler = RequestSampler(vocab_size, device(), gumbel=gumbel)
@@ -93,7 +112,41 @@ def samples_like_torch(vocab_size: int, dtype: torch.dtype, gumbel: bool, *, bou
         tokens, _ = sampler.draw(logits, slots, ahead=slots % 3)
         checks.append(_are_right_draws(sampler, logits, tokens, slots, positions=slots + 1 + slots % 3))
     *_, counters = sampler.generators
-    return all(checks) and torch.equal(counters[:_ROWS], slots + 1)
+    checks.append(torch.equal(counters[:_ROWS], slots + 1))
+    checks.append(_truncates_like_torch(sampler, dtype))
+    return all(checks)
+
+
+def _truncates_like_torch(sampler: RequestSampler, dtype: torch.dtype) -> bool:
+    """Return whether top-k and top-p keep exactly the tokens that torch keeps, and each drawn token is one of them."""
+    logits = ranked_logits(len(TRUNCATED_REQUESTS), sampler.vocab_size).to(dtype).to(device())
+    slots = list(reversed(range(len(TRUNCATED_REQUESTS))))
+    for slot, params in zip(slots, TRUNCATED_REQUESTS, strict=True):
+        sampler.register(slot, replace(params, return_nucleus=True), seed=slot, drawn=0)
+    _, draws = sampler.sample(logits, slots)
+    assert draws.kept is not None
+    rows, nuclei, _ = draws.kept  # A nucleus always includes the drawn token.
+    return all(
+        torch.equal(nucleus, kept_by_torch(logits[row], TRUNCATED_REQUESTS[row]))
+        for row, nucleus in zip(rows, nuclei, strict=True)
+    )
+
+
+def ranked_logits(rows: int, vocab_size: int) -> Tensor:
+    """Return logits that fall by 0.5 from each token to the next likeliest, with the tokens of each row in another order.
+
+    These values are exact in bfloat16, so the 63 likeliest tokens have no ties.
+    """
+    rng = torch.Generator().manual_seed(0)
+    ranks = torch.stack([torch.randperm(vocab_size, generator=rng) for _ in range(rows)])
+    return (1.5 - 0.5 * ranks).clamp(min=-30)
+
+
+def kept_by_torch(logits: Tensor, params: SamplingParams) -> Tensor:
+    """Return the mask of the tokens that a request's top-k and top-p keep of `logits` [vocabulary]."""
+    top_k = torch.tensor([params.top_k], device=logits.device)
+    top_p = torch.tensor([-params.top_p if params.top_p_first else params.top_p], device=logits.device)
+    return apply_top_k_top_p(logits[None].float() / params.temperature, top_k, top_p)[0].isfinite()
 
 
 def _test_logits(vocab_size: int) -> Tensor:
