@@ -136,6 +136,9 @@ SHAPES |= {
 }
 _FP8 = dict(quant_method="fp8", fmt="e4m3", activation_scheme="dynamic", weight_block_size=[128, 128])
 SHAPES |= {f"{name}-fp8": SHAPES[name] | {"quantization_config": _FP8} for name in ("qwen3-4b", "30b-a3b")}
+SHAPES["tiny-delta"] = SHAPES["delta"] | dict(
+    num_hidden_layers=2, full_attention_interval=2, hidden_size=128, intermediate_size=256, vocab_size=2048
+)
 SHAPES["qwen3.5-4b-mtp"] = SHAPES["qwen3.5-4b"] | dict(mtp_num_hidden_layers=1)
 # These are the layers that one tensor-parallel rank computes, without communication. The vocabulary stays whole, because
 # each rank samples from all of it. Our rank has an eighth of the experts, and SGLang's has an eighth of each expert.

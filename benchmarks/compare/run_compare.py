@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from benchmarks.quick import QUICK_FLAGS
 from benchmarks.server.rollout_workloads import WORKLOADS, episodes
 from trainer_hooks.compare import cli
 from trainer_hooks.compare.client import Client
@@ -59,6 +60,7 @@ def main() -> int:
     args, options = parser.parse_known_args()
     if args.quick:
         options += ["--no-sglang", "--variant", "megatron --no-rollout-drafts", "--repeats", "1"]
+        options += QUICK_FLAGS.split()
     with tempfile.TemporaryDirectory(prefix="run-compare-") as directory:
         # Drawing the weights takes GPU memory, so it has a process of its own.
         subprocess.run([sys.executable, "-m", "benchmarks.shapes", args.shape, directory], check=True)

@@ -41,7 +41,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -52,7 +52,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks import RESULTS
 from benchmarks.drafts.inflated_model import Sizes, inflate, read_config, read_weights, write_model
 from benchmarks.result_file import commit, machine, write_json
-from benchmarks.server.bench_rollouts import PLANS, Figures, Plan, serving
+from benchmarks.server.bench_rollouts import PLANS, Figures, serving
 from benchmarks.shapes import SHAPES
 from megatron_rollout.model.hub import local_checkpoint
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
@@ -216,7 +216,7 @@ def ratios(runs: dict[str, dict[str, Figures]]) -> Figures:
 
 async def _run_server(name: str, model: Path, args: argparse.Namespace) -> dict[Load, list[Sample]]:
     command = args.sglang if name.startswith("sglang") else f"{sys.executable} -m megatron_rollout.serve"
-    plan = Plan(("short",), sglang_flags=PLANS["tiny-cpu"].sglang_flags * args.quick)
+    plan = replace(PLANS["tiny-cpu" if args.quick else "qwen3-4b"], workloads=("short",))
     scale, longest = (0.01, 12) if args.quick else (1.0, 768)
     tokenizer, samples = AutoTokenizer.from_pretrained(model), {}
     async with serving(name, f"{command} {_SERVERS[name]}", model, plan, scale) as server:

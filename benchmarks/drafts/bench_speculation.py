@@ -5,7 +5,7 @@
     python -m benchmarks.drafts.bench_speculation mtp
     python -m benchmarks.drafts.bench_speculation real --data FOLDER
     python -m benchmarks.drafts.bench_speculation speed [--shape qwen3-4b] [--figures math worst speedup]    # needs a GPU
-    python -m benchmarks.drafts.bench_speculation --quick    # mtp and speed with tiny sizes, on a CPU
+    python -m benchmarks.drafts.bench_speculation --quick    # mtp and speed with tiny sizes, also on a CPU
 
 The first three measure tokens per step, for groups of 8 at temperature 1 with three drafts per step. `ngram` runs four
 rollouts of new questions on SmolLM2-135M-Instruct with Gumbel noise, and reports the last. The others only fill the table,
@@ -13,8 +13,8 @@ so they run without drafts. `head` distills a draft head from the first three of
 `mtp` trains a tiny model with an MTP head. `real` replays published responses, which `real_responses.py` lists.
 
 `speed` runs engines with random weights, so acceptance is SIMULATED: all drafts are computed and verified, and then a coin
-decides. Each figure is relative to an engine with neither drafts nor Gumbel noise. Models of the shape's kind may draft by
-default if `math` is at least 1.1 and `worst` at least 0.95.
+decides. Each figure is relative to an engine with neither drafts nor Gumbel noise. Default drafts should give a `math` of
+at least 1.1, and a `worst` of at least 0.95.
 
 | Figure | Drafts | Acceptance | Workloads |
 | --- | --- | --- | --- |
@@ -43,7 +43,8 @@ import numpy as np
 import torch
 
 from benchmarks import RESULTS
-from benchmarks.drafts.simulated_acceptance import chances_for_two_tokens, real_chances, simulate
+from benchmarks.drafts.simulated_acceptance import chances_for_two_tokens, real_chances, simulated
+from benchmarks.quick import QUICK_SETTINGS, quick_shape
 from benchmarks.result_file import machine
 from benchmarks.server.rollout_workloads import WARMUPS, WORKLOADS, Workload, conversations
 from benchmarks.shapes import write_config
@@ -226,10 +227,10 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
     from megatron_rollout.model.hf_config import read_architecture
     from megatron_rollout.model.mtp import MTPHead
 
-    a = read_architecture(write_config("tiny-cpu" if args.quick else args.shape, directory))
+    a = read_architecture(write_config(quick_shape(args.shape) if args.quick else args.shape, directory))
     a = replace(a, family=replace(a.family, mtp=a.family.mtp or MTPNames()))
-    config = EngineConfig.for_device(device.device().type, max_sequence_length=a.max_positions)
-    config = config if args.quick else replace(config, buffer_size_gb=48.0, defer_state_writes=args.defer_state_writes)
+    sizes = QUICK_SETTINGS if args.quick else dict(buffer_size_gb=48.0)
+    config = EngineConfig.for_device(device.device().type, max_sequence_length=a.max_positions, **sizes)
     model = build_model(
         a, transformer_config(a, dtype=getattr(torch, config.dtype)), max_sequence_length=a.max_positions
     )
@@ -248,10 +249,10 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
         """Use a new engine, which has to time its draft lengths during the measurement."""
         drafting = dict(speculative_algorithm=algorithm, speculative_num_steps=len(acceptance), sampling_noise="gumbel")
         settings = replace(config, **drafting) if algorithm else config
-        simulate(acceptance)
-        engine = Engine(model, a, settings, groups=model.pg_collection, mtp=mtp_head)
-        run(engine, WARMUPS[0], 0.01 if args.quick else 1.0)
-        found = {name: run(engine, WORKLOADS[name], 0.005 if args.quick else args.scale) for name in workloads}
+        with simulated(acceptance):
+            engine = Engine(model, a, settings, groups=model.pg_collection, mtp=mtp_head)
+            run(engine, WARMUPS[0], 0.01 if args.quick else 1.0)
+            found = {name: run(engine, WORKLOADS[name], 0.005 if args.quick else args.scale) for name in workloads}
         del engine
         gc.unfreeze()
         gc.collect()
@@ -271,7 +272,7 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
         result |= ratios if figure == "math" else {figure: min(ratios.values())}
         print(figure, ratios, flush=True)
         method = {"acceptance": "simulated", "chances": cases[figure][1], "shape": args.shape, "scale": args.scale}
-        result["speed_method"][figure] = method | {"defer_state_writes": config.defer_state_writes}
+        result["speed_method"][figure] = method
     return result
 
 
@@ -290,7 +291,6 @@ def main() -> None:
     parser.add_argument("--shape", default="qwen3-4b", help="for speed: a name in shapes.py")
     parser.add_argument("--drafts", type=int, default=2, help="for `speedup`: --speculative-num-steps")
     parser.add_argument("--scale", type=float, default=1.0, help="for speed: a factor on the workload's lengths")
-    parser.add_argument("--defer-state-writes", action="store_true", help="for speed: --rollout-defer-state-writes")
     parser.add_argument("--output", type=Path, default=_RESULTS)
     parser.add_argument("--quick", action="store_true")
     args = parser.parse_args()

@@ -20,6 +20,7 @@ from typing import Any
 from torch.profiler import ProfilerActivity, profile
 
 from benchmarks.drafts.draft_cases import LOADS, decoding_engines
+from benchmarks.quick import QUICK_SETTINGS, quick_shape
 from benchmarks.result_file import commit, machine
 from megatron_rollout import device
 
@@ -56,14 +57,13 @@ def kernels(engine: Any) -> dict[str, tuple[float, float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shape", default="qwen3-4b", help="a name in shapes.py")
-    parser.add_argument("--defer-state-writes", action="store_true", help="as with --rollout-defer-state-writes")
     parser.add_argument("--output", type=Path)
     parser.add_argument("--quick", action="store_true")
     args = parser.parse_args()
     if args.quick:
-        cases = decoding_engines("tiny-cpu", {2: 16})
+        cases = decoding_engines(quick_shape(args.shape), {2: 16}, **QUICK_SETTINGS)
     else:
-        cases = decoding_engines(args.shape, LOADS, buffer_size_gb=48.0, defer_state_writes=args.defer_state_writes)
+        cases = decoding_engines(args.shape, LOADS, buffer_size_gb=48.0)
     times: dict[int, dict[str, float]] = defaultdict(dict)
     profiles: dict[int, dict[str, Any]] = defaultdict(dict)
     for name, requests, engine in cases:

@@ -7,15 +7,18 @@ Each chance is that of one draft, given that all before it were accepted. The se
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 from unittest import mock
 
 import numpy as np
 
 from benchmarks import RESULTS
+
+_FOR_THE_RANKS_LIFE = contextlib.ExitStack()
 
 
 def real_chances() -> list[float]:
@@ -29,19 +32,27 @@ def chances_for_two_tokens(drafts: int) -> list[float]:
     return [float(np.roots([1] * drafts + [-1]).real.max())] * drafts
 
 
-def simulate(chances: Sequence[float]) -> None:
-    """Apply to the engines that this process builds from now on."""
+@contextlib.contextmanager
+def simulated(chances: Sequence[float]) -> Iterator[None]:
+    """Apply to the engines that this process builds and runs meanwhile. Their start check still compares real tokens."""
     import torch
 
     from megatron_rollout.engine.speculation.runner import SpeculativeRunner
 
-    def matches(_: object, sampled: torch.Tensor, drafts: torch.Tensor) -> torch.Tensor:
+    real_matches, real_verify = SpeculativeRunner.matches, SpeculativeRunner.verify_fixed_step
+    limits: list[torch.Tensor] = []
+
+    def coin(_: SpeculativeRunner, sampled: torch.Tensor, drafts: torch.Tensor) -> torch.Tensor:
         if not limits:  # The first call precedes the capture of a graph.
             limits.append(torch.tensor(chances, device=drafts.device))
         return torch.rand_like(drafts.float()) < limits[0][: drafts.shape[1]]
 
-    limits: list[torch.Tensor] = []
-    SpeculativeRunner.matches = matches
+    def verify_without_coin(runner: SpeculativeRunner, *, fused: bool) -> list[torch.Tensor]:
+        with mock.patch.object(SpeculativeRunner, "matches", real_matches):
+            return real_verify(runner, fused=fused)
+
+    with mock.patch.multiple(SpeculativeRunner, matches=coin, verify_fixed_step=verify_without_coin):
+        yield
 
 
 def _serve(chances: Sequence[float], flags: Sequence[str]) -> int:
@@ -63,7 +74,7 @@ def _simulate_in_rank(chances: Sequence[float]) -> None:
     from megatron_rollout import device
 
     device.preload("megatron_rollout.engine.speculation.runner")  # A plain import would need the rank's GPU.
-    simulate(chances)
+    _FOR_THE_RANKS_LIFE.enter_context(simulated(chances))
 
 
 if __name__ == "__main__":

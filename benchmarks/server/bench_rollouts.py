@@ -47,6 +47,7 @@ from typing import Any
 
 from benchmarks import RESULTS
 from benchmarks.drafts.simulated_acceptance import chances_for_two_tokens, real_chances
+from benchmarks.quick import QUICK_FLAGS
 from benchmarks.result_file import commit, machine, write_json
 from benchmarks.server.rollout_workloads import WARMUPS, WORKLOADS, Answer, Workload, measure
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
@@ -74,6 +75,7 @@ class Plan:
     memory: float = 0.4
     routing: bool = False
     sglang_flags: str = ""
+    our_flags: str = ""
     #: Each workload runs so often, with new prompts, and the median counts.
     repeats: int = 1
     #: SGLang's shape, if it divides the model among its ranks in another way.
@@ -114,7 +116,9 @@ PLANS = {
     # SGLang needs five states per request here too.
     "nemotron-3-nano": Plan(("short", "document"), memory=0.88, sglang_flags="--max-mamba-cache-size 1280"),
     "nemotron-3-super-rank-of-8": Plan(("short", "document"), memory=0.7, sglang_flags="--max-mamba-cache-size 1280"),
-    "tiny-cpu": Plan(("short", *_CLIFFS, "document", "agent"), sglang_flags=_SGLANG_ON_CPU, repeats=2),
+    "tiny-cpu": Plan(
+        ("short", *_CLIFFS, "document", "agent"), sglang_flags=_SGLANG_ON_CPU, our_flags=QUICK_FLAGS, repeats=2
+    ),
 }
 
 
@@ -143,6 +147,8 @@ async def serving(label: str, command: str, model: Path, plan: Plan, scale: floa
     if label.startswith("sglang"):
         batch = max(work.prompts * work.samples for work in (*WARMUPS, *map(WORKLOADS.__getitem__, plan.workloads)))
         flags += ["--cuda-graph-max-bs", str(batch), *plan.sglang_flags.split()]
+    else:
+        flags += plan.our_flags.split()
     flags += [BY_DEFAULT] * (label in ("ours", "fp8_cache"))
     vocab = json.loads((model / "config.json").read_text())["vocab_size"]
     start = time.monotonic()
@@ -254,7 +260,7 @@ def _sglang_servers(args: argparse.Namespace, name: str, plan: Plan) -> dict[str
 
 def _our_servers(args: argparse.Namespace, name: str, plan: Plan) -> dict[str, tuple[str, Plan]]:
     """Return the command and the plan of each run of our server."""
-    if name.endswith("-mtp"):  # This is what the default would add. Its check of the kernels would notice the coin.
+    if name.endswith("-mtp"):  # The default would add this noise too.
         command = f"{_simulated(args.ours, chances_for_two_tokens(2))} {_MTP} --rollout-sampling-noise gumbel"
         return {"ours": (command, plan)}
     servers = {"ours": (args.ours, plan)}

@@ -28,6 +28,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from benchmarks import RESULTS, ROOT
+from benchmarks.quick import QUICK_SETTINGS
 from benchmarks.result_file import commit, machine
 from benchmarks.server.rollout_workloads import WORKLOADS, Workload, conversations
 from benchmarks.shapes import SHAPES, write_checkpoint
@@ -44,13 +45,13 @@ def require_kernels(parser: argparse.ArgumentParser, *, quick: bool) -> None:
     runpy.run_path(str(ROOT / "tests/fast/support/true_on_policy.py"))["use_interpreter"]()
 
 
-def rollout_speed(checkpoint: str, vocab: int, work: Workload, *, exact: bool) -> float:
+def rollout_speed(checkpoint: str, vocab: int, work: Workload, *, exact: bool, quick: bool) -> float:
     """Return generated tokens per second, after a warm-up with short answers."""
     from megatron_rollout.config import EngineConfig
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 
-    sizes = {"buffer_size_gb": 40.0} if device.on_gpu() else {}
+    sizes = QUICK_SETTINGS if quick else {"buffer_size_gb": 40.0}
     length = work.prompt_tokens + work.longest + 1
     config = EngineConfig.for_device(device.device().type, max_sequence_length=length, true_on_policy=exact, **sizes)
     engine = RolloutRank(RolloutSpec(checkpoint, config)).engine
@@ -135,7 +136,7 @@ def main() -> None:
         for size, work in workloads.items():
             for mode in ("exact", "default"):
                 parts[f"rollout{size} {mode}"] = functools.partial(
-                    rollout_speed, checkpoint, vocab, work, exact=mode == "exact"
+                    rollout_speed, checkpoint, vocab, work, exact=mode == "exact", quick=args.quick
                 )
         for size, batch in batches.items():
             for mode in ("exact", "recompute") if size else ("exact", "recompute", "keep"):
