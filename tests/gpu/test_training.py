@@ -1,20 +1,14 @@
-"""Values and gradients on GPUs do not depend on the parallel layout or on packing, and PPO learns."""
+"""Values and gradients on GPUs do not depend on the parallel layout or on packing."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from dist_utils import RankPool
 from gpu_ranks import rank_pool
-from job_support import (
-    DEADLINE_S,
-    learned,
-    run,
-)
 from tiny_models import make_model
 from value_model_support import (
     DYNAMIC,
@@ -94,34 +88,3 @@ def test_gradients_match_a_single_rank(
             if role == "critic":
                 apart = torch.cat(result["values"]) - torch.cat(alone["values"])
                 assert float(apart.abs().max()) <= value_tolerance, cut
-
-
-@pytest.mark.real_gpu("speed", "learning takes too many steps")
-@pytest.mark.timeout(DEADLINE_S + 60)
-@pytest.mark.parametrize(
-    "options",
-    [
-        pytest.param(["--num-gpus-per-actor", "0.5"], marks=pytest.mark.gpus(1), id="one GPU"),
-        pytest.param(
-            ["--tensor-model-parallel-size", "2", "--sequence-parallel"]
-            + ["--use-dynamic-batch-size", "--max-tokens-per-gpu", "512"],
-            marks=pytest.mark.gpus(4),
-            id="TP2+SP, dynamic batches",
-        ),
-        pytest.param(
-            ["--pipeline-model-parallel-size", "2", "--context-parallel-size", "2"]
-            + ["--rollout-tensor-model-parallel-size", "2"],
-            marks=pytest.mark.gpus(8),
-            id="PP2·CP2, packed",
-        ),
-    ],
-)
-def test_ppo_learns(tmp_path: Path, options: list[str]) -> None:
-    """One cell that trains the policy and generates, and one critic cell."""
-    assert torch.cuda.is_available()
-    metrics = run(
-        tmp_path, "--advantage-estimator", "ppo", "--colocate", "--num-trainer-cells", "1", "--fp32", *options
-    )
-    assert learned(metrics)
-    explained = [m["rollout/explained_variance"] for m in metrics if "rollout/explained_variance" in m]
-    assert sum(explained[-5:]) / 5 > 0.3

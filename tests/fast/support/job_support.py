@@ -7,6 +7,8 @@ import os
 import signal
 import subprocess
 import sys
+import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +31,10 @@ def metrics_of(output: Path) -> list[dict[str, Any]]:
 
 
 def run_to_end(output: Path, *options: str, modules: Path | None = None) -> tuple[str, int]:
-    """Run the trainer, check that it leaves no process behind, and return (output, exit status)."""
+    """Run the trainer, check that it leaves no process behind, and return (output, exit status).
+
+    Each line of the output is also printed at once with its time, so a run that is cut off shows how far it got.
+    """
     command = [*_COMMAND, "--output-dir", str(output), *options]
     path = os.pathsep.join(p for p in (str(modules or ""), os.environ.get("PYTHONPATH", "")) if p)
     process = subprocess.Popen(
@@ -40,15 +45,26 @@ def run_to_end(output: Path, *options: str, modules: Path | None = None) -> tupl
         start_new_session=True,
         env={**os.environ, "PYTHONPATH": path},
     )
+    lines: list[str] = []
+    reader = threading.Thread(target=_echo, args=(process, lines), daemon=True)
+    reader.start()
     try:
-        text, _ = process.communicate(timeout=DEADLINE_S)
-    except subprocess.TimeoutExpired:
-        text = "(deadline)"
-        pytest.fail(f"the run did not end within {DEADLINE_S} s")
+        reader.join(DEADLINE_S)
+        if reader.is_alive():
+            pytest.fail(f"the run did not end within {DEADLINE_S} s")
     finally:
         _end(process)
     assert not _left_behind(output), "the run left processes behind"
-    return text, process.returncode
+    return "".join(lines), process.returncode
+
+
+def _echo(process: subprocess.Popen[str], lines: list[str]) -> None:
+    """Collect and print the output of a process until it has ended."""
+    began = time.monotonic()
+    with process:
+        for line in process.stdout:
+            lines.append(line)
+            print(f"{time.monotonic() - began:6.1f} s  {line}", end="", flush=True)
 
 
 def _end(process: subprocess.Popen[str]) -> None:
