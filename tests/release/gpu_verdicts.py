@@ -43,35 +43,36 @@ COVERS = {
     "attention-variants": "Sliding windows, sinks and the FP8 KV cache",
     "families": "gpt-oss, Gemma 4 and MiniMax-M2",
     "mamba-2": "The Mamba-2 kernels of Nemotron",
-    "recurrent-rings": "`--rollout-defer-state-writes`",
+    "recurrent-rings": "The decoding kernels of recurrent layers",
     "first-broadcast": "A weight update with a server that never joins NCCL",
     "real-text": "Speed and the samples' distribution on real text, beside SGLang",
-    "on_gpu_colocated.py": "slime with `--colocate`, two trainer cells, NCCL and a killed cell",
+    "slime-image-recorded": "slime's image: cells with a kill and a heal, against slime alone",
+    "slime-image-live": "slime's image: whole runs with servers",
+    "miles-image-recorded": "Miles' image: cells with a kill and a heal, against Miles alone",
+    "miles-image-live": "Miles' image: whole runs with servers",
     "combined-features": "Combinations of families and features",
     "runs": "Whole runs of the built-in trainer, and weight updates",
     "training": "The built-in trainer's gradients with packing, TP, PP and CP",
     "failures": "Heals, failed weight updates and warm spares of servers",
     "async-save": "An asynchronous save in slime with `--optimizer-cpu-offload`, while training goes on",
     "lora-offloaded-resume": "The resume of a LoRA run in Miles with `--optimizer-cpu-offload`",
-    "ppo": "PPO in the built-in trainer, together with the all-reduce across cells",
+    "ppo": "Whether the built-in trainer's PPO learns",
+    "ppo-layouts": "The built-in trainer's PPO with TP, PP and CP",
+    "cross-cell-all-reduce": "The all-reduce across cells, with a killed, stopped or slow cell",
 }
 #: What a verdict means for users, by its step and commit, so that a later verdict replaces it.
 LIMITS = {
-    ("mamba-2", "348bd976"): "Two of 14 tests passed, and the others did not finish in five minutes.",
-    ("engine", "348bd976"): "One test of the kernels did not finish in five minutes. The others passed.",
-    ("sparse-attention", "0ee96e4"): "FlashMLA is untested.",
+    ("engine", "348bd976"): "One test of the kernels did not finish. It passed at `41f1f28b`.",
+    ("sparse-attention", "41f1f28b"): "FlashMLA is untested.",
     ("true-on-policy", "348bd976"): "Logprobs are equal to the bit, also with a TP 2 server.",
-    (
-        "runs",
-        "348bd976",
-    ): "Three tests of updates did not finish. The check of free memory passed only when it ran alone.",
-    ("ppo", "348bd976"): "Three tests of training did not finish, among them PPO's. The all-reduce passed.",
-    ("draft-kernels", "196b40a8"): "The check has been rewritten since.",
+    ("runs", "348bd976"): "Three tests of updates did not finish, and passed at `41f1f28b`. The check of free memory "
+    "passed only when it ran alone.",
+    ("ppo", "41f1f28b"): "It did not finish in 270 s, as at `348bd976`.",
+    ("draft-kernels", "41f1f28b"): "The check did not yet cover top-k and top-p.",
+    ("recurrent-rings", "41f1f28b"): "14 of 17 tests finished, and passed. Gated DeltaNet has another kernel since.",
+    ("first-broadcast", "41f1f28b"): "Each abandoned update kept one CPU core busy.",
+    ("drafts-qwen3.5-4b", "41f1f28b"): "Its simulated acceptance tripped the start check, which it no longer does.",
     ("real-text", "348bd976"): "An earlier form of the script ran.",
-    (
-        "training",
-        "348bd976",
-    ): "The bfloat16 critic with TP 2 missed a limit that was below its rounding error. The test now compares with float32.",
 }
 
 

@@ -84,7 +84,7 @@ def test_the_recurrent_kernels_come_first_and_a_step_that_runs_out_of_time_stops
     options = ["--output", str(tmp_path), *(f"--{name}-python=P" for name in ("sglang", "newest", "slime", "miles"))]
     monkeypatch.setattr(sys, "argv", ["run_gpu.py", *options])
     assert run_gpu.main() == 1 and len(ran) == len(run_gpu.STEPS)
-    assert "tune_recurrence" in ran[0] and "tests/gpu/test_recurrent_rings.py" in ran[1]
+    assert "tests/gpu/test_recurrent_rings.py" in ran[0] and "tune_recurrence" in ran[1]
 
 
 @pytest.mark.e2e

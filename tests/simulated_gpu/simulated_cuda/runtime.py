@@ -24,6 +24,8 @@ def install():
     torch.cuda.random.get_rng_state = torch.cuda.get_rng_state
     torch.cuda.nvtx.range_push = _constant(None)
     torch.cuda.nvtx.range_pop = _constant(None)
+    activities = {torch.profiler.ProfilerActivity.CPU, torch.profiler.ProfilerActivity.CUDA}
+    torch.autograd.profiler._supported_activities = _constant(activities)  # A profile of the GPU has no kernels.
     torch._C._host_emptyCache = _constant(None)
     torch._C._cuda_hasPrimaryContext = lambda index: devices.number_of(index) in devices.touched
     torch.Generator = _Generator
