@@ -162,7 +162,7 @@ def _bandwidth(rank: int, port: int, nbytes: int, rounds: int, pipe: Connection)
 
 def figures(events: Sequence[Event], metrics: Sequence[dict[str, Any]], bare_s: float, bandwidth: float) -> dict:
     """Compute the results listed in the module docstring from a run's events and metrics."""
-    undisturbed = [m["seconds/train"] for m in metrics if m["rollout_id"] not in (REDONE, HEALED, RESTARTED)]
+    undisturbed = [m["seconds/train"] for m in metrics if m["rollout_id"] not in _KILLS and m["cells/trainer"] == CELLS]
     train_s = median(undisturbed)
     killed = {r: next(e for e in events if e.kind == "fault_injected" and e["fault"].endswith(f"@{r}")) for r in _KILLS}
     dead = {r: next(e for e in events if e.kind == "cell_dead" and e.seq > killed[r].seq) for r in _KILLS}
