@@ -5,8 +5,8 @@
 `drawn` and `coding` run the real scheduler around the modelled GPUs of agent_model.py, for about 30 minutes. Their token
 counts are measured, and ALL THEIR TIMES AND SPEED RATIOS ARE MODELLED. A ratio is a baseline's time / that with the rule.
 
-`drawn` has the workloads of agent_workloads.py. Every third has a cache of under 300,000 tokens. The rule was tuned on seeds
-below 1000. The first baseline has no rule:
+`drawn` has the workloads of agent_workloads.py, with six models and four kinds of cache. Every third has a cache of under
+300,000 tokens. The rule was tuned on seeds below 1000. The first baseline has no rule:
 
 - `worst_ratio`, `best_ratio`: the lowest and the highest ratio.
 - `timeouts_added`: the workloads, also of `coding`, in which the rule adds episodes with a turn over 600 s, or 900 s.

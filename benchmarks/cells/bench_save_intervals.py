@@ -1,4 +1,4 @@
-"""Measure the goodput of a run with one cell at the --save-interval that it advises, on a virtual clock.
+"""Measure the goodput of a run with one cell at the --recovery-save-interval that it advises, on a virtual clock.
 
 A rollout generates for 10 minutes and trains for 10, a restart takes 10, and the cell fails once a day on average. The run
 has --save-interval 20, as in slime's scripts, and advises an interval from its own times. `worst_gap_points` is the largest

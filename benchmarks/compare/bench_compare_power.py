@@ -9,6 +9,10 @@ between starts. `winner_share_of_equal_engines` is the highest share of winners 
 `false_vetoes` is the highest share of right replays that are refused as not the recorded load, over the kinds of runs in
 `simulated_run.py`, which wait for up to 80 % of their time. The exit status is 1 if the first figure is below 0.9, the
 second above 0.05 or the third above 0.02. The last line is JSON.
+
+An engine that is 1.1 times as fast wins in 99 % of trials with 1 % of noise between starts. With three more variants, equal
+engines get a winner in 5.1 %. Without waits, at least 99 % of the replays with half or twice the load are refused. With
+waits, that falls to as few as 22 % of the doubled loads, and without slime's traces to none of the halved ones.
 """
 
 from __future__ import annotations

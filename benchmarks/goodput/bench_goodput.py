@@ -6,6 +6,11 @@ Goodput is a run's committed samples per second, divided by those of the same ru
 delay per token (see goodput/paced_job.py). Kills, starts, heals and weight updates are real. docs/performance.md describes
 the runs. Each needs about 8 GB of memory. The goodput of "restart" is not comparable with the others if a restart
 outlasts the time between kills, so use bench_failure_cost.py for that.
+
+The manual's figures come from two commands with the same --output, which have these options:
+
+    --runs separate colocated one_wave --seed 2
+    --runs separate_fault_free colocated_fault_free one_wave_fault_free --minutes 4
 """
 
 from __future__ import annotations

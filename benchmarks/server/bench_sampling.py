@@ -5,6 +5,9 @@
 The logits are random, with Qwen3's vocabulary. A grammar, a bias or min-p applies to one request in eight. With
 `--tokenizer`, it also times the compilation of a JSON schema and its masks, which the host computes during the forward
 pass. The last line is JSON.
+
+On one CPU core, Gumbel noise takes 11 times as long as plain sampling, and a grammar, a bias or min-p 1.2 to 1.4 times.
+With `--tokenizer HuggingFaceTB/SmolLM2-135M-Instruct`, a small JSON schema compiles in 0.3 s.
 """
 
 from __future__ import annotations

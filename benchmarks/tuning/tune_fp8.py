@@ -5,6 +5,9 @@
 It needs a Hopper GPU to itself. Each line has the microseconds of the best candidates for one entry of the tables in
 kernels/fp8_tilings.py, and --write puts the winners there. A candidate that fails or gives a wrong result is reported
 and left out. DeepGEMM takes part if it is installed; run compile_deep_gemm.py first.
+
+On an H200 at commit 008f0c2, the projections of a Qwen3-4B layer took 0.58 to 0.78 of their time in bfloat16, without
+quantizing the activations. The experts of Qwen3-30B-A3B took 0.57 for 128 tokens, and 1.02 for 8,192.
 """
 
 from __future__ import annotations
