@@ -240,6 +240,8 @@ class Client:
             episode.tokens[start:end] = [entry[1] for entry in entries]
             if episode.logprobs is not None:
                 episode.logprobs[start:end] = [entry[0] for entry in entries]
+                if np.isnan(episode.logprobs[start:end]).any():  # The scoring would skip these tokens.
+                    raise ServerError("the server has generated tokens whose logprobs are not numbers")
         return meta
 
 

@@ -19,13 +19,14 @@ from trainer_hooks.compare.client import Replay
 from trainer_hooks.compare.engines import MEGATRON, Engine
 from trainer_hooks.compare.mismatch import RecordedRun, cached_share
 from trainer_hooks.compare.rounds import Comparison, times_of
+from trainer_hooks.compare.tolerance import DECODING, PREFILL, Entries, Tolerance, tolerance_of
 from trainer_hooks.compare.verdict import Times, Verdict, judge, speed_ratio
 
 #: What the report takes from /server_info, which in SGLang also has paths and keys.
-_SERVER_FACTS = ("backend", "version", "plugin_version", "dtype", "tp_size", "pp_size", "max_total_num_tokens")
-#: A logprob difference is beyond rounding if it exceeds both this multiple of the engines' own and this value.
-_ROUNDING_FACTOR = 3.0
-_LEAST_DIFFERENCE = 1e-3
+_SERVER_FACTS = (
+    *("backend", "version", "plugin_version", "dtype", "tp_size", "pp_size", "max_total_num_tokens"),
+    "enable_deterministic_inference",
+)
 _ABSOLUTE_PATH = re.compile(r"""(?<=[\s"'=])/[^\s"'\\]+""")
 
 
@@ -33,16 +34,18 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
     """Return the JSON report on the finished rounds. It holds none of the user's tokens, texts or addresses."""
     engines, recording, settings = comparison.engines, comparison.recording, comparison.settings
     times = times_of(comparison.rounds)
-    verdict = judge(engines, times)
+    entries = {engine.name: _engine_entry(comparison, engine, times) for engine in engines}
+    tolerance = tolerance_of(entries)
+    correct = [engine for engine in engines if not tolerance.exceeded_by(entries[engine.name])]
+    if len(correct) > 1:
+        verdict = judge(correct, times)
+    else:
+        verdict = Verdict(f"There is no winner, because only {correct[0].name} has correct logprobs", None, correct[0])
     like_recorded = _like_recorded(comparison)
     recorded = RecordedRun((like_recorded or engines[0]).name, comparison.rounds, comparison.recordings)
     differences = [f"the replay is not the recorded load: {line}" for line in recorded.mismatches() if like_recorded]
     if differences:
-        verdict = Verdict("There is no winner, because the replay is not the recorded load", None, engines[0])
-    doubted = _beyond_rounding(comparison)
-    sentence = verdict.sentence
-    if verdict.winner and verdict.winner.name in doubted and len(doubted) < len(engines):
-        sentence += ", but its logprobs are not the recorded ones"
+        verdict = Verdict("There is no winner, because the replay is not the recorded load", None, correct[0])
     episodes = recording.episodes
     generation_fraction = gain = None
     has_whole_rollouts = all(turns.groups == comparison.whole for turns in comparison.rounds)
@@ -52,14 +55,14 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
             ratio = speed_ratio(times[verdict.winner.name], times[like_recorded.name]).value
             gain = 1 / (1 - generation_fraction + generation_fraction / ratio)
     return {
-        "verdict": f"{sentence}.",
+        "verdict": f"{verdict.sentence}.",
         "winner": verdict.winner and verdict.winner.name,
         "whole_rollout_ratio": gain,
         "advice": _advice(verdict, engines[0]),
-        "warnings": [*_warnings(comparison, doubted), *differences],
+        "warnings": [*_logprob_warnings(entries, tolerance), *_warnings(comparison), *differences],
         "mismatches": differences,
         "baseline": engines[0].name,
-        "engines": {engine.name: _engine_entry(comparison, engine, times) for engine in engines},
+        "engines": entries,
         "groups_by_round": [turns.groups for turns in comparison.rounds],
         "rollouts_per_round": len(comparison.rounds[0].replays[engines[0].name]),
         "forced_lengths": comparison.forces_lengths,
@@ -112,8 +115,8 @@ def _engine_entry(comparison: Comparison, engine: Engine, times: Times) -> dict[
         "ratio": ratio.value,
         "ratio_interval": [ratio.low, ratio.high] if math.isfinite(ratio.high) else None,
         "cached_share": cached_share(replays),
-        "logprob_diff": findings.difference,
-        "own_logprob_diff": findings.own_difference,
+        PREFILL: findings.difference,
+        DECODING: findings.own_difference,
         "servers": None if engine.url else engine.servers,
         "script_options": list(engine.script_options),
         "server_flags": list(engine.flags),
@@ -137,23 +140,24 @@ def _round_entry(replays: Sequence[Replay]) -> dict[str, Any]:
     }
 
 
-def _rounding(comparison: Comparison) -> float:
-    return max(findings.own_difference or 0.0 for findings in comparison.findings.values())
-
-
-def _beyond_rounding(comparison: Comparison) -> dict[str, float]:
-    limit = max(_ROUNDING_FACTOR * _rounding(comparison), _LEAST_DIFFERENCE)
-    differences = {name: findings.difference or 0.0 for name, findings in comparison.findings.items()}
-    return {name: difference for name, difference in differences.items() if difference > limit}
-
-
-def _warnings(comparison: Comparison, doubted: Mapping[str, float]) -> Iterator[str]:
-    if doubted:
+def _logprob_warnings(entries: Entries, tolerance: Tolerance) -> Iterator[str]:
+    reference = tolerance.reference
+    if tolerance.limits and (difference := entries[reference][PREFILL]) > tolerance.rounding:
         yield (
-            f"the logprobs of {' and '.join(doubted)} differ from the recorded ones by up to {max(doubted.values()):.2g}, "
-            f"and rounding explains {_rounding(comparison):.2g}, so the recording was made with other weights, another "
-            "precision or another --rollout-temperature"
+            f"the logprobs of {reference} differ from the recorded ones by {difference:.2g}, and rounding explains "
+            f"{tolerance.rounding:.2g}, so the recording was made with other weights, another precision or another "
+            "--rollout-temperature"
         )
+    compared = {PREFILL: "from the recorded ones", DECODING: "between its decoding and its prefill"}
+    for name, entry in entries.items():
+        for key in tolerance.exceeded_by(entry):
+            yield (
+                f"the logprobs of {name} differ {compared[key]} by more than those of {reference} allow, so it cannot "
+                f"win: {tolerance.describe(entry, key)}; if both have the same weights and precision, report it"
+            )
+
+
+def _warnings(comparison: Comparison) -> Iterator[str]:
     if names := [name for name, findings in comparison.findings.items() if findings.other_text]:
         yield f"{' and '.join(names)} decode the recorded tokens to other text, so the tokenizer may differ"
     if len(comparison.rounds) < comparison.settings.rounds:
@@ -186,18 +190,19 @@ def _advice(verdict: Verdict, baseline: Engine) -> str:
 
 def summary(report: Mapping[str, Any]) -> str:
     """Return the text for the terminal: the table of engines, a note on the method, warnings, the result and advice."""
-    rows = [("engine", "rollout", "tokens/s", "speed ratio (95 % interval)", "cached", "logprob diff")]
+    rows = [("engine", "rollout", "tokens/s", "speed ratio (95 % interval)", "cached", "logprob diff", "decode diff")]
+    tolerance = tolerance_of(report["engines"])
     for name, entry in report["engines"].items():
         ratio = f"{entry['ratio']:.2f}"
         if name != report["baseline"]:
             interval = entry["ratio_interval"]
             ratio += f" ({interval[0]:.2f} to {interval[1]:.2f})" if interval else " (one round)"
-        difference = "not recorded" if entry["logprob_diff"] is None else f"{entry['logprob_diff']:.2g}"
-        speed = f"{entry['tokens_per_s']:,.0f}"
-        rows.append((name, f"{entry['rollout_s']:.1f} s", speed, ratio, f"{entry['cached_share']:.0%}", difference))
+        rollout, speed = f"{entry['rollout_s']:.1f} s", f"{entry['tokens_per_s']:,.0f}"
+        prefill, decoding = tolerance.describe(entry, PREFILL), tolerance.describe(entry, DECODING)
+        rows.append((name, rollout, speed, ratio, f"{entry['cached_share']:.0%}", prefill, decoding))
     seconds, cached = report["recording"]["whole_rollout_s"], report["recording"]["cached_share"]
     time = "not recorded" if seconds is None else f"{seconds:.1f} s"
-    rows.append(("the recorded run", time, "", "", "" if cached is None else f"{cached:.0%}", ""))
+    rows.append(("the recorded run", time, "", "", "" if cached is None else f"{cached:.0%}", "", ""))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     warnings = [f"warning: {line}" for line in report["warnings"]]
