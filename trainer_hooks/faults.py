@@ -105,6 +105,11 @@ class FaultPlan:
         """The faults that were injected but have not been detected."""
         return self._injected.keys() - self._observed
 
+    @property
+    def is_any_due(self) -> bool:
+        """Whether this rollout still has a fault to inject, or an earlier fault still waits for its heal."""
+        return bool(self._due())
+
     def arm(self) -> None:
         """Arm this rollout's faults whose injection points are inside the cells, where they fire later."""
         for fault in self._due():

@@ -218,9 +218,14 @@ class Runtime(RunBase[ModelGroup]):
         return super()._actors_of(side, cell) if server is None else server.actors
 
     def _await_replacements(self) -> None:
-        """With fault injection, wait until the previous rollout's faults are detected and repaired."""
+        """With fault injection, wait until earlier faults are detected and repaired, where this rollout needs that.
+
+        A fault that is due needs its cell, or its heal. The last rollout waits so that the run ends with all its cells.
+        In every other rollout, the survivors work on, as after a real fault.
+        """
         self.faults.rollout = self.rollout_id
-        if not self.faults.faults:
+        is_last = self.rollout_id + 1 == self.args.num_rollout
+        if not (self.faults.is_any_due or (is_last and self.faults.faults)):
             return
         began = time.monotonic()
         limit = self.group.timeouts.start_s

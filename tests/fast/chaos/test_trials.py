@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -30,6 +31,7 @@ from trainer_hooks.chaos.trials import (
 from trainer_hooks.faults import Fault, FaultPlan, parse_fault, relative_distance, sketch
 from trainer_hooks.log import Event, EventLog, read_events
 from trainer_hooks.trainer.options import parse_args, validate
+from trainer_hooks.trainer.runtime import Runtime
 
 
 class Actor:
@@ -96,6 +98,34 @@ def test_a_fault_is_armed_in_its_rollout_and_observed_in_the_event_log(tmp_path:
         log.append("decision", **step, decision="discard", votes=[[0, "InjectedFault: injected at 'forward'"]])
     seen = [e["fault"] for e in read_events(tmp_path / "log.jsonl") if e.kind == "fault_observed"]
     assert seen == [listed[0], listed[2]]
+
+
+@pytest.mark.parametrize(
+    ("planned", "waiting_rollouts"),
+    [
+        ("", []),
+        ("before_vote:SIGKILL:trainer:1@1", [1, 5]),
+        ("before_vote:SIGKILL:trainer:1@1 idle:SIGKILL:trainer:0@3", [1, 3, 5]),
+        ("before_vote:SIGKILL:trainer:1@2 heal_destination:SIGKILL:trainer:1@2", [2, 3, 4, 5]),
+    ],
+)
+def test_the_built_in_trainer_waits_for_replacements_only_for_a_due_fault_or_its_last_rollout(
+    tmp_path: Path, planned: str, waiting_rollouts: list[int]
+) -> None:
+    waited = []
+    runtime = SimpleNamespace(args=SimpleNamespace(num_rollout=6), groups={})
+    runtime.group = SimpleNamespace(timeouts=SimpleNamespace(start_s=60.0))
+    runtime.fleet = SimpleNamespace(coming=list, those=lambda state: [])
+    runtime.maintain = lambda: waited.append(runtime.rollout_id)
+    with EventLog(tmp_path / "log.jsonl") as log:
+        runtime.faults = FaultPlan([parse_fault(text) for text in planned.split()], lambda *_: [Actor()], log)
+        for rollout in range(6):
+            runtime.rollout_id = rollout
+            Runtime._await_replacements(runtime)
+            begin(runtime.faults, rollout)
+            for cell in (0, 1):
+                log.append("cell_dead", side="trainer", cell=cell, incarnation=1, cause="exit")
+    assert waited == waiting_rollouts
 
 
 def test_no_fault_is_injected_into_a_cell_that_is_down(tmp_path: Path) -> None:
