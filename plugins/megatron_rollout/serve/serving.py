@@ -135,7 +135,7 @@ class Serving:
         number = min(ended, key=ended.__getitem__)  # A rank that a signal has killed is the root cause.
         if self._failure is not None and ended[number] >= 0:
             return None  # The leader has already reported the cause.
-        return CellEnded(f"rank {number} of cell 0 is gone ({self._ranks[number].ending()})")
+        return CellEnded(f"rank {number} is gone ({self._ranks[number].ending()})")
 
     def _engine_failure(self) -> CellEnded | None:
         if self._failure is None:

@@ -112,7 +112,7 @@ def test_training_on_external_servers_and_their_shutdown(model, tmp_path):
         os.kill(ranks[1], signal.SIGKILL)
         assert second.wait(120) == 1
         wait_for(lambda: all(map(is_gone, ranks)))
-        assert (tmp_path / "b.log").read_text().endswith("error: rank 1 of cell 0 is gone (signal SIGKILL)\n")
+        assert (tmp_path / "b.log").read_text().endswith("error: rank 1 is gone (signal SIGKILL)\n")
 
 
 @pytest.mark.parametrize("follows", [True, False])
