@@ -1,7 +1,9 @@
 """Print one Markdown page about a trial (docs/trial.md), from whichever of its steps have run.
 
-The command only reads the trial's directory. The page is meant to be pasted into an issue, so it takes only numbers from
-the logs, the event logs and the comparison: their texts may hold prompts, paths, host names and tokens.
+A check passes only on complete evidence. With less it is "not run", unless the evidence at hand already fails it.
+
+The command only reads the trial's directory. The page is meant to be pasted into an issue, so it takes only numbers,
+versions and fixed names from the files: their texts may hold prompts, paths, host names and tokens.
 """
 
 from __future__ import annotations
@@ -14,18 +16,23 @@ import re
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from megatron_rollout import __version__
 from trainer_hooks.audit import audit
+from trainer_hooks.cells.supervision.health import DeathKind
+from trainer_hooks.compare.tolerance import DECODING, PREFILL, tolerance_of
 from trainer_hooks.failures import reject
-from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE
-from trainer_hooks.log import Event, iter_events, read_events
+from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE, TRUE_ON_POLICY
+from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER
+from trainer_hooks.log import Event, read_events
 
-PASSED, FAILED, NOT_RUN = "passed", "**failed**", "not run"
-#: The trial's runs, ordered by how closely their layout matches that of the real run.
-_RUNS = ("live", "cells", "plain", "record")
+PASSED, FAILED, NOT_RUN, NOT_APPLICABLE = "passed", "**failed**", "not run", "does not apply"
+#: The trial's runs with their steps, ordered by how closely their layout matches that of the real run.
+_RUNS = {"live": 5, "cells": 4, "plain": 4, "record": 2}
 _RECORDED_ROLLOUTS = 3
 #: Two gradient norms may differ by this fraction through rounding, because cells pack different micro-batches.
 _NORM_TOLERANCE = 0.02
@@ -33,7 +40,35 @@ _NORM_TOLERANCE = 0.02
 _LOGPROB_FACTOR, _LOGPROB_FLOOR = 2.0, 1e-3
 #: The frameworks log each optimizer step as a dictionary, whose values may be tensors or NumPy scalars.
 _METRIC = re.compile(r"'train/([\w-]+)': (?:[\w.]+\(\[?)?(-?(?:\d[\d.]*(?:e[-+]?\d+)?|nan|inf))")
+_SERVER_VERSIONS = re.compile(r"(?m)^ok +servers +((?:(?:megatron-rollout|torch|megatron-core) \d[\w.+]*(?:, )?)+)$")
+#: The cause of a server's death is free text. The page shows only these phrases of it, which Troubleshoot explains.
+SERVER_CAUSES = (
+    "its server has exited",
+    "it has answered no request for",
+    "it has generated nothing for",
+    "it failed the framework's health check",
+    "it holds weight version",
+    "its GPUs were lost or excluded",
+    "it did not answer within",
+    "failed in a weight update",
+    "it did not start within",
+    "it hangs while it copies weights",
+    "it hangs while it moves its GPU memory",
+)
+_SYMPTOMS = (
+    "NonFiniteLogits",
+    "out of memory",
+    "CUDA error",
+    "ActorDiedError",
+    "SIGKILL",
+    "SIGSEGV",
+    "SIGABRT",
+    "SIGBUS",
+)
 _TROUBLESHOOT = "See docs/troubleshooting.md, and report it."
+
+#: A role, and the framework's number of one of its optimizer steps.
+type _Step = tuple[str, int]
 
 
 class Result(NamedTuple):
@@ -46,11 +81,15 @@ class Result(NamedTuple):
 
 
 def check_installation(trial: Path) -> Result:
-    lines = (trial / "doctor.log").read_text(errors="replace").splitlines()
-    levels = Counter(line.partition(" ")[0] for line in lines)
+    """Require every finding of `doctor`, and no error. Its last finding compares the NCCL of both environments."""
+    text = (trial / "doctor.log").read_text(errors="replace")
+    levels = Counter(line.partition(" ")[0] for line in text.splitlines())
     finding = f"{levels['ok']} ok, {levels['warning']} warnings, {levels['error']} errors"
-    if levels["error"] or levels["Traceback"] or not levels["ok"]:
+    if levels["error"]:
         return Result(FAILED, finding, "Follow the remedies in `doctor.log`.")
+    if not re.search(r"(?m)^\w+ +NCCL ", text):
+        next_step = "Repeat step 1 in the framework's environment, and let it finish."
+        return Result(NOT_RUN, "`doctor` has not checked both environments", next_step)
     return Result(PASSED, finding)
 
 
@@ -62,124 +101,198 @@ def check_recording(trial: Path) -> Result:
 
 
 def check_speed(trial: Path) -> Result:
+    """Require that our engine is the winner, and that its logprobs were checked and are within SGLang's tolerance."""
     comparison = json.loads((trial / "compare.json").read_text())
-    table: list[Sequence[object]] = [("Engine", "Rollout", "Speed ratio", "95 % interval", "Logprob difference")]
+    engines = comparison["engines"]
+    tolerance = tolerance_of(engines)
+    header = ("Engine", "Rollout", "Speed ratio", "95 % interval", "Logprob difference", "Decoding against prefill")
+    table: list[Sequence[object]] = [header]
     labels = {}
-    for number, (name, engine) in enumerate(comparison["engines"].items(), 1):
+    for number, (name, engine) in enumerate(engines.items(), 1):
         kind = name.split()[0] if name.split()[0] in ("sglang", "megatron") else "engine"
         labels[name] = name if name == kind else f"{kind} (row {number})"  # Other names hold the user's options.
         interval = " to ".join(f"{bound:.2f}" for bound in engine["ratio_interval"] or ())
-        difference = "" if engine["logprob_diff"] is None else f"{engine['logprob_diff']:.2g}"
         interval = "" if name == comparison["baseline"] else interval
-        table.append((labels[name], f"{engine['rollout_s']:.1f} s", f"{engine['ratio']:.2f}", interval, difference))
+        differences = tolerance.describe(engine, PREFILL), tolerance.describe(engine, DECODING)
+        table.append((labels[name], f"{engine['rollout_s']:.1f} s", f"{engine['ratio']:.2f}", interval, *differences))
     winner = labels.get(comparison["winner"], "")
+    wrong = [labels[name] for name, engine in engines.items() if tolerance.exceeded_by(engine)]
+    has_won = winner.startswith("megatron") and winner not in wrong  # An earlier release let a wrong engine win.
+    if wrong and not has_won:
+        return Result(FAILED, f"wrong logprobs in {' and '.join(wrong)}", "Keep SGLang, and report it.", table)
     finding = f"{winner} is the fastest" if winner else "no winner"
     finding += f"; rounds: {len(comparison['groups_by_round'])}, warnings: {len(comparison['warnings'])}"
     if comparison["whole_rollout_ratio"]:
         finding += f"; whole rollouts are about {comparison['whole_rollout_ratio']:.2f} times as fast"
-    if winner.startswith("megatron"):
-        return Result(PASSED, finding, "Read the warnings in `compare.json`." * bool(comparison["warnings"]), table)
-    return Result(FAILED, finding, "Keep SGLang, with which cells work too. `compare.json` has the details.", table)
+    if not has_won:
+        return Result(FAILED, finding, "Keep SGLang, with which cells work too. `compare.json` has the details.", table)
+    if not tolerance.limits:
+        next_step = "Let your rollout function keep `rollout_log_probs`, and repeat steps 2 and 3."
+        return Result(NOT_RUN, f"{finding}; no logprobs were checked", next_step, table)
+    return Result(PASSED, finding, "Read the warnings in `compare.json`." * bool(comparison["warnings"]), table)
 
 
 def check_gradients(trial: Path) -> Result:
-    plain, cells = (_logged(trial / f"{run}.log", "grad_norm") for run in ("plain", "cells"))
+    """Require the gradient norm of every step from both runs, and that they differ only by rounding."""
+    plain, cells = _logged(trial, "plain", "grad_norm"), _logged(trial, "cells", "grad_norm")
     table: list[Sequence[object]] = [("Role and step", "Without cells", "With cells", "Relative difference")]
     differences = []
-    for role, step in sorted(plain.keys() & cells.keys()):  # Ray may leave out a line that several cells print.
+    for role, step in sorted(plain.keys() & cells.keys()):
         expected = plain[role, step][0]
         difference, norm = max((_relative_difference(expected, norm), norm) for norm in cells[role, step])
         differences.append(difference)
         table.append((f"{role} {step}", f"{expected:.6g}", f"{norm:.6g}", f"{difference:.1e}"))
-    ends = [max((step for _, step in norms), default=None) for norms in (plain, cells)]
-    if not differences or ends[0] != ends[1]:
-        finding = f"steps logged without cells: {len(plain)}, with cells: {len(cells)}"
-        return Result(FAILED, finding, "Read the ends of `plain.log` and `cells.log`.", table)
-    finding = f"the norms differ by up to {max(differences):.1e}, and {_NORM_TOLERANCE:g} counts as rounding"
-    if max(differences) > _NORM_TOLERANCE:
+    largest = max(differences, default=0.0)
+    finding = f"the norms differ by up to {largest:.1e}, and {_NORM_TOLERANCE:g} counts as rounding"
+    if largest > _NORM_TOLERANCE:
         return Result(FAILED, finding, "Do not train with cells, and report it.", table)
+    events = _events(trial, "cells")
+    steps = _committed_steps(events) | plain.keys() | cells.keys()
+    if not (differences and len(differences) == len(steps) and _has_finished(events)):
+        finding = f"steps with a norm: {len(plain)} without cells, and {len(cells)} with cells"
+        next_step = "Read the ends of `plain.log` and `cells.log`, and repeat step 4 until both runs finish."
+        return Result(NOT_RUN, finding, next_step, table)
     if not any(norms[0] for norms in plain.values()):
         return Result(NOT_RUN, "all gradients are zero", "Record prompts whose answers get different rewards.", table)
     return Result(PASSED, finding, table=table)
 
 
 def check_kill(trial: Path) -> Result:
-    events = read_events(trial / "cells/events.jsonl")
+    """Require a trainer cell's death, its replacement's heal, and a later step that it commits with another cell."""
+    events = _events(trial, "cells")
+    if _trainer_cells(events) == 1 and _trainer_cells(_events(trial, "live")) <= 1:
+        return Result(NOT_APPLICABLE, "the trial has one cell, whose death would restart the run from its checkpoint")
+    repeat = "Repeat step 4 with two cells, `--inject-fault` and `--on-cell-failure wait`."
     death = next((event for event in events if event.kind == "cell_dead" and event["side"] == "trainer"), None)
     if death is None:
-        return Result(NOT_RUN, "no cell has died", "Delete `cells/`, and repeat step 4 with `--inject-fault`.")
+        return Result(NOT_RUN, "no cell has died", repeat)
     later = [event for event in events if event.seq > death.seq]
     if not any(event.kind == "committed" for event in later):
         return Result(FAILED, "no step was committed after the kill", "Read the end of `cells.log`.")
-    heal = next((event for event in later if event.kind == "heal" and event["cell"] == death["cell"]), None)
-    lost_s = _retry_delay_s(events) + (_wait_for_heal_s(events, heal) if heal else 0.0)
-    finding = f"it lost {lost_s:.1f} s to discarded attempts and to waiting; the replacement "
-    finding += f"joined after {heal.time - death.time:.1f} s" if heal else "had not joined when the run ended"
-    training = [f"{event['seconds']:.1f}" for event in events if event.kind == "phase" and event["phase"] == "train"]
-    return Result(PASSED, finding + f"; training the rollouts took {', '.join(training)} s" * bool(training))
+    heal = next((event for event in later if _is_heal_of(event, death)), None)
+    if heal is not None and _has_trained_with_others(heal, later):
+        return Result(PASSED, f"the replacement healed {heal.time - death.time:.1f} s after the kill, and trained")
+    if any(event.kind in ("heal_failed", "cell_dead") for event in later):
+        return Result(FAILED, "the replacement has not trained, after a further failure", _TROUBLESHOOT)
+    return Result(NOT_RUN, "the run went on, but the replacement has not trained with the other cell", repeat)
 
 
-def _retry_delay_s(events: Sequence[Event]) -> float:
-    """Return the seconds between the first and the last attempt at each step, summed over the steps."""
-    starts = defaultdict(list)
-    for event in events:
-        if event.kind == "attempt":
-            starts[event["role"], event["rollout_id"], event["step_index"]].append(event.time)
-    return sum(times[-1] - times[0] for times in starts.values())
+def _is_heal_of(event: Event, death: Event) -> bool:
+    """Return whether the event says that the dead cell's replacement has received the state of a live cell."""
+    if event.kind != "heal" or event["source"] is None:
+        return False
+    return event["cell"] == death["cell"] and event.get("role") == death.get("role")
 
 
-def _wait_for_heal_s(events: Sequence[Event], heal: Event) -> float:
-    """Return the seconds for which a training call waited for this heal, outside of any attempt at a step.
-
-    That happens, for example, after the call's last step was committed.
-    """
-    steps = [event for event in events if event.seq < heal.seq and event.kind in ("attempt", "committed")]
-    if not steps or steps[-1].kind == "attempt":
-        return 0.0  # `_retry_delay_s` covers a wait between two attempts.
-    calls = [event for event in events if event.seq > heal.seq and event.get("phase") == "train"]
-    began = calls[0]["at"] - calls[0]["seconds"] if calls else heal.time
-    return max(0.0, heal.time - max(began, steps[-1].time))
+def _has_trained_with_others(heal: Event, events: Sequence[Event]) -> bool:
+    """Return whether a step was committed after a heal, by a quorum of the healed cell and another."""
+    role = heal.get("role", "actor")
+    of_role = [event for event in events if event.seq > heal.seq and event.get("role") == role]
+    quorums = set()
+    for event in of_role:
+        if event.kind == "attempt" and heal["cell"] in event["cells"] and len(event["cells"]) > 1:
+            quorums.add(event["quorum_id"])
+    return any(event.kind == "committed" and event["quorum_id"] in quorums for event in of_role)
 
 
 def check_audit(trial: Path, run: str) -> Result:
-    log = trial / run / "events.jsonl"
-    if not log.exists():
-        return Result(FAILED, "the run has no event log", f"Read the end of `{run}.log`.")
-    report = audit(iter_events(log))
+    """Require one finished launch with a clean audit. Only the kill of step 4 may have caused a death."""
+    events = _events(trial, run)
+    repeat = f"Read `{run}.log`, and repeat step {_RUNS[run]}."
+    if not events:
+        return Result(NOT_RUN, "the run has not started", f"{repeat} If two cells do not fit, take one.")
+    report = audit(events)
+    deaths = [event for event in events if event.kind in ("cell_dead", "manager_dead")]
+    kills = report.counts.get("fault_injected", 0) if run == "cells" else 0
+    if len(deaths) > kills:
+        causes = "; ".join(f"{count} x {cause}" for cause, count in Counter(map(_shared_cause, deaths)).items())
+        return Result(FAILED, f"deaths: {len(deaths)}, of which {kills} were planned; {causes}", _TROUBLESHOOT)
     if not report.finished:
         return Result(FAILED, "the run has not finished", f"Wait for it, or read the end of `{run}.log`.")
     if report.problems:
         next_step = f"`megatron-rollout audit $TRIAL/{run}` lists them. Report them."
         return Result(FAILED, f"problems: {len(report.problems)}", next_step)
-    counts = (report.counts.get(name, 0) for name in ("committed", "samples committed", "cell_dead"))
-    return Result(PASSED, "clean; steps: {}, samples: {}, deaths: {}".format(*counts))
+    steps, samples = report.counts.get("committed", 0), report.counts.get("samples committed", 0)
+    if (launches := report.counts["run_started"]) > 1 or not steps:
+        return Result(NOT_RUN, f"the run was resumed, or has not trained; launches: {launches}, steps: {steps}", repeat)
+    return Result(PASSED, f"clean; steps: {steps}, samples: {samples}, deaths: {len(deaths)}")
+
+
+def _shared_cause(death: Event) -> str:
+    """Return who has died and why, in fixed names only."""
+    who = {"trainer": "trainer cell", "rollout": "server"}.get(death.get("side"), "rollout manager")
+    text = f"{death['cause']} {death.get('detail', '')}"
+    names = [kind.value for kind in DeathKind if kind.value == death["cause"]]
+    names += [f'"{phrase}"' for phrase in (*SERVER_CAUSES, *_SYMPTOMS) if phrase in text]
+    return f"{who} ({', '.join(names) or 'another cause'})"
 
 
 def check_logprobs(trial: Path) -> Result:
-    sglang, live = (_logged(trial / f"{run}.log", "train_rollout_logprob_abs_diff") for run in ("plain", "live"))
-    if not (sglang and live):
-        next_step = "Read the ends of `plain.log` and `live.log`. Some options turn this metric off."
-        return Result(NOT_RUN, "a run has logged no logprob difference", next_step)
-    baseline, first, last = sglang[min(sglang)][0], live[min(live)][0], live[max(live)][0]
-    finding = (
-        f"the mean difference is {baseline:.2g} for SGLang, and {first:.2g} in the live run, or {last:.2g} at its end"
-    )
-    for value, reference in ((first, baseline), (last, first)):
+    """Require SGLang's mismatch in the first step, and the live run's in every step. It must start low and stay low."""
+    metric = "train_rollout_logprob_abs_diff"
+    sglang, live = _logged(trial, "plain", metric), _logged(trial, "live", metric)
+    events = _events(trial, "live")
+    steps = sorted(step for step in _committed_steps(events) if step[0] == "actor")
+    repeat = "Read the ends of `plain.log` and `live.log`, and repeat the run that lacks steps."
+    if not (steps and steps[0] in sglang and steps[0] in live and math.isfinite(sglang[steps[0]][0])):
+        finding = "a run has no logprob difference for its first step"
+        return Result(NOT_RUN, finding, f"{repeat} Some options turn this metric off.")
+    baseline, first = sglang[steps[0]][0], live[steps[0]][0]
+    values = [value for of_step in live.values() for value in of_step]
+    largest = math.nan if any(map(math.isnan, values)) else max(values)
+    finding = f"the mean difference is {baseline:.2g} for SGLang, and {first:.2g} in the live run, "
+    finding += f"or {largest:.2g} in its worst step"
+    for value, reference in ((first, baseline), (largest, first)):
         if not value <= max(_LOGPROB_FLOOR, _LOGPROB_FACTOR * reference):  # Also catches NaN.
             return Result(FAILED, finding, _TROUBLESHOOT)
+    if not (live.keys() >= set(steps) and _has_finished(events)):
+        return Result(NOT_RUN, f"the live run is unfinished, or has logged {len(live)} of {len(steps)} steps", repeat)
+    if largest == 0 and TRUE_ON_POLICY not in _facts(trial, "live").get("layout", ()):
+        next_step = "Repeat steps 4 and 5 without `--use-rollout-logprobs`, with which Miles always logs 0."
+        return Result(NOT_RUN, "the difference is exactly 0 in every step", next_step)
     return Result(PASSED, finding)
 
 
-def _logged(log: Path, metric: str) -> dict[tuple[str, int], list[float]]:
-    """Return the values of a `train/` metric in a run's output, by role and optimizer step. Each cell logs one."""
+def _events(trial: Path, run: str) -> list[Event]:
+    """Return a run's events. A run that the launcher has rejected has none."""
+    path = trial / run / "events.jsonl"
+    return read_events(path) if path.exists() else []
+
+
+def _has_finished(events: Sequence[Event]) -> bool:
+    return bool(events) and events[-1].kind == "run_finished"
+
+
+def _trainer_cells(events: Sequence[Event]) -> int:
+    return next((int(event["trainer_cells"]) for event in events if event.kind == "run_started"), 0)
+
+
+def _committed_steps(events: Sequence[Event]) -> set[_Step]:
+    """Return a run's committed steps, with the numbers under which the frameworks log them."""
+    indices = defaultdict(set)
+    for event in events:
+        if event.kind == "committed":
+            indices[event["role"], event["rollout_id"]].add(event["step_index"])
+    steps: set[_Step] = set()
+    for (role, rollout), of_rollout in indices.items():
+        steps.update((role, rollout * len(of_rollout) + index) for index in of_rollout)
+    return steps
+
+
+def _logged(trial: Path, run: str, metric: str) -> dict[_Step, list[float]]:
+    """Return the values of a `train/` metric by step. Each cell logs one.
+
+    They come from the ranks' own files. A run of an earlier release has only its output, in which lines may be missing.
+    """
     values = defaultdict(list)
-    with log.open(errors="replace") as lines:
-        for line in lines:
-            numbers = dict(_METRIC.findall(line))
-            for role, name in (("actor", metric), ("critic", f"critic-{metric}")):
-                if name in numbers and "step" in numbers:
-                    values[role, int(numbers["step"])].append(float(numbers[name]))
-    return values
+    for path in sorted((trial / run / STEPS_FOLDER).glob("*.log")) or [trial / f"{run}.log"]:
+        with path.open(errors="replace") as lines:
+            for line in lines:
+                numbers = dict(_METRIC.findall(line))
+                for role, name in (("actor", metric), ("critic", f"critic-{metric}")):
+                    if name in numbers and "step" in numbers:
+                        values[role, int(numbers["step"])].append(float(numbers[name]))
+    return dict(values)
 
 
 def _relative_difference(expected: float, value: float) -> float:
@@ -194,9 +307,9 @@ CHECKS: Sequence[tuple[str, Callable[[Path], Result], dict[str, int]]] = (
     ("Rollouts are recorded", check_recording, {"record.log": 2}),
     ("The engine is faster than SGLang", check_speed, {"compare.json": 3}),
     ("Cells have the same gradients", check_gradients, {"plain.log": 4, "cells.log": 4}),
-    ("The run survives a killed cell", check_kill, {"cells/events.jsonl": 4}),
-    ("Audit of the run with the kill", lambda trial: check_audit(trial, "cells"), {"cells.log": 4}),
-    ("Audit of the live run", lambda trial: check_audit(trial, "live"), {"live.log": 5}),
+    ("The run survives a killed cell", check_kill, {"cells.log": 4}),
+    ("Audit of the run with cells", partial(check_audit, run="cells"), {"cells.log": 4}),
+    ("Audit of the live run", partial(check_audit, run="live"), {"live.log": 5}),
     ("Logprobs stay close to the trainer's", check_logprobs, {"plain.log": 4, "live.log": 5}),
 )
 _UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError)
@@ -205,6 +318,12 @@ _UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError)
 def _run_check(trial: Path, check: Callable[[Path], Result], inputs: dict[str, int]) -> Result:
     if missing := sorted({step for name, step in inputs.items() if not (trial / name).exists()}):
         return Result(NOT_RUN, next_step=f"Run step {' and step '.join(map(str, missing))}.")
+    recorded_model = _facts(trial, "record").get("model")
+    for run, step in _RUNS.items():
+        model = _facts(trial, run).get("model")
+        if f"{run}.log" in inputs and model and recorded_model and model != recorded_model:
+            finding = f"the run `{run}` has another model than the recording"
+            return Result(NOT_RUN, finding, f"Repeat step {step}, or steps 2 and 3, with the same model.")
     try:
         return check(trial)
     except _UNREADABLE as error:
@@ -212,11 +331,18 @@ def _run_check(trial: Path, check: Callable[[Path], Result], inputs: dict[str, i
         return Result(FAILED, f"a file cannot be read ({type(error).__name__})", f"Repeat step {max(inputs.values())}.")
 
 
+def _facts(trial: Path, run: str) -> dict[str, Any]:
+    """Return what a run has recorded about its setup, or {} if that cannot be read."""
+    with suppress(*_UNREADABLE):
+        return dict(json.loads((trial / run / FACTS_FILE).read_text()))
+    return {}
+
+
 def _setup(trial: Path) -> Iterator[str]:
     """Yield the lines about the versions, the GPUs, the model and the layout."""
     for run in _RUNS:
+        facts = _facts(trial, run)
         try:
-            facts = json.loads((trial / run / FACTS_FILE).read_text())
             gpus = "; ".join(f"{count} x {gpu}" for gpu, count in Counter(facts["gpus"]).items())
             model, layout = (", ".join(f"{k} {v}" for k, v in facts[part].items()) for part in ("model", "layout"))
             versions = ", ".join(facts["versions"])
@@ -226,8 +352,12 @@ def _setup(trial: Path) -> Iterator[str]:
         yield f"- GPUs of the driver's node: {gpus or 'none'}"
         yield f"- Model: {model or 'unknown'}"
         yield f"- Layout of the run `{run}`: {layout}"
-        return
-    yield f"No run has recorded its setup yet. This is megatron-rollout {__version__}."
+        break
+    else:
+        yield f"- No run has recorded its setup yet. This is megatron-rollout {__version__}."
+    with suppress(OSError):
+        if servers := _SERVER_VERSIONS.search((trial / "doctor.log").read_text(errors="replace")):
+            yield f"- Versions of the servers: {servers[1]}"
 
 
 def _table(rows: Sequence[Sequence[object]]) -> list[str]:
@@ -240,7 +370,7 @@ def page(trial: Path) -> str:
     rows = [(title, result.status, result.finding, result.next_step) for title, result in results.items()]
     lines = ["# Trial of megatron-rollout", "", *_setup(trial), ""]
     lines += _table([("Check", "Result", "Finding", "Next step"), *rows])
-    if all(result.status == PASSED for result in results.values()):
+    if all(result.status in (PASSED, NOT_APPLICABLE) for result in results.values()):
         lines += ["", "All checks have passed. Next, change your real script as docs/slime.md or docs/miles.md says."]
     for title, result in results.items():
         if len(result.table) > 1:

@@ -25,6 +25,7 @@ from trainer_hooks.report import page
 
 PAGE = (Path(__file__).parents[2] / "docs/trial.md").read_text()
 LAUNCH_SLIME, LAUNCH_MILES, EXPORTS, FUNCTION, *STEPS = re.findall(r"(?s)```bash\n(.*?)```", PAGE)
+ONE_CELL = STEPS.pop(4)  # It replaces the second command of step 4.
 pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.slow, pytest.mark.timeout(4 * LIMIT_S)]
 
 
@@ -68,13 +69,14 @@ def trial(tmp_path_factory):
             return log.read_text()
 
         scratch = Path(terminal.variables["TRIAL"])
-        found = SimpleNamespace(scratch=scratch, step=step, status=None, terminal=terminal, scripts=scripts)
+        found = SimpleNamespace(scratch=scratch, step=step, status=None)
+        found.terminal, found.functions, found.scripts = terminal, functions, scripts
         yield found
 
 
 def results(output):
     """Return the results of the checks in a report, in the order of `report.CHECKS`."""
-    return re.findall(r"(?m)^\|[^|]+\| \**(passed|failed|not run)\** \|", output)
+    return re.findall(r"(?m)^\|[^|]+\| \**(passed|failed|not run|does not apply)\** \|", output)
 
 
 def test_the_doctor_finds_no_error(trial):
@@ -85,6 +87,7 @@ def test_three_rollouts_are_recorded_in_view_of_the_user(trial):
     output = trial.step(2)
     assert "This run writes its outputs to" in output and output == (trial.scratch / "record.log").read_text()
     assert sorted(path.name for path in trial.scratch.glob("record/rollout_data/*.pt")) == ["0.pt", "1.pt", "2.pt"]
+    assert json.loads((trial.scratch / "record/run_facts.json").read_text())["layout"]["colocated"]
 
 
 def test_the_recording_is_replayed_with_its_own_settings_and_logprobs(trial):
@@ -101,7 +104,8 @@ def test_the_recording_is_replayed_with_its_own_settings_and_logprobs(trial):
 
 def test_cells_have_the_frameworks_gradient_norms_also_if_one_is_killed(trial):
     trial.step(2)
-    output = trial.step(4)
+    trial.step(4)
+    output = page(trial.scratch)
     rows = re.findall(r"(?m)^\| actor \d \| (\S+) \| (\S+) \|", output)
     plain, cells = ([float(norm) for norm in column] for column in zip(*rows, strict=True))
     assert len(plain) == 3 and cells == pytest.approx(plain, rel=1e-4)
@@ -168,19 +172,53 @@ def test_the_trial_ends_with_a_report_that_can_be_published(trial):
     assert (
         re.search(r"- Model: model_type \w+, num_hidden_layers", output) and "trainer cells 2, colocated True" in output
     )
+    assert re.search(r"- Versions of the servers: megatron-rollout \S+, torch 2\S+, megatron-core 0", output)
     sglang, ours = map(float, re.search(r"is (\S+) for SGLang, and (\S+) in the live run", output).groups())
     assert ours < 1e-5
     assert sglang < 1e-5 or FRAMEWORK == "miles"  # Its trainer starts from other weights than the tiny checkpoint's.
     assert not re.search(r"(?<!\w)/\w|127\.0\.0\.1|Qwen3-4B|tree house", output)
 
 
+def copy_of(trial, tmp_path, *left_out):
+    return shutil.copytree(trial.scratch, tmp_path / "trial", ignore=shutil.ignore_patterns(*left_out))
+
+
+@pytest.mark.parametrize("source", ["the ranks' files", "the output, as in release 0.3.0"])
+def test_either_source_of_the_steps_metrics_gives_the_same_report(trial, tmp_path, source):
+    for number in (2, 4, 5):
+        trial.step(number)
+    if source == "the ranks' files":
+        copy = copy_of(trial, tmp_path, "save")
+        for run in ("plain", "cells", "live"):
+            (copy / f"{run}.log").write_text("")
+    else:
+        copy = copy_of(trial, tmp_path, "save", "steps")
+    assert page(copy) == page(trial.scratch) and results(page(copy))[3:] == ["passed"] * 5
+
+
+def test_every_step_can_be_repeated_and_a_trial_with_one_cell_passes(trial, tmp_path):
+    """The second pass has one cell, so that anything that is left of the first would show."""
+    for number in (2, 4, 5):
+        trial.step(number)
+    copy, log = copy_of(trial, tmp_path), tmp_path / "output.log"
+    plain = STEPS[3].partition("\n")[0]
+    live = STEPS[4].replace("--num-trainer-cells 2", "--num-trainer-cells 1")
+    commands = "\n".join([f"TRIAL={copy}", trial.functions, *STEPS[:3], plain, ONE_CELL, live, STEPS[5]])
+    with trial.terminal.run(commands, trial.scripts, log) as process:
+        status = process.wait()
+    output = log.read_text()
+    assert status == 0, f"{log} ends with:\n{output[-3000:]}"
+    assert "Resuming the run" not in output and "trainer cells 1, colocated True" in output
+    assert results(output) == ["passed", "passed", "failed", "passed", "does not apply", "passed", "passed", "passed"]
+    assert "no winner; rounds: 1" in output and "clean; steps: 3, samples: 24, deaths: 0" in output
+
+
 def test_the_report_shows_a_wrong_gradient_a_dirty_audit_and_a_missing_step(trial, tmp_path):
     for number in (1, 2, 4, 5):
         trial.step(number)
-    copy = shutil.copytree(trial.scratch, tmp_path / "trial", ignore=shutil.ignore_patterns("save", "compare.json"))
-    text = (copy / "cells.log").read_text()
-    norm = re.search(r"step 1: .*('train/grad_norm': )([\d.e-]+)", text)
-    (copy / "cells.log").write_text(text.replace(norm[1] + norm[2], f"{norm[1]}{1.05 * float(norm[2])}"))
+    copy = copy_of(trial, tmp_path, "save", "compare.json")
+    for path in copy.glob("cells/steps/*.log"):
+        path.write_text(re.sub(r"(step 1: .*'train/grad_norm': )", r"\g<1>1", path.read_text()))
     events = read_events(copy / "live/events.jsonl")
     (copy / "live/events.jsonl").unlink()
     lost_commit = [event for event in events if event.kind == "committed"][-1]

@@ -33,7 +33,10 @@ def check_server(facts: Facts) -> Iterator[Finding]:
         yield Finding(ERROR, "servers", facts["error"], _INSTALL)
         return
     unmet = "; ".join(f"needs {pin} (found: {installed})" for pin, installed in facts["unmet_pins"].items())
-    yield _outcome("servers", unmet, f"megatron-rollout {facts['plugin']}, torch {facts['torch']}", _INSTALL)
+    versions = f"megatron-rollout {facts['plugin']}, torch {facts['torch']}"
+    if megatron_core := facts.get("megatron_core"):  # The probe of an earlier release does not report it.
+        versions += f", megatron-core {megatron_core}"
+    yield _outcome("servers", unmet, versions, _INSTALL)
     if not unmet:
         yield _outcome("engine", facts["engine"], "the engine and the HTTP server can be imported", _INSTALL)
     yield _check_driver("server GPUs", facts)

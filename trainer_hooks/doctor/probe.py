@@ -60,6 +60,7 @@ def _backend() -> dict[str, str]:
 def server(model: str = "", gpus: str = "1") -> dict[str, Any]:
     """Probe the environment of the rollout servers and, if one is given, the model."""
     facts = _environment()
+    facts["megatron_core"] = installed_version("megatron-core")
     facts["unmet_pins"] = _unmet(metadata.requires("megatron-rollout") or ())
     facts["engine"] = _failure(_import_engine)
     if model:

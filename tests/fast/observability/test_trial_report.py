@@ -1,7 +1,12 @@
 """`megatron-rollout report` on written trials. tests/hosts/test_trial.py has the real ones."""
 
 import json
+import logging
+import re
+import runpy
+import shutil
 import subprocess
+import sys
 from argparse import Namespace
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,7 +15,10 @@ import pytest
 
 from trainer_hooks import log, report
 from trainer_hooks.frameworks.launcher import run_facts
+from trainer_hooks.frameworks.rank import step_lines
+from trainer_hooks.frameworks.settings import Settings
 
+DOCS = Path(__file__).parents[3] / "docs"
 #: Each free text of the written trial has all of these.
 SECRET, PROMPT, HOST, PATH = "sk-7f3a9c", "What is the airspeed", "gpu-node-17", "/mnt/private"
 PLANTED = f"{SECRET} {PROMPT} {HOST} {PATH}"
@@ -18,6 +26,7 @@ NORMS = (0.5, 0.25, 0.125)
 
 
 def write_output(path, norms=NORMS, differences=(0.03, 0.03, 0.03), cells=1, name="grad_norm"):
+    """Write a run's output. A trial of release 0.3.0 has its steps' metrics nowhere else."""
     lines = [f"args: {PLANTED}"]
     for step, (norm, difference) in enumerate(zip(norms, differences, strict=False)):
         metrics = f"'train/train_rollout_logprob_abs_diff': {difference}, 'train/{name}': {norm}, 'train/step': {step}"
@@ -25,10 +34,10 @@ def write_output(path, norms=NORMS, differences=(0.03, 0.03, 0.03), cells=1, nam
     path.write_text("\n".join(lines) + "\n")
 
 
-def write_events(run, kill=False, finished=True, trains_twice=False):
-    """Write two rollouts of 10 s. With `kill`, the second one's step fails after 4 s and is retried 1 s later.
+def write_events(run, kill=False, finished=True, trains_twice=False, cells=(0, 1), heals_before=2, steps=1):
+    """Write three rollouts of `steps` steps of 10 s. With `kill`, cell 1 dies in the second rollout.
 
-    The trainer then waits 2 s for the replacement.
+    Its replacement heals before the rollout `heals_before`, which may be after the last one, or never.
     """
     clock = SimpleNamespace(now=1_700_000_000.0)
     (run / "events.jsonl").unlink(missing_ok=True)
@@ -39,52 +48,95 @@ def write_events(run, kill=False, finished=True, trains_twice=False):
             clock.now += after_s
             events.append(kind, **fields)
 
-        say("run_started", run=PLANTED, trainer_cells=2, rollout_cells=0, generates=False, checksums=False)
-        for cell in (0, 1):
-            say("heal", cell=cell, incarnation=0, source=None, version=0)
-        say("quorum", role="actor", quorum_id=1, members=[[0, 0], [1, 0]])
-        for rollout in range(2):
-            samples, cells = [f"{PLANTED} {0 if trains_twice else rollout} {n}" for n in (0, 1)], [0, 1]
-            step = dict(role="actor", rollout_id=rollout, step_index=0, quorum_id=1, attempt=0)
-            say("accepted", rollout_id=rollout, samples=samples, roles=["actor"])
-            say("attempt", **step, cells=cells)
-            if kill and rollout == 1:
-                say("cell_dead", 4.0, side="trainer", cell=1, incarnation=0, cause="exit", detail=PLANTED)
-                say("decision", **step, decision="discard", votes=[[0, ""], [1, PLANTED]])
-                say("quorum", role="actor", quorum_id=2, members=[[0, 0]])
-                step, cells = step | dict(quorum_id=2, attempt=1), [0]
-                say("attempt", 1.0, **step, cells=cells)
-            for cell in cells:
-                say("trained", 10.0 * (cell == 0), **step, cell=cell, samples=samples[cell :: len(cells)])
-            say("decision", **step, decision="commit", votes=[[cell, ""] for cell in cells])
-            say("committed", **step, samples=samples, version=rollout + 1)
-        if kill:
-            say("cell_restarted", side="trainer", cell=1, incarnation=1)
-            say("heal", 2.0, cell=1, incarnation=1, source=0, version=2)
-            say("phase", phase="train", seconds=17.0, at=clock.now)
+        say("run_started", run=PLANTED, trainer_cells=len(cells), rollout_cells=0, generates=False, checksums=False)
+        for cell in cells:
+            say("heal", role="actor", cell=cell, incarnation=0, source=None, version=0)
+        quorum, version = 1, 0
+        say("quorum", role="actor", quorum_id=quorum, members=[[cell, 0] for cell in cells])
+        for rollout in range(3):
+            batch = [f"{PLANTED} {0 if trains_twice else rollout} {n}" for n in range(2 * steps)]
+            say("accepted", rollout_id=rollout, samples=batch, roles=["actor"])
+            for index in range(steps):
+                samples = batch[index::steps]
+                step = dict(role="actor", rollout_id=rollout, step_index=index, quorum_id=quorum, attempt=0)
+                say("attempt", **step, cells=cells)
+                if kill and (rollout, index) == (1, 0):
+                    victim = dict(side="trainer", role="actor", cell=1)
+                    say("fault_injected", fault="kill", **victim, how="SIGKILL", kills=True)
+                    say("cell_dead", 4.0, **victim, incarnation=0, cause="exit", detail=PLANTED)
+                    say("fault_observed", fault="kill")
+                    say("decision", **step, decision="discard", votes=[[0, ""], [1, PLANTED]])
+                    quorum, cells = 2, [0]
+                    say("quorum", role="actor", quorum_id=quorum, members=[[0, 0]])
+                    step |= dict(quorum_id=quorum, attempt=1)
+                    say("attempt", 1.0, **step, cells=cells)
+                for cell in cells:
+                    say("trained", 10.0 * (cell == 0), **step, cell=cell, samples=samples[cell :: len(cells)])
+                say("decision", **step, decision="commit", votes=[[cell, ""] for cell in cells])
+                version += 1
+                say("committed", **step, samples=samples, version=version)
+            if kill and rollout + 1 == heals_before:
+                say("cell_restarted", side="trainer", role="actor", cell=1, incarnation=1)
+                say("heal", 2.0, role="actor", cell=1, incarnation=1, source=0, version=version)
+                quorum, cells = 3, [0, 1]
+                say("quorum", role="actor", quorum_id=quorum, members=[[0, 0], [1, 1]])
         if finished:
-            say("run_finished", rollouts=2)
+            say("run_finished", rollouts=3)
 
 
-def write_comparison(trial, winner="megatron"):
+def add_events(run, *added):
+    """Insert events, each a kind and its fields, before the end of a finished run."""
+    *events, end = [(event.kind, event.fields) for event in log.read_events(run / "events.jsonl")]
+    (run / "events.jsonl").unlink()
+    with log.EventLog(run / "events.jsonl") as output:
+        for kind, fields in (*events, *added, end):
+            output.append(kind, **fields)
+
+
+def server_deaths(*causes):
+    for number, cause in enumerate(causes):
+        yield "cell_dead", dict(side="rollout", cell=0, incarnation=number, cause=f"{cause} {PLANTED}")
+        yield "cell_restarted", dict(side="rollout", cell=0, incarnation=number + 1)
+
+
+def write_comparison(trial, winner="megatron", **of_ours):
     def engine(ratio):
-        numbers = dict(rollout_s=60 / ratio, ratio=ratio, ratio_interval=[ratio - 0.1, ratio + 0.1], logprob_diff=0.03)
+        numbers = dict(rollout_s=60 / ratio, ratio=ratio, ratio_interval=[ratio - 0.1, ratio + 0.1])
+        numbers |= dict(logprob_diff=0.03, own_logprob_diff=0.02)
         return numbers | dict(server_flags=[PLANTED], script_options=[PLANTED], server={"version": PLANTED})
 
     names = {"sglang": 1.0, "megatron": 1.5, f"megatron --sglang-api-key {PLANTED}": 1.2, HOST: 0.9}
     texts = dict(verdict=PLANTED, advice=PLANTED, warnings=[PLANTED], model=PLANTED, winner=winner, baseline="sglang")
     numbers = dict(groups_by_round=[8, 8], whole_rollout_ratio=1.3)
     engines = {name: engine(ratio) for name, ratio in names.items()}
+    engines["megatron"] |= of_ours
     (trial / "compare.json").write_text(json.dumps(texts | numbers | {"engines": engines}))
+
+
+def write_facts(run, hidden_size=2560, **options):
+    model = run.parent.with_name(SECRET)
+    model.mkdir(exist_ok=True)
+    config = dict(model_type="qwen3", hidden_size=hidden_size, _name_or_path=PLANTED)
+    (model / "config.json").write_text(json.dumps(config))
+    options |= dict(hf_checkpoint=str(model), scratch_dir=str(run), wandb_key=SECRET, master_addr=HOST)
+    args = Namespace(**options, num_trainer_cells=2, rollout_backend="megatron", tensor_model_parallel_size=4)
+    run_facts.write_run_facts(args, "slime 0.3.1")
+
+
+DOCTOR = f"""\
+ok      servers       megatron-rollout 0.3.0.1+gabc, torch 2.13.0+cu130, megatron-core 0.20.1
+ok      model         {PLANTED}
+warning NCCL          {PLANTED}
+"""
 
 
 @pytest.fixture
 def trial(tmp_path, monkeypatch):
     """Provide the directory of a trial in which everything has gone well."""
-    trial, model = tmp_path / HOST, tmp_path / SECRET
-    for directory in (model, trial / "record/rollout_data", trial / "cells", trial / "live"):
+    trial = tmp_path / HOST
+    for directory in (trial / "record/rollout_data", trial / "cells", trial / "live"):
         directory.mkdir(parents=True)
-    (trial / "doctor.log").write_text(f"ok      servers  {PLANTED}\nwarning NCCL  {PLANTED}\n")
+    (trial / "doctor.log").write_text(DOCTOR)
     for name in ("record.log", *(f"record/rollout_data/{number}.pt" for number in range(3))):
         (trial / name).write_text(PLANTED)
     write_comparison(trial)
@@ -92,11 +144,9 @@ def trial(tmp_path, monkeypatch):
     for run in ("cells", "live"):
         write_output(trial / f"{run}.log", cells=2)
         write_events(trial / run, kill=run == "cells")
-    (model / "config.json").write_text(json.dumps(dict(model_type="qwen3", hidden_size=2560, _name_or_path=PLANTED)))
-    options = dict(hf_checkpoint=str(model), scratch_dir=str(trial / "live"), wandb_key=SECRET, master_addr=HOST)
-    args = Namespace(**options, num_trainer_cells=2, rollout_backend="megatron", tensor_model_parallel_size=4)
     monkeypatch.setattr(run_facts, "gpus_here", lambda: ["NVIDIA H200, 143771 MiB, 580.1"] * 8)
-    run_facts.write_run_facts(args, "slime 0.3.1")
+    for run in ("record", "live"):
+        write_facts(trial / run)
     return trial
 
 
@@ -118,33 +168,102 @@ def test_a_good_trial_passes_every_check_and_the_command_starts_nothing(trial, m
     assert len(checks(trial)) == 8 and not_passed(trial) == {} and "All checks have passed" in page
     for text in ("slime 0.3.1", "8 x NVIDIA H200", "model_type qwen3, hidden_size 2560", "TP 4, trainer cells 2"):
         assert text in page
+    assert "| megatron | 40.0 s | 1.50 | 1.40 to 1.60 | 0.03 | 0.02 |" in page
+    assert "| actor 1 | 0.25 | 0.25 | 0.0e+00 |" in page and "the replacement healed 13.0 s after the kill" in page
     assert (
-        "| megatron | 40.0 s | 1.50 | 1.40 to 1.60 | 0.03 |" in page and "| actor 1 | 0.25 | 0.25 | 0.0e+00 |" in page
+        "- Versions of the servers: megatron-rollout 0.3.0.1+gabc, torch 2.13.0+cu130, megatron-core 0.20.1\n" in page
     )
-    assert "it lost 7.0 s" in page and "the replacement joined after 13.0 s" in page
 
 
 def damage(path):
     path.write_text(f"{PLANTED}\n{path.read_text()}")
 
 
+def drop_step(path, step):
+    path.write_text(re.sub(rf".* - step {step}: .*\n", "", path.read_text()))
+
+
+def reject_cells(trial):
+    shutil.rmtree(trial / "cells")
+    (trial / "cells.log").write_text(f"error: --num-trainer-cells 2 does not fit {PLANTED}\n")
+
+
+def take_one_cell(trial, *runs):
+    for run in runs:
+        write_events(trial / run, cells=[0])
+
+
+def fail_heal(trial):
+    write_events(trial / "cells", kill=True, heals_before=None)
+    add_events(trial / "cells", ("heal_failed", dict(cell=1, incarnation=1, source=0, cause=PLANTED)))
+
+
+def die_unplanned(trial):
+    take_one_cell(trial, "cells", "live")
+    add_events(trial / "cells", ("manager_dead", dict(cause=PLANTED)))
+
+
+def resume(trial):
+    started = dict(run=PLANTED, trainer_cells=2, rollout_cells=0, generates=False, checksums=False, resumed=True)
+    add_events(trial / "live", ("run_finished", dict(rollouts=3)), ("run_started", started))
+
+
+def write_zeros(trial, **values):
+    for run in ("plain", "cells", "live"):
+        write_output(trial / f"{run}.log", **values)
+
+
+def score_nothing(trial):
+    path = trial / "compare.json"
+    path.write_text(re.sub(r'(logprob_diff": )[\d.]+', r"\1null", path.read_text()))
+
+
 #: What goes wrong, and the starts of the titles of the checks that must fail for it.
 FAULTS = {
     "wrong gradient": (lambda t: write_output(t / "cells.log", (0.5, 0.24, 0.125)), ["Cells have"]),
+    "wrong gradient before missing ones": (lambda t: write_output(t / "cells.log", [0.4]), ["Cells have"]),
     "NaN gradient": (lambda t: write_output(t / "cells.log", (0.5, "nan", 0.125)), ["Cells have"]),
-    "plain run stopped early": (lambda t: write_output(t / "plain.log", NORMS[:1]), ["Cells have"]),
+    "failed heal": (fail_heal, ["The run survives"]),
     "dirty audit": (lambda t: write_events(t / "live", trains_twice=True), ["Audit of the live"]),
     "unfinished run": (lambda t: write_events(t / "live", finished=False), ["Audit of the live"]),
-    "run that never started": (lambda t: (t / "live/events.jsonl").unlink(), ["Audit of the live"]),
-    "damaged event log": (lambda t: damage(t / "cells/events.jsonl"), ["The run survives", "Audit of the run"]),
+    "server's death": (lambda t: add_events(t / "live", *server_deaths("it is gone")), ["Audit of the live"]),
+    "kill in the live run": (lambda t: write_events(t / "live", kill=True), ["Audit of the live"]),
+    "death with one cell": (die_unplanned, ["Audit of the run"]),
+    "damaged event log": (lambda t: damage(t / "cells/events.jsonl"), ["Cells", "The run surv", "Audit of the run"]),
     "damaged comparison": (lambda t: damage(t / "compare.json"), ["The engine"]),
     "no winner": (lambda t: write_comparison(t, None), ["The engine"]),
     "another winner": (lambda t: write_comparison(t, HOST), ["The engine"]),
-    "doctor's error": (lambda t: (t / "doctor.log").write_text(f"ok  a\nerror  {PLANTED}"), ["The installation"]),
+    "winner with wrong decoding": (lambda t: write_comparison(t, own_logprob_diff=0.6), ["The engine"]),
+    "winner with a wrong prefill": (lambda t: write_comparison(t, logprob_diff=0.6), ["The engine"]),
+    "doctor's error": (lambda t: (t / "doctor.log").write_text(f"ok  servers  {PLANTED}\nerror  a"), ["The install"]),
     "missing dump": (lambda t: (t / "record/rollout_data/2.pt").unlink(), ["Rollouts"]),
     "logprob mismatch": (lambda t: write_output(t / "live.log", differences=[0.07] * 3), ["Logprobs"]),
     "growing mismatch": (lambda t: write_output(t / "live.log", differences=[0.03, 0.05, 0.07]), ["Logprobs"]),
-    "NaN mismatch": (lambda t: write_output(t / "live.log", differences=[0.03, 0.03, "nan"]), ["Logprobs"]),
+    "spike within the run": (lambda t: write_output(t / "live.log", differences=[0.03, 0.9, 0.03]), ["Logprobs"]),
+    "NaN within the run": (lambda t: write_output(t / "live.log", differences=[0.03, "nan", 0.03]), ["Logprobs"]),
+    "NaN at the end": (lambda t: write_output(t / "live.log", differences=[0.03, 0.03, "nan"]), ["Logprobs"]),
+}
+#: What evidence is missing, and the starts of the titles of the checks that must be "not run" for it.
+GAPS = {
+    "interrupted doctor": (lambda t: (t / "doctor.log").write_text(DOCTOR.partition("warning")[0]), ["The install"]),
+    "recording without logprobs": (score_nothing, ["The engine"]),
+    "plain run stopped early": (lambda t: write_output(t / "plain.log", NORMS[:1]), ["Cells have"]),
+    "lost line with cells": (lambda t: drop_step(t / "cells.log", 1), ["Cells have"]),
+    "lost line in both runs": (lambda t: [drop_step(t / f"{run}.log", 2) for run in ("plain", "cells")], ["Cells"]),
+    "lost first line of SGLang": (lambda t: drop_step(t / "plain.log", 0), ["Cells have", "Logprobs"]),
+    "zero gradients": (lambda t: write_zeros(t, norms=[0.0] * 3), ["Cells have"]),
+    "no kill": (lambda t: write_events(t / "cells"), ["The run survives"]),
+    "replacement never joins": (lambda t: write_events(t / "cells", kill=True, heals_before=None), ["The run surv"]),
+    "heal after the last step": (lambda t: write_events(t / "cells", kill=True, heals_before=3), ["The run surv"]),
+    "two cells only in the live run": (lambda t: take_one_cell(t, "cells"), ["The run survives"]),
+    "rejected cells": (reject_cells, ["Cells have", "The run survives", "Audit of the run"]),
+    "live run that never started": (lambda t: (t / "live/events.jsonl").unlink(), ["Audit of the live", "Logprobs"]),
+    "resumed live run": (resume, ["Audit of the live"]),
+    "live output cut after one step": (lambda t: write_output(t / "live.log", NORMS[:1]), ["Logprobs"]),
+    "lost line in the live run": (lambda t: drop_step(t / "live.log", 1), ["Logprobs"]),
+    "infinite baseline": (lambda t: write_output(t / "plain.log", differences=["inf"] * 3), ["Logprobs"]),
+    "mismatch always zero": (lambda t: write_zeros(t, differences=[0.0] * 3), ["Logprobs"]),
+    "two models": (lambda t: write_facts(t / "live", hidden_size=1024), ["Audit of the live", "Logprobs"]),
 }
 
 
@@ -152,19 +271,102 @@ FAULTS = {
 def test_a_fault_fails_its_checks_and_only_those(trial, fault):
     plant, titles = FAULTS[fault]
     plant(trial)
-    failed = not_passed(trial)
+    failed = {title: result for title, result in checks(trial).items() if result[0] == "**failed**"}
     assert len(failed) == len(titles) and all(map(str.startswith, failed, titles))
-    assert all(status == "**failed**" and finding and next_step for status, finding, next_step in failed.values())
+    assert all(finding and next_step for _, finding, next_step in failed.values())
     assert "All checks have passed" not in report.page(trial)
 
 
-@pytest.mark.parametrize("fault", [None, *FAULTS])
-def test_the_page_has_no_secret_prompt_host_name_or_path(trial, fault, capsys):
-    if fault:
-        FAULTS[fault][0](trial)
+@pytest.mark.parametrize("gap", GAPS)
+def test_incomplete_evidence_neither_passes_nor_fails(trial, gap):
+    remove_evidence, titles = GAPS[gap]
+    remove_evidence(trial)
+    results = not_passed(trial)
+    assert len(results) == len(titles) and all(map(str.startswith, results, titles))
+    assert all(status == "not run" and finding and next_step for status, finding, next_step in results.values())
+    assert "All checks have passed" not in report.page(trial)
+
+
+@pytest.mark.parametrize("case", [None, *FAULTS, *GAPS])
+def test_the_page_has_no_secret_prompt_host_name_or_path(trial, case, capsys):
+    if case:
+        (FAULTS | GAPS)[case][0](trial)
     assert report.main([str(trial)]) == 0
     page = capsys.readouterr().out
     assert [text for text in (SECRET, PROMPT, HOST, PATH, str(trial.parent)) if text in page] == []
+
+
+def test_deaths_in_the_live_run_are_listed_by_their_fixed_names(trial):
+    exits = ["its server has exited: rank 0 is gone (signal SIGSEGV)"] * 2
+    hang = dict(side="trainer", role="actor", cell=1, incarnation=0, cause="hang", detail=PLANTED)
+    add_events(trial / "live", *server_deaths(*exits, "unheard of"), ("cell_dead", hang))
+    assert checks(trial)["Audit of the live run"][1].split("; ")[1:] == [
+        '2 x server ("its server has exited", "SIGSEGV")',
+        "1 x server (another cause)",
+        "1 x trainer cell (hang)",
+    ]
+
+
+def test_the_page_knows_the_causes_of_a_servers_death_that_the_manual_explains():
+    assert set(report.SERVER_CAUSES) == set(runpy.run_path(str(DOCS / "death_causes.py"))["OF_SERVERS"])
+
+
+def test_a_trial_with_one_cell_passes_without_a_kill(trial):
+    take_one_cell(trial, "cells", "live")
+    assert [status for status, _, _ in not_passed(trial).values()] == ["does not apply"]
+    assert "All checks have passed" in report.page(trial)
+
+
+@pytest.mark.parametrize("option", ["true_on_policy", "true_on_policy_mode"])
+def test_a_mismatch_of_zero_passes_where_the_run_asks_for_that(trial, option):
+    write_output(trial / "live.log", differences=[0.0] * 3)
+    write_facts(trial / "live", **{option: True})
+    assert not_passed(trial) == {}
+
+
+def test_every_step_of_a_rollout_with_several_is_needed(trial):
+    for run in ("cells", "live"):
+        write_events(trial / run, kill=run == "cells", steps=2)
+    assert [status for status, _, _ in not_passed(trial).values()] == ["not run"] * 2
+    for run in ("plain", "cells", "live"):
+        write_output(trial / f"{run}.log", NORMS * 2, [0.03] * 6)
+    assert not_passed(trial) == {}
+
+
+def log_steps_in_rank(run, differences):
+    """Log as a train actor of slime does, after our hook has run in it."""
+    args = Namespace(scratch_dir=str(run))
+    Settings(args).framework = "slime"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(logging.getLogger("slime"), "handlers", [])
+        step_lines.install(args)
+        for step, (norm, difference) in enumerate(zip(NORMS, differences, strict=True)):
+            metrics = {"train/grad_norm": norm, "train/train_rollout_logprob_abs_diff": difference, "train/step": step}
+            logging.getLogger("slime.backends.model").warning(f"step {step}: {metrics}")
+            logging.getLogger("slime.backends.actor").warning("a sample: %s", PLANTED)
+
+
+def test_the_ranks_own_files_replace_an_output_that_has_lost_its_lines(trial):
+    for run in ("plain", "cells", "live"):
+        (trial / run).mkdir(exist_ok=True)
+        (trial / f"{run}.log").write_text("")
+        log_steps_in_rank(trial / run, [0.03] * 3)
+    assert not_passed(trial) == {}
+    assert [len(path.read_text().splitlines()) for path in trial.glob("*/steps/*")] == [3] * 3
+    log_steps_in_rank(trial / "live", [0.03, float("nan"), 0.03])  # The other cell.
+    assert [status for status, _, _ in not_passed(trial).values()] == ["**failed**"]
+
+
+def test_a_rank_that_cannot_write_its_steps_trains_on(tmp_path, caplog):
+    log_steps_in_rank(tmp_path / "absent", [0.03] * 3)
+    assert caplog.text.count("cannot be written") == 1
+
+
+def test_a_recording_of_a_colocated_script_is_called_colocated(trial, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["train.py", "--colocate", "--debug-rollout-only"])
+    shutil.rmtree(trial / "live")
+    write_facts(trial / "record", colocate=False)
+    assert re.search("Layout of the run `record`: .*colocated True", report.page(trial))
 
 
 def test_a_missing_step_is_not_run_and_is_named(trial):
@@ -172,14 +374,6 @@ def test_a_missing_step_is_not_run_and_is_named(trial):
     (trial / "live.log").unlink()
     steps = [(status, next_step) for status, _, next_step in not_passed(trial).values()]
     assert steps == [("not run", "Run step 3."), ("not run", "Run step 5."), ("not run", "Run step 5.")]
-
-
-def test_checks_that_prove_nothing_do_not_pass(trial):
-    write_events(trial / "cells", kill=False)
-    for run in ("plain", "cells"):
-        write_output(trial / f"{run}.log", norms=(0.0, 0.0, 0.0))
-    results = [result[:2] for result in not_passed(trial).values()]
-    assert results == [("not run", "all gradients are zero"), ("not run", "no cell has died")]
 
 
 @pytest.mark.parametrize("form", ["{}", "tensor({}, device='cuda:0')", "np.float64({})"])
@@ -196,8 +390,34 @@ def test_a_directory_without_a_trial_is_rejected(tmp_path, capsys):
 
 
 def test_the_trial_writes_the_files_that_the_report_reads():
-    manual = (Path(__file__).parents[3] / "docs/trial.md").read_text()
+    manual = (DOCS / "trial.md").read_text()
     for _, _, inputs in report.CHECKS:
         for name, step in inputs.items():
             section = manual.partition(f"\n## {step}. ")[2].partition("\n## ")[0]
-            assert f"$TRIAL/{name}" in section or f"\ntrial {name.split('/')[0].removesuffix('.log')} " in section
+            assert f"$TRIAL/{name}" in section or f"\ntrial {name.removesuffix('.log')} " in section
+
+
+@pytest.mark.parametrize(
+    ("call", "removed"),
+    [
+        ("trial cells --num-rollout 3", "my trial/cells"),
+        ("trial real", None),
+        ("trial ''", None),
+        ("trial", None),
+        ("trial .", None),
+        ("trial ..", None),
+        ("TRIAL= trial $PWD/other", None),
+        ("unset TRIAL; trial $PWD/other", None),
+    ],
+)
+def test_repeating_a_step_removes_its_own_scratch_directory_and_nothing_else(tmp_path, call, removed):
+    """`rm` is only recorded here. The launcher has marked all folders but `real`, which is a user's."""
+    for folder in ("my trial/cells", "my trial/plain", "my", "other"):
+        (tmp_path / folder).mkdir(parents=True)
+        (tmp_path / folder / ".scratch").touch()
+    (tmp_path / "my trial/real").mkdir()
+    function = re.search(r"(?ms)^trial\(\) \(.*?^\)$", (DOCS / "trial.md").read_text())[0]
+    stubs = """launch() { :; }; tee() { :; }; rm() { printf '%s\\n' "$@"; }"""
+    script = f'{stubs}\n{function}\nTRIAL="$PWD/my trial"\n{call}'
+    output = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True).stdout
+    assert output.splitlines() == (["-rf", str(tmp_path / removed)] if removed else [])

@@ -7,11 +7,12 @@ import sys
 import pytest
 
 from megatron_rollout import __version__
+from trainer_hooks import report
 from trainer_hooks.doctor import cli
 
 COMMON = dict(plugin="1", torch="2.11.0", cuda="13.0", nccl=22809, nccl_backend="nccl-legacy", gpus=8, cuda_works=True)
 HEALTHY = {
-    "server": {**COMMON, "unmet_pins": {}, "engine": "", "model": ""},
+    "server": {**COMMON, "unmet_pins": {}, "engine": "", "model": "", "megatron_core": "0.20.1"},
     "framework": {
         **COMMON,
         "import": "",
@@ -45,6 +46,16 @@ def test_each_problem_is_reported_with_its_remedy(probe, facts, status, text, mo
     monkeypatch.setattr(cli, "run_probe", lambda _, name, *rest: HEALTHY[name] | (facts if name == probe else {}))
     assert cli.main(["--framework", "slime", "--rollout-python", "servers/python"]) == status
     assert text in capsys.readouterr().out
+
+
+def test_the_trials_report_reads_the_servers_versions_and_needs_the_last_finding(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(cli, "run_probe", lambda _, name, *rest: HEALTHY[name])
+    cli.main(["--framework", "slime"])
+    lines = capsys.readouterr().out.splitlines(keepends=True)
+    for kept in range(len(lines) + 1):
+        (tmp_path / "doctor.log").write_text("".join(lines[:kept]))
+        assert report.check_installation(tmp_path).status == ("passed" if kept == len(lines) else "not run")
+    assert "of the servers: megatron-rollout 1, torch 2.11.0, megatron-core 0.20.1" in report.page(tmp_path)
 
 
 def test_a_missing_interpreter_is_an_error(tmp_path, capsys):

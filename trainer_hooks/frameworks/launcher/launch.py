@@ -45,6 +45,7 @@ from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, resta
 from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.last_save import save_live_state
+from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
 from trainer_hooks.frameworks.launcher.args import (
     add_launcher_arguments,
@@ -214,6 +215,8 @@ def install(framework: Framework) -> None:
                 check_nccl(args)
                 announce_speculation(args)
                 framework.use_servers(args)
+        if args.scratch_dir and is_tested:
+            add_init_hook(framework.name, args, "trainer_hooks.frameworks.rank.step_lines.install")
         use_memory_hooks(framework.name, args, is_tested)
         if args.true_on_policy:
             use_exact_training(framework.name, args)

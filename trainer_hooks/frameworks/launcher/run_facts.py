@@ -11,6 +11,7 @@ import json
 import os
 import platform
 import subprocess
+import sys
 from argparse import Namespace
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.settings import option
 
 FACTS_FILE = "run_facts.json"
+#: The layout has this key only if the run is meant to have no logprob mismatch at all.
+TRUE_ON_POLICY = "true on-policy"
 _PACKAGES = ("torch", "megatron-core", "transformer-engine", "sglang", "ray")
 _MODEL_KEYS = ("model_type", "num_hidden_layers", "hidden_size", "num_experts", "n_routed_experts", "num_local_experts")
 
@@ -66,9 +69,10 @@ def _layout(args: Namespace) -> dict[str, object]:
         "CP": option(args, "context_parallel_size"),
         "EP": option(args, "expert_model_parallel_size"),
         "trainer cells": args.num_trainer_cells,
-        "colocated": bool(option(args, "colocate")),
+        "colocated": bool(option(args, "colocate")) or "--colocate" in sys.argv,  # --debug-rollout-only resets it.
         "rollout GPUs": option(args, "rollout_num_gpus"),
         "GPUs per server": option(args, "rollout_num_gpus_per_engine"),
         "engine": args.rollout_backend or "sglang",
+        TRUE_ON_POLICY: option(args, "true_on_policy") or option(args, "true_on_policy_mode") or None,
     }
     return {name: value for name, value in layout.items() if value is not None}
