@@ -7,7 +7,6 @@ that sees a GPU uses it as usual, in the framework's own precision.
 from __future__ import annotations
 
 import contextlib
-import ctypes.util
 import functools
 import importlib
 import importlib.util
@@ -144,8 +143,8 @@ def take_the_nccl_branch(module: Any) -> None:
 
 @wrapt.when_imported("slime.ray.actor_group")
 def start_without_memory_saver(module: Any) -> None:
-    """Do not preload torch_memory_saver into slime's train actors on a machine without a CUDA driver."""
-    if ctypes.util.find_library("cuda") is None:
+    """Do not preload torch_memory_saver into slime's train actors on a machine without a GPU."""
+    if not on_gpu():
         add_defaults = module.add_default_ray_env_vars
         _stand_in(module, "add_default_ray_env_vars", lambda variables: add_defaults(variables | {"LD_PRELOAD": ""}))
 
@@ -222,15 +221,15 @@ def _load_float32_weights(module: Any) -> None:
 
 @wrapt.when_imported("torch_memory_saver")
 def stand_in_for_memory_saver(module: Any) -> None:
-    """Replace torch_memory_saver, unless its library is preloaded."""
-    if "torch_memory_saver" not in os.environ.get("LD_PRELOAD", ""):  # The real package requires this too.
+    """Replace torch_memory_saver on a machine without a GPU."""
+    if not on_gpu():
         _stand_in(module, "torch_memory_saver", Memory())
 
 
 @wrapt.when_imported("torch_memory_saver.utils")
 def preload_nothing(utils: Any) -> None:
-    """Do not preload torch_memory_saver into Miles' train actors on a machine without a CUDA driver."""
-    if ctypes.util.find_library("cuda") is None:
+    """Do not preload torch_memory_saver into Miles' train actors on a machine without a GPU."""
+    if not on_gpu():
         _stand_in(utils, "get_binary_path_from_package", lambda name: "")
 
 
