@@ -5,8 +5,6 @@ import contextlib
 import importlib
 import json
 import logging
-import os
-import runpy
 import sys
 from pathlib import Path
 
@@ -15,7 +13,8 @@ import pytest
 import torch
 import transformers
 from framework_modules import framework_module
-from framework_runs import LIMIT_S, PLAIN_PYTHON
+from framework_runs import LIMIT_S
+from interpreted_kernels import servers_python, use_interpreter
 from launched import train
 from moe_job import make_moe_job
 from safetensors.torch import save_file
@@ -23,9 +22,6 @@ from worlds import Harness, TrainActor, World, answers, call, distance, weights,
 
 from megatron_rollout.config import ConfigError
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.random_trials import _SERVER_MODULES
-from trainer_hooks.chaos.testbed import forks
-from trainer_hooks.chaos.testbed.fork_servers import fork_servers
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.job import options as local_layers
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
@@ -34,32 +30,19 @@ from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import iter_events
 
-ROOT = Path(__file__).parents[2]
-SUPPORT = ROOT / "tests/fast/support"
 #: The script's own init hook must still run. Few and short micro-batches save the interpreter's time.
 INTERPRETED = f"--custom-megatron-init-path {__name__}.interpret --micro-batch-size 4 --data-pad-size-multiplier 8"
 TP2 = "--tensor-model-parallel-size 2 --sequence-parallel"
 EP2 = "--expert-model-parallel-size 2 --expert-tensor-parallel-size 1"
 CP2 = "--context-parallel-size 2"
 RECOMPUTE = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
-SITE = """
-from trainer_hooks.chaos.testbed.forks import hand_over
-hand_over()
-from true_on_policy import use_interpreter
-use_interpreter()
-import os
-from megatron_rollout.config import EngineConfig
-for_device = EngineConfig.for_device
-dtype = lambda: {"dtype": "bfloat16"} if os.environ.get("TESTBED_BFLOAT16") else {}
-EngineConfig.for_device = lambda kind, **given: for_device(kind, **given | dtype())
-"""
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
 
 
 def interpret(args):
     """Run in each train actor. In a whole run, also write its metrics to a file."""
-    runpy.run_path(str(SUPPORT / "true_on_policy.py"))["use_interpreter"]()
+    use_interpreter()
     if not args.save_debug_train_data:
         return
     trackers = framework_module({"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK])
@@ -74,18 +57,8 @@ def interpret(args):
 
 
 @pytest.fixture(scope="module")
-def interpreted_servers(tmp_path_factory):
-    """Run the servers' kernels in the interpreter, which their fork server has set up."""
-    directory = tmp_path_factory.mktemp("interpreted")
-    (directory / "sitecustomize.py").write_text(SITE)
-    paths = os.pathsep.join(map(str, (directory, SUPPORT, ROOT / "plugins", ROOT)))
-    with (
-        fork_servers({PLAIN_PYTHON: _SERVER_MODULES}, {"PYTHONPATH": paths}) as servers,
-        pytest.MonkeyPatch.context() as patch,
-    ):
-        python, variables = directory / "python", f"PYTHONPATH={paths} {forks.VARIABLE}={servers.directory}"
-        python.write_text(f'#!/bin/sh\nexport {variables}\nexec {PLAIN_PYTHON} "$@"\n')
-        python.chmod(0o755)
+def interpreted_servers():
+    with servers_python() as python, pytest.MonkeyPatch.context() as patch:
         patch.setattr("launched.PYTHON", python)
         yield
 

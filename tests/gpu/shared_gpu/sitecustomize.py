@@ -21,6 +21,17 @@ def use_first_gpu(torch):
     torch.cuda.set_device = lambda device: set_device(0)
 
 
+def start_sglang_on_first_gpu(server_args):
+    """SGLang also passes its GPU's index to functions other than `set_device`."""
+    complete = server_args.ServerArgs.__post_init__
+
+    def on_first_gpu(options):
+        options.base_gpu_id = 0
+        complete(options)
+
+    server_args.ServerArgs.__post_init__ = on_first_gpu
+
+
 def replace(name, value):
     def hook(module):
         assert hasattr(module, name), f"{module.__name__}.{name} has been renamed"
@@ -61,6 +72,7 @@ set_host_id()
 os.register_at_fork(after_in_child=set_host_id)
 HOOKS = {
     "torch": use_first_gpu,
+    "sglang.srt.server_args": start_sglang_on_first_gpu,
     "megatron_rollout.device": replace("gpu_count", lambda: GPUS),
     "megatron_rollout.serve.supervisor": replace("_check_gpus", lambda needed: None),
 }

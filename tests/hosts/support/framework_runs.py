@@ -41,9 +41,9 @@ atexit.register(_AT_EXIT.close)
 
 
 @functools.cache
-def forks() -> ForkServers:
+def forks(*more_libraries: str) -> ForkServers:
     """Return the fork servers of this environment and of the rollout servers', which start on first use."""
-    imports = {sys.executable: _LIBRARIES, PYTHON: _SERVER_MODULES}
+    imports = {sys.executable: [*_LIBRARIES, *more_libraries], PYTHON: _SERVER_MODULES}
     return _AT_EXIT.enter_context(fork_servers(imports, {"TESTBED_GC_THRESHOLD": "100000"}))
 
 

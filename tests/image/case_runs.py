@@ -1,0 +1,126 @@
+"""Run a case in cells, train its samples with the framework alone, and judge the two runs."""
+
+import json
+import os
+import traceback
+from pathlib import Path
+from typing import NamedTuple
+
+import checks
+import tiny_jobs
+from results import Outcome
+
+from benchmarks.image.jobs import Job
+from benchmarks.image.options import grpo_options, model_options, write_prompts
+from trainer_hooks.log import read_events
+
+
+class Sizes(NamedTuple):
+    """`longest` is the limit of a generated response, in tokens."""
+
+    hidden: int
+    groups: int
+    longest: int
+
+
+REAL, REHEARSED = Sizes(256, 4, 64), Sizes(128, 2, 6)
+_ANSWERS = 4
+#: The weights must move enough to change the next gradient. With a smaller epsilon, Adam would turn the rounding of a
+#: tiny gradient into a whole step. A padded vocabulary would change the trainer's softmax.
+_TRAINING = "--lr 1e-3 --adam-eps 1e-3 --make-vocab-size-divisible-by 64"
+
+
+class CaseRuns:
+    """Writes the inputs of all cases to `directory`, where their runs also go."""
+
+    def __init__(self, image, directory, sizes):
+        self._image, self._directory = image, directory
+        self._inputs = directory / "inputs"
+        self._batches = dict(rollouts=checks.ROLLOUTS, groups=sizes.groups, answers=_ANSWERS, longest=sizes.longest)
+        # With a folder that is named like a checkpoint but has none, Megatron starts from seeded weights.
+        self._no_checkpoint = self._inputs / "iter_0000000"
+        self._no_checkpoint.mkdir(parents=True, exist_ok=True)
+        (self._no_checkpoint / "none").touch()
+        for model in ("dense", "moe"):
+            tiny_jobs.write_model(self._inputs / model, sizes.hidden, moe=model == "moe")
+        tiny_jobs.write_recording(self._inputs, **self._batches)
+        self._prompts = write_prompts(self._inputs / "prompts.jsonl", tiny_jobs.random_prompts(64, sizes.longest))
+        paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]  # The train actors import our hooks.
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+
+    def outcome(self, case):
+        """Return the outcome of a case. Several threads may call this at once."""
+        if case.has_fp8 and not self._image.has_fp8:
+            return Outcome(not_run="blockwise FP8 needs a Hopper GPU or a later one")
+        outcome = Outcome()
+        try:
+            self._run_and_check(case, outcome)
+        except Exception:
+            outcome.problems.append(traceback.format_exc())
+        return outcome
+
+    def _run_and_check(self, case, outcome):
+        job = self._cells_job(case)
+        in_cells = self._image.run(job)
+        outcome.figures |= {"gpus": job.gpus, "shared_gpu": self._image.shares_a_gpu(job), "seconds": in_cells.seconds}
+        if in_cells.failure:
+            outcome.problems.append(in_cells.failure)
+            return
+        events = read_events(job.directory / "run/events.jsonl")
+        if case.cells == 1:
+            checks.check_restart(outcome, events)
+        else:
+            checks.check_heals(outcome, case, events)
+        if case.servers:
+            checks.check_logprobs(outcome, case, in_cells)
+        if case.offloads:
+            checks.check_memory_saver(outcome, in_cells, is_real=self._image.gpus > 0)
+        alone = self._image.run(self._alone_job(case, job.directory if case.servers else self._inputs))
+        if alone.failure:
+            outcome.problems.append(alone.failure)
+            return
+        compared = Outcome(outcome.figures) if case.planted else outcome
+        checks.check_gradients(compared, case, in_cells, alone)
+        checks.check_audit(compared, events)
+        if case.planted:
+            outcome.figures["noticed"] = compared.problems
+            if not compared.problems:
+                outcome.problems.append("a heal has omitted the optimizer's moments, and no check has noticed")
+
+    def _cells_job(self, case):
+        directory, gpus = self._directory / "jobs" / case.name, case.cells * case.cell_gpus
+        # A run of four small steps would end before a replacement that it does not wait for.
+        own = (
+            f"--num-trainer-cells {case.cells} --output-dir {{run}}/run --on-cell-failure wait --enable-fault-injection"
+        )
+        own += "".join(f" --inject-fault {kill}" for kill in case.kills)
+        if case.offloads or case.planted:
+            hook = "omit_moments" if case.planted else "watch_memory_saver"
+            own += f" --custom-megatron-init-path actor_hooks.{hook}"
+        if case.server_gpus:
+            own += f" --rollout-num-gpus {case.server_gpus}"
+        options = self._options(case, directory, gpus, f"{own} {case.servers}")
+        if case.servers:
+            options += ["--save-debug-rollout-data", f"{directory}/{{rollout_id}}.pt"]
+        else:
+            options += _replaying(self._inputs)
+        return Job(directory, gpus + case.server_gpus, options)
+
+    def _alone_job(self, case, recording):
+        directory = self._directory / "jobs" / f"{case.name}-alone"
+        options = self._options(case, directory, case.cell_gpus) + _replaying(recording)
+        return Job(directory, case.cell_gpus, options, plugin=False)
+
+    def _options(self, case, directory, trainer_gpus, own=""):
+        model = self._inputs / case.model
+        options = grpo_options(model, self._prompts, **self._batches)
+        options += model_options(json.loads((model / "config.json").read_text()))
+        options += ["--ref-load", str(self._no_checkpoint), "--actor-num-gpus-per-node", str(trainer_gpus)]
+        if self._image.framework == "slime":  # Miles cannot load a Hugging Face folder without megatron-bridge.
+            options += ["--load", str(model)]
+        words = f"{_TRAINING} {case.options} {own}".split()
+        return options + [word.format(run=directory, no_checkpoint=self._no_checkpoint) for word in words]
+
+
+def _replaying(recording):
+    return ["--load-debug-rollout-data", f"{recording}/{{rollout_id}}.pt", "--debug-train-only"]

@@ -1,0 +1,85 @@
+"""The cases, in the order of how little is known about them on GPUs."""
+
+from dataclasses import dataclass
+
+_BOTH = ("slime", "miles")
+_TP2 = "--tensor-model-parallel-size 2 --sequence-parallel"
+_FP8 = "--fp8-format e4m3 --fp8-recipe blockwise"
+_OFFLOADED = "--optimizer-cpu-offload --overlap-cpu-optimizer-d2h-h2d --use-precision-aware-optimizer"
+_OURS = "--rollout-backend megatron --rollout-kv-cache-gb 0.5 --rollout-max-requests 16"
+_TWO_GPUS = "--rollout-num-gpus-per-engine 2"
+#: The limit in tokens, not the fraction, decides SGLang's memory, so that other jobs fit beside it.
+_SGLANG = """--sglang-max-total-tokens 8192 --sglang-mem-fraction-static 0.9 --sglang-cuda-graph-max-bs-decode 16
+    --sglang-disable-prefill-cuda-graph"""
+
+
+@dataclass(frozen=True)
+class Case:
+    """A run in cells with a kill, whose samples the framework then trains alone. `{run}` is the run's directory.
+
+    Attributes:
+        options: For both runs.
+        servers: The options of the run in cells that make it generate. Without them, it trains recorded samples.
+        server_gpus: The GPUs of the servers, if they are not colocated.
+        planted: Make heals omit the optimizer's moments. The case passes if the checks notice.
+    """
+
+    name: str
+    options: str = ""
+    servers: str = ""
+    model: str = "dense"
+    cells: int = 2
+    cell_gpus: int = 1
+    server_gpus: int = 0
+    kills: tuple[str, ...] = ("before_vote:SIGKILL:trainer:1@1",)
+    frameworks: tuple[str, ...] = ("slime",)
+    planted: bool = False
+
+    @property
+    def roles(self):
+        return ("actor", "critic") if "ppo" in self.options else ("actor",)
+
+    @property
+    def has_fp8(self):
+        return "--fp8-format" in self.options
+
+    @property
+    def offloads(self):
+        """Whether the trainers use torch_memory_saver. A critic takes turns with the actor on the same GPUs."""
+        return "--colocate" in self.servers or "critic" in self.roles
+
+
+CASES = (
+    Case("recorded-fp8-parameters", f"{_FP8} --fp8-param-gather", frameworks=_BOTH),
+    Case("live-sglang", servers=f"{_SGLANG} --colocate", frameworks=_BOTH),
+    Case(
+        "live-restart",
+        servers=f"{_OURS} --colocate --save {{run}}/saved --save-interval 1 --async-save --use-persistent-ckpt-worker",
+        cells=1,
+        kills=("before_vote:SIGKILL:trainer:0@2",),  # The save of rollout 1 has waited for that of rollout 0.
+    ),
+    Case(
+        "recorded-critic",
+        "--advantage-estimator ppo --load {no_checkpoint}",  # slime cannot load a critic from a Hugging Face folder.
+        kills=("before_vote:SIGKILL:critic:0@1", "after_step:SIGKILL:trainer:1@1"),
+        frameworks=_BOTH,
+    ),
+    Case("live-colocated-tp2", _TP2, f"{_OURS} {_TWO_GPUS} --colocate --check-weight-update-equal", cell_gpus=2),
+    Case("live-separate-tp2", servers=f"{_OURS} {_TWO_GPUS}", server_gpus=2),
+    Case("live-true-on-policy", servers=f"{_OURS} --colocate --true-on-policy"),
+    Case("recorded-offloaded-optimizer", _OFFLOADED),
+    Case("recorded-tp2", _TP2, cell_gpus=2),
+    Case("recorded-cp2", "--context-parallel-size 2", cell_gpus=2),
+    Case("recorded-planted-omission", planted=True),
+    Case("live-colocated", servers=f"{_OURS} --colocate", frameworks=_BOTH),
+    Case("live-separate", servers=_OURS, server_gpus=2),
+    Case(
+        "live-moe-routing-replay",
+        "--use-rollout-routing-replay",
+        f"{_OURS} --colocate",
+        model="moe",
+        kills=("refit:SIGKILL:trainer:1@1",),
+    ),
+    Case("recorded-moe", model="moe"),
+    Case("recorded-fp8", _FP8),
+)

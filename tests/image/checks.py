@@ -1,0 +1,90 @@
+"""What the runs of a case must show. Each check adds its figures and problems to the case's `Outcome`."""
+
+import statistics
+from collections import defaultdict
+
+from actor_hooks import BALLAST_BYTES
+
+from trainer_hooks.audit import audit
+
+ROLLOUTS = 4
+#: Cells pack other micro-batches, so they round differently. On an H200, bfloat16 norms differed by 0.2 % and FP8 by 0.5 %.
+_NORM_TOLERANCE, _FP8_NORM_TOLERANCE = 0.01, 0.02
+#: Rounding gave mean differences of 0.002 on an H200.
+_LOGPROB_TOLERANCE = 0.01
+
+
+def values_by_step(run, role, name):
+    """Return what any cell has logged under `name` in each step of a role. A replacement skips steps, without a loss."""
+    prefix, values = "critic-" * (role == "critic"), defaultdict(list)
+    for step, logged in run.logged(f"{prefix}step"):
+        if f"train/{prefix}{name}" in logged and any("loss" in key for key in logged):
+            values[step].append(logged[f"train/{prefix}{name}"])
+    return [values[step] for step in range(ROLLOUTS)]
+
+
+def check_gradients(outcome, case, in_cells, alone):
+    tolerance = _FP8_NORM_TOLERANCE if case.has_fp8 else _NORM_TOLERANCE
+    for role in case.roles:
+        found, expected = (values_by_step(run, role, "grad_norm") for run in (in_cells, alone))
+        if case.cells == 1:  # The restart has generated some rollouts again, and only their last samples are kept.
+            found = [norms[-1:] for norms in found]
+        outcome.figures[f"{role}_grad_norms"] = {"cells": found, "alone": expected}
+        for step, (norms, right) in enumerate(zip(found, expected, strict=True)):
+            if not (norms and right and all(abs(norm - right[0]) < tolerance * right[0] for norm in norms)):
+                outcome.problems.append(
+                    f"the {role}'s gradient norm in step {step} is {norms} in cells and {right} alone, "
+                    f"which should be within {tolerance:.0%}"
+                )
+
+
+def check_audit(outcome, events):
+    outcome.problems += [f"the audit says: {problem}" for problem in audit(events).problems[:10]]
+
+
+def check_heals(outcome, case, events):
+    """Require for each role a heal from another cell, and later steps that both cells have committed."""
+    outcome.problems += [f"a heal has failed: {event['cause']}" for event in events if event.kind == "heal_failed"]
+    for role in case.roles:
+        own = [event for event in events if event.get("role", "actor") == role and event.get("side") != "rollout"]
+        heals = [event for event in own if event.kind == "heal" and event["source"] is not None]
+        if not heals:
+            outcome.problems.append(f"no cell of the {role} was healed")
+            continue
+        later = [event for event in own if event.seq > heals[-1].seq]
+        on_both = {_attempt(event) for event in later if event.kind == "attempt" and len(event["cells"]) == 2}
+        steps = [event["rollout_id"] for event in later if event.kind == "committed" and _attempt(event) in on_both]
+        outcome.figures[f"{role}_steps_after_heal"] = steps
+        # Only the second step shows in its gradient what the healed optimizer has done in the first.
+        if len(steps) < 2:
+            outcome.problems.append(f"after the {role}'s heal, both cells trained only the steps {steps}")
+
+
+def _attempt(event):
+    return event["rollout_id"], event["step_index"], event["attempt"], event["quorum_id"]
+
+
+def check_restart(outcome, events):
+    restored = outcome.figures["restored"] = [event["checkpoint"] for event in events if event.kind == "restored"]
+    if len(restored) != 1 or restored[0] is None:
+        outcome.problems.append(f"the run should restart once from a checkpoint, but has restored {restored}")
+
+
+def check_logprobs(outcome, case, run):
+    """A server with stale or wrong weights gives other logprobs than the trainer."""
+    is_exact = "--true-on-policy" in case.servers
+    name, limit = ("max_diff", 0.0) if is_exact else ("abs_diff", _LOGPROB_TOLERANCE)
+    steps = outcome.figures[f"logprob_{name}"] = values_by_step(run, "actor", f"train_rollout_logprob_{name}")
+    if not all(differences and all(one <= limit for one in differences) for differences in steps):
+        outcome.problems.append(f"the logprobs of servers and trainers differ by {steps}, and the limit is {limit}")
+
+
+def check_memory_saver(outcome, run, *, is_real):
+    """Take the median, because other jobs allocate on the same GPU. A rehearsal's stand-in must be seen to free nothing."""
+    pauses = [logged["freed_bytes"] for _, logged in run.logged("pause")]
+    if len(pauses) < ROLLOUTS:
+        outcome.problems.append(f"torch_memory_saver was paused only {len(pauses)} times")
+        return
+    freed = outcome.figures["freed_bytes"] = statistics.median(pauses)
+    if (freed > BALLAST_BYTES / 2) != is_real:
+        outcome.problems.append(f"torch_memory_saver has freed {freed:.0f} bytes of more than {BALLAST_BYTES}")
