@@ -1,0 +1,117 @@
+"""The tests of the framework's image and the benchmark of whole steps: their verdicts can fail, and their figures add up."""
+
+import importlib
+import json
+import os
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from benchmarks import RESULTS, ROOT
+from benchmarks.image import bench_steps
+from benchmarks.image.jobs import Run
+from benchmarks.image.sample_log import log_samples
+from trainer_hooks.log import EventLog, read_events
+
+
+@pytest.fixture
+def image(monkeypatch):
+    """The modules of tests/image, and an empty outcome."""
+    monkeypatch.syspath_prepend(ROOT / "tests/image")
+    checks, cases, results = map(importlib.import_module, ("checks", "cases", "results"))
+    return SimpleNamespace(checks=checks, Case=cases.Case, outcome=results.Outcome())
+
+
+def run_with(directory, lines):
+    directory.mkdir(exist_ok=True)
+    (directory / "workers.log").write_text("".join(f"[2026-08-01 10:00:00] model.py:918 - {line}\n" for line in lines))
+    return Run(directory, 0, 1)
+
+
+def steps(name, values):
+    return [f"step {step}: {{'train/loss': 0.1, 'train/{name}': tensor({value})}}" for step, value in enumerate(values)]
+
+
+@pytest.mark.parametrize("command", ["pytest tests/image", "benchmarks.image.bench_steps"])
+@pytest.mark.e2e
+def test_without_a_gpu_the_command_fails_in_one_line(command):
+    environment = os.environ | {"CUDA_VISIBLE_DEVICES": ""}
+    done = subprocess.run([sys.executable, "-m", *command.split()], cwd=ROOT, env=environment, capture_output=True)
+    (line,) = (done.stdout + done.stderr).decode().strip().splitlines()
+    assert done.returncode != 0 and "finds no usable GPU" in line
+
+
+@pytest.mark.parametrize(
+    ("norms", "problems"),
+    [
+        ([1.3118, 1.4347, 0.9964, 1.0492], 0),  # These two runs with FP8 parameters are from an H200.
+        ([1.3118, 1.0506, 0.9977, 0.9798], 2),
+        ([1.3118, 1.4347, 0.9964], 1),
+        ([1.3118, 1.4347, "nan", 1.0492], 1),
+    ],
+)
+def test_each_step_needs_the_norm_of_the_framework_alone(image, tmp_path, norms, problems):
+    alone = run_with(tmp_path / "alone", steps("grad_norm", [1.3117, 1.4321, 0.9965, 1.0542]))
+    in_cells = run_with(tmp_path / "cells", [*steps("grad_norm", norms), "step 0: {'train/grad_norm': nan}"])
+    image.checks.check_gradients(image.outcome, image.Case("fp8", "--fp8-format e4m3"), in_cells, alone)
+    assert len(image.outcome.problems) == problems
+
+
+def test_gradients_of_zero_prove_nothing(image, tmp_path):
+    run = run_with(tmp_path, steps("grad_norm", [0.0] * 4))
+    image.checks.check_gradients(image.outcome, image.Case("dense"), run, run)
+    assert len(image.outcome.problems) == 4
+
+
+@pytest.mark.parametrize(
+    ("source", "quorums", "passes"),
+    [(0, [[0, 1], [0, 1]], True), (None, [[0, 1], [0, 1]], False), (0, [[0], [0, 1]], False), (0, [], False)],
+)
+def test_a_heal_counts_only_with_later_steps_on_both_cells(image, tmp_path, source, quorums, passes):
+    log = EventLog(tmp_path / "events.jsonl")
+    log.append("heal", cell=1, incarnation=1, source=source, version=1)
+    for rollout, cells in enumerate(quorums):
+        attempt = {"role": "actor", "rollout_id": rollout, "step_index": 0, "quorum_id": 1, "attempt": 0}
+        log.append("attempt", **attempt, cells=cells)
+        log.append("committed", **attempt, samples=[])
+    log.close()
+    image.checks.check_heals(image.outcome, image.Case("dense"), read_events(tmp_path / "events.jsonl"))
+    assert (image.outcome.problems == []) == passes
+
+
+@pytest.mark.parametrize(
+    ("freed_mb", "passes"), [([600, -900, 550, 600], True), ([0, 0, 2000, 0], False), ([600], False)]
+)
+def test_the_memory_saver_must_free_memory_in_most_pauses(image, tmp_path, freed_mb, passes):
+    run = run_with(tmp_path, [f"pause 0: {{'freed_bytes': {freed << 20}}}" for freed in freed_mb])
+    image.checks.check_memory_saver(image.outcome, run, is_real=True)
+    assert (image.outcome.problems == []) == passes
+
+
+def test_true_on_policy_allows_no_difference(image, tmp_path):
+    run = run_with(tmp_path, steps("train_rollout_logprob_max_diff", [0.0, 0.0, 1e-7, 0.0]))
+    image.checks.check_logprobs(image.outcome, image.Case("exact", servers="--true-on-policy"), run)
+    assert len(image.outcome.problems) == 1
+
+
+def test_the_benchmark_leaves_out_the_first_step_and_weighs_the_others_by_tokens(tmp_path, capsys):
+    def sample(length, verified):
+        return SimpleNamespace(response_length=length, spec_info=SimpleNamespace(spec_verify_ct=verified))
+
+    lines = []
+    for step, (longest, seconds) in enumerate([(20, 100.0), (20, 1.0), (50, 3.0)]):
+        log_samples(step, None, [sample(5, 0), sample(longest, longest // 2)])
+        lines.append(f"perf {step}: {{'perf/rollout_time': {seconds}}}")
+        lines.append(f"perf {step}: {{'perf/step_time': np.float64({2 * seconds})}}")
+    figures = bench_steps.summary(bench_steps.read_steps(run_with(tmp_path, [*lines, capsys.readouterr().out])))
+    assert (figures["rollout_tokens_per_s"], figures["step_tokens_per_s"]) == (20, 10)
+    assert figures["longest_tokens_per_step"] == 2 > figures["tokens_per_step"]
+
+
+def test_the_stored_figures_follow_from_the_stored_steps():
+    stored = json.loads((RESULTS / "steps-h200.json").read_text())
+    runs = {engine: bench_steps.summary(run["each_step"]) for engine, run in stored["runs"].items()}
+    figures = bench_steps.headline(runs)
+    assert "step_ratio" in figures and figures.items() <= stored.items()
