@@ -121,7 +121,6 @@ _PYTHONS = (
 _CHAOS = f'{_RUN} python -m trainer_hooks.chaos --seed "$SEED" --keep "$OUT"'
 _TO_FILE = '--output "$OUT/result.json"'
 _NETWORK_TRIALS = "'silent-in-update/separate/*' 'restart-*/separate/*'"
-_SMALL_LOG = "--rollouts 20 --samples 256 --cells 4"
 _SHORT_RECIPE = '--num-rollout 1 --output-dir "$OUT/run"'
 #: The quickest signals come first.
 _BEFORE_A_TAG = (
@@ -143,6 +142,10 @@ _IN_ROTATION = (
     Step("slime-slow", 90, _hosts("slime", f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")),
     Step("slime-0.20", 30, _hosts("slime-0.20", "tests/hosts/test_cells.py tests/hosts/test_newer_writer.py")),
     Step("slime-0.20-te", 20, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
+    *(
+        Step(f"{name}-image", 60, _hosts(name, 'tests/image --rehearse --output-dir="$OUT"'))
+        for name in ("slime", "miles")
+    ),
     Step("miles-dev", 15, _hosts("miles-dev", _FROZEN_MILES)),
     *(Step(f"{name}-slow", 90, _hosts(name, f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")) for name in _MILES),
     Step(
@@ -170,19 +173,25 @@ _IN_ROTATION = (
             f"-m benchmarks.agents.bench_agents --parts drawn --workloads 2 --crowded 0 {_TO_FILE}",
             '-m benchmarks.compare.bench_compare_power --output "$OUT/power.json"',
             "-m benchmarks.server.bench_fp8_cache --tokens 4",
-            '-m benchmarks.server.bench_burst --rounds 1 --output "$OUT/burst.json"',
             "-m benchmarks.server.bench_host --quick",
             "-m benchmarks.server.bench_lora --batch 2 --prompt 8 --steps 4",
-        ),
+            "-m benchmarks.server.bench_sampling --quick",
+            "-m benchmarks.server.profile_decode --model tiny-cpu --concurrency 4 --prompt 16 --steps 4",
+        )
+        + f"\nSIMULATED_CUDA_DRY=1 {_RUN} tests/simulated_gpu/run python -m benchmarks.server.bench_sampler_memory {_TO_FILE}",
     ),
     Step(
         "benchmarks-trainer",
-        15,
+        30,
         _python(
-            f"-m benchmarks.cells.bench_audit {_SMALL_LOG}",
             f"-m benchmarks.trainer.bench_learning --runs grpo/101 {_TO_FILE}",
             '-m benchmarks.cells.bench_save_intervals --output "$OUT/intervals.json"',
             "-m benchmarks.bench_sharding --quick",
+            "-m benchmarks.trainer.bench_training --quick",
+            '-m benchmarks.trainer.bench_job --output "$OUT/job" -- --profile',
+            "-m benchmarks.trainer.bench_refit --quick --only transfers --mib 96",
+            "-m benchmarks.trainer.bench_recovery --quick",
+            "-m benchmarks.trainer.profile_true_on_policy --quick",
         ),
     ),
     Step(
@@ -194,9 +203,9 @@ _IN_ROTATION = (
         )
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_host_cells --quick'
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_zero_advantages --rounds 3'
-        + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_logit_memory --quick'
-        + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_driver --quick',
+        + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_logit_memory --quick',
     ),
+    Step("benchmarks-steps", 30, '"$ENVS/slime/bin/python" -m benchmarks.image.bench_steps --quick'),
     Step("benchmarks-failures", 40, _python(f"-m benchmarks.goodput.bench_failure_cost {_SLIME} {_TO_FILE}")),
     Step(
         "benchmarks-compare",

@@ -97,7 +97,7 @@ def test_the_status_fails_after_a_change_of_the_source_until_the_tier_has_run_ag
 def test_a_change_of_tests_or_docs_keeps_a_pass_and_repeats_nothing(release, tmp_path):
     release("--slime", tmp_path / "slime")
     write(tmp_path, "tests/test_new.py", "")
-    write(tmp_path, "docs/page.md", "")
+    write(tmp_path, "README.md", "")
     assert release("--slime", tmp_path / "slime") == (0, PASSED) and release.output.count(" same source ") == 2
     assert len((tmp_path / "seeds").read_text().split()) == 1
     release("--again")
