@@ -178,7 +178,8 @@ _IN_ROTATION = (
             "-m benchmarks.server.bench_sampling --quick",
             "-m benchmarks.server.profile_decode --model tiny-cpu --concurrency 4 --prompt 16 --steps 4",
         )
-        + f"\nSIMULATED_CUDA_DRY=1 {_RUN} tests/simulated_gpu/run python -m benchmarks.server.bench_sampler_memory {_TO_FILE}",
+        + f"\nSIMULATED_CUDA_DRY=1 {_RUN} tests/simulated_gpu/run "
+        + f"python -m benchmarks.server.bench_sampler_memory {_TO_FILE}",
     ),
     Step(
         "benchmarks-trainer",
