@@ -5,7 +5,7 @@ import tarfile
 
 import pytest
 from framework_runs import LIMIT_S, PYTHON, running
-from stored_framework_runs import INTERRUPTED, PRUNED, RECOVERY, STORED, launch
+from stored_framework_runs import INTERRUPTED, PRUNED, RECOVERY, STORED, WITH_PROMPTS, launch
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
@@ -82,6 +82,23 @@ def test_a_run_of_an_earlier_release_resumes_from_a_temporary_checkpoint(tmp_pat
     job = make_job(tmp_path / "job", rollouts=7)
     check_resumed(tmp_path / "a", *launch(job, tmp_path, "a", options), lost=5)
     assert rollouts() == after
+
+
+@pytest.mark.only("slime")
+def test_a_run_with_markers_of_dataset_positions_resumes_and_saves_for_recovery(tmp_path):
+    """The release has marked its recovery checkpoint 4, and the position of rollout 5, which it did not finish."""
+    with tarfile.open(STORED / "41f1f28b-positions-run.tar.xz") as tar:
+        tar.extractall(tmp_path, filter="data")
+    assert (tmp_path / "save/iter_0000004/for_recovery.json").exists()
+    markers = {path: path.read_bytes() for path in tmp_path.glob("save/rollout/for_recovery_*.json")}
+    assert tmp_path / "save/rollout/for_recovery_5.json" in markers
+
+    job = make_job(tmp_path / "job", rollouts=7)
+    events = check_resumed(tmp_path / "a", *launch(job, tmp_path, "a", WITH_PROMPTS), lost=5)
+    saved = [int(event["checkpoint"][5:]) for event in events if event.kind == "checkpoint" and event.get("seconds")]
+    assert saved == list(range(7))
+    assert sorted(path.name for path in tmp_path.glob("save/iter_*")) == ["iter_0000003", "iter_0000006"]
+    assert {path: path.read_bytes() for path in tmp_path.glob("save/rollout/*.json")} == markers
 
 
 @pytest.mark.slow

@@ -2,8 +2,11 @@
 
 from pathlib import Path
 
+import torch
+from framework_modules import framework_module
 from framework_runs import LIMIT_S, running
 
+from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS
 from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
 
 STORED = Path(__file__).parents[1] / "stored"
@@ -13,6 +16,9 @@ INTERRUPTED = "--enable-fault-injection --inject-fault before_vote:SIGKILL:train
 PRUNED = "--num-rollout 7 --save-retain-interval 3"
 #: With `INTERRUPTED_LATE`, this run ends with the script's checkpoints 1 and 3, and the recovery checkpoint 4.
 RECOVERY = "--num-rollout 7 --save-interval 2 --recovery-save-interval 1"
+#: The same with a dataset, and with the script's checkpoint 3 alone. The empty option turns the testbed's dumps off.
+WITH_PROMPTS = f"""{RECOVERY} --save-interval 4 --load-debug-rollout-data= --input-key prompt
+    --rollout-function-path {__name__}.generate_rollout"""
 INTERRUPTED_LATE = INTERRUPTED.replace("@2", "@5")
 SCRIPT = f"--script {Path(__file__).with_name('miles_rl_train.py')}" if PACKAGED else ""
 #: The next adapter depends on the optimizer's moments and on the schedule's position.
@@ -22,10 +28,22 @@ LORA = """--megatron-to-hf-mode bridge --lora-dropout 0 --target-modules all-lin
 
 def launch(job, directory, name, more=""):
     """Run the experiment `name`, and return its exit status and its output."""
+    dataset = "--disable-rollout-global-dataset"
+    if WITH_PROMPTS in more:
+        (directory / "prompts.jsonl").write_text('{"prompt": "abc"}\n' * 100)
+        dataset = f"--prompt-data {directory}/prompts.jsonl"
     options = f"""--num-rollout 3 --num-trainer-cells 1 --output-dir {directory}/{name} --save {directory}/save
-        --save-interval 1 --disable-rollout-global-dataset {SCRIPT} {more}"""
+        --save-interval 1 {dataset} {SCRIPT} {more}"""
     with running(job, log := directory / "log", *options.split()) as run:
         return run.wait(LIMIT_S), log.read_text()
+
+
+def generate_rollout(args, rollout_id, data_source, evaluation=False):
+    """Fail unless the dataset position is this rollout's, and return the job's synthetic samples."""
+    assert data_source.get_samples(PROMPTS)[0][0].index == rollout_id * PROMPTS * ANSWERS
+    saved = torch.load(Path(args.hf_checkpoint).with_name(f"{rollout_id}.pt"), weights_only=False)["samples"]
+    samples = list(map(framework_module("utils.types").Sample.from_dict, saved))
+    return [samples[first : first + ANSWERS] for first in range(0, len(samples), ANSWERS)]
 
 
 def continue_lora(run):

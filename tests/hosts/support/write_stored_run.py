@@ -6,6 +6,7 @@ Copy this file and `stored_framework_runs.py` into a checkout of the release. Ru
     python tests/hosts/support/write_stored_run.py slime tests/hosts/stored/RELEASE-slime-run.tar.xz
     python tests/hosts/support/write_stored_run.py pruned tests/hosts/stored/RELEASE-pruned-run.tar.xz
     python tests/hosts/support/write_stored_run.py recovery tests/hosts/stored/RELEASE-recovery-run.tar.xz
+    python tests/hosts/support/write_stored_run.py positions tests/hosts/stored/RELEASE-positions-run.tar.xz
     python tests/hosts/support/write_stored_run.py dump tests/hosts/stored/RELEASE-dump.tar.xz
     python tests/hosts/support/write_stored_run.py lora tests/hosts/stored/RELEASE-lora-run.tar.xz
 """
@@ -25,7 +26,16 @@ if sys.argv[1] == "lora":
 
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401
 
-from stored_framework_runs import INTERRUPTED, INTERRUPTED_LATE, LORA, PRUNED, RECOVERY, continue_lora, launch  # noqa: E402  # isort: skip
+from stored_framework_runs import (  # noqa: E402  # isort: skip
+    INTERRUPTED,
+    INTERRUPTED_LATE,
+    LORA,
+    PRUNED,
+    RECOVERY,
+    WITH_PROMPTS,
+    continue_lora,
+    launch,
+)
 from trainer_hooks.chaos.testbed.job import make_job  # noqa: E402  # isort: skip
 
 
@@ -69,6 +79,7 @@ def main(kind, archive):
             "slime": write_slime,
             "pruned": partial(write_interrupted_late, PRUNED),
             "recovery": partial(write_interrupted_late, RECOVERY),
+            "positions": partial(write_interrupted_late, WITH_PROMPTS),
             "dump": write_dump,
             "lora": write_lora,
         }
