@@ -78,6 +78,8 @@ class Settings:
     #: A random ID of the driver. The driver's checkpoints hold `args`, and so carry this ID.
     checkpoint_identity = ""
     dashboard_samples_dir = ""
+    #: The --ckpt-step of the run's earlier launches, whose checkpoints `checkpoints/retention.py` keeps.
+    earlier_checkpoint_steps: tuple[int, ...] = ()
     #: The identities of the run's earlier drivers, by which `checkpoints/retention.py` knows its checkpoints.
     earlier_drivers: tuple[str, ...] = ()
     gpus_to_grow = 0

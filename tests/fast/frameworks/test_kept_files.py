@@ -16,6 +16,7 @@ from megatron_rollout.config import ConfigError
 from trainer_hooks.frameworks.checkpoints import retention
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
 from trainer_hooks.frameworks.launcher import launch
+from trainer_hooks.frameworks.settings import Settings
 
 
 def alone_and_in_cells(tmp_path, sequence, **options):
@@ -97,18 +98,30 @@ def test_an_older_backup_in_save_is_refused_until_the_user_chooses(tmp_path):
 
 
 @pytest.mark.parametrize("recovery", [None, 1])
-@pytest.mark.parametrize("retain", [None, 2], ids=["checkpoints", "only their positions"])
-def test_a_second_stage_spares_the_files_of_the_first(tmp_path, caplog, recovery, retain):
-    script = Script(tmp_path, use_critic=True, save_retain_interval=retain)
+def test_a_second_stage_spares_the_checkpoints_of_the_first_with_their_positions(tmp_path, caplog, recovery):
+    script = Script(tmp_path, use_critic=True)
     script.run_alone(8)
     before = {path: data for path, data in files(tmp_path).items() if path.suffix != ".txt"}
-    script.options |= dict(save_interval=10, save_retain_interval=None, recovery_save_interval=recovery)
+    script.options |= dict(save_interval=10, recovery_save_interval=recovery)
     script.run_in_cells(10, "--start-rollout-id 0")
     assert before.items() <= files(tmp_path).items()
-    assert (
-        rollouts_in(tmp_path / "save") == rollouts_in(tmp_path / "save_critic") == [1, 3, 5, 7, 9][3 * bool(retain) :]
-    )
+    assert rollouts_in(tmp_path / "save") == rollouts_in(tmp_path / "save_critic") == [1, 3, 5, 7, 9]
     assert caplog.text.count("is skipped") == bool(recovery)
+
+
+def test_a_position_without_a_checkpoint_does_not_prevent_a_recovery_save(tmp_path):
+    script = Script(tmp_path, save_retain_interval=2)
+    script.run_alone(8)
+    script.options |= dict(save_interval=10, save_retain_interval=None, recovery_save_interval=1)
+    script.run_in_cells(4, "--start-rollout-id 0")
+    assert rollouts_in(tmp_path / "save") == [3, 7] and position_file(tmp_path / "save", 3).read_text() == "4 2"
+
+
+def test_a_checkpoint_beside_the_positions_takes_its_number_although_the_roles_save_elsewhere(tmp_path):
+    args = Script(tmp_path).parse()
+    Settings(args).save_directories = (f"{tmp_path}/actor",)
+    path_of(args.save, 1).mkdir(parents=True)
+    assert [retention.taken_path(args, rollout) for rollout in (0, 1)] == [None, path_of(args.save, 1)]
 
 
 def test_a_number_that_is_taken_for_one_role_is_skipped_by_both(tmp_path):
@@ -164,6 +177,15 @@ def test_a_rollback_keeps_its_checkpoint_and_deletes_the_abandoned_recovery_chec
     script.options["save_retain_interval"] = 2
     for rollouts in (0, 2):
         script.run_in_cells(rollouts, "--ckpt-step 3")
+    assert rollouts_in(tmp_path / "save") == [1, 3, 5, 7]
+
+
+def test_the_checkpoint_of_a_rollback_stays_after_the_option_is_gone(tmp_path):
+    script = Script(tmp_path)
+    script.run_in_cells(8)
+    script.options["save_retain_interval"] = 2
+    script.run_in_cells(1, "--ckpt-step 3")
+    script.run_in_cells(2)
     assert rollouts_in(tmp_path / "save") == [1, 3, 5, 7]
 
 
@@ -236,6 +258,7 @@ def test_the_save_that_makes_up_for_a_script_checkpoint_stays(tmp_path, recovery
     "needs_no_file",
     [
         {"data_source_path": "custom.Source"},  # It may keep its position anywhere.
+        {"data_source_path": "myproject.rollout.data_source.TaskSource"},
         {"load_debug_rollout_data": "dumps/{rollout_id}.pt"},  # It reads no prompts.
     ],
 )

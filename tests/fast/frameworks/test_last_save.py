@@ -11,7 +11,6 @@ from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.train_group import NoCellCanGoOn, StepFailed
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
-from trainer_hooks.frameworks.checkpoints.retention import mark_position
 from trainer_hooks.frameworks.driver import last_save
 from trainer_hooks.frameworks.rank.state import StatefulRank
 from trainer_hooks.frameworks.settings import Settings
@@ -60,7 +59,6 @@ def position_of_rollout_4(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "rollout").mkdir()
     (tmp_path / "rollout/global_dataset_state_dict_4.pt").touch()
-    mark_position(SimpleNamespace(save="."), 4, temporary=True)
 
 
 def saves_after(monkeypatch, error, actor=(), critic=(), **options):
@@ -106,12 +104,9 @@ def test_only_the_loss_of_the_manager_or_the_servers_leads_to_a_save(monkeypatch
         (dict(critic={"is_finite": False}, actor={"pending": 4}), [], "the critic's weights are not finite"),
         (dict(critic={"trained": 5}), [], "only partly trained"),
         (dict(actor={"is_within_rollout": True, "pending": 3}), [("actor", 3)], "only partly trained"),
-        (dict(data_source_path="own.Source"), [("actor", 4), ("critic", 4)], ""),
-        (
-            dict(data_source_path="own.Source", actor={"trained": 5}, critic={"trained": 5}),
-            [],
-            "custom --data-source-path",
-        ),
+        (dict(data_source_path="own.Source", recovery_save_interval=5), [("actor", 4), ("critic", 4)], ""),
+        (dict(data_source_path="own.Source", save_trigger_sentinel="now"), [("actor", 4), ("critic", 4)], ""),
+        (dict(data_source_path="own.Source"), [], "custom --data-source-path"),  # The file may be an earlier launch's.
         (dict(data_source_path="own.Source", rollout_global_dataset=False), [("actor", 4), ("critic", 4)], ""),
         (dict(data_source_path="slime.data.data_source.RolloutDataSource"), [("actor", 4), ("critic", 4)], ""),
         (dict(actor={"gets_gpus": False}), [], "servers outlive their rollout manager"),

@@ -83,6 +83,16 @@ def test_a_full_disk_ends_the_run_only_in_a_rollout_that_is_to_be_saved(tmp_path
         manager._get_rollout_data(rollout_id=1)
 
 
+def test_a_custom_data_source_that_cannot_save_for_a_due_checkpoint_ends_the_run():
+    class Full(Manager):
+        def save(self, rollout_id):
+            raise OSError("No space left on device")
+
+    manager = with_early_position(Full)(data_source_path="own.Source", recovery_save_interval=1)
+    with pytest.raises(OSError):
+        manager._get_rollout_data(rollout_id=0)
+
+
 def test_open_samples_of_rollouts_without_a_save_do_not_pile_up(tmp_path):
     args = SimpleNamespace(save=str(tmp_path), train_backend="megatron", num_critic_only_steps=4)
     source = SimpleNamespace(_options=args, unscheduled=set(range(9)) - {1})  # Checkpoint 1 is in a role's directory.

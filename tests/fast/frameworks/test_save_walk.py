@@ -1,263 +1,33 @@
 """A randomized stateful test of saves and resumes, beside a twin that runs the framework alone.
 
-It draws kills, failed writes, rollbacks, changed options, new, copied and restored directories, reused output directories,
-second stages from rollout 0, launches without cells, custom data sources and LoRA. Set SAVE_WALK_SEEDS=FIRST:END for
-other seeds in the slow test.
+It draws kills, failed writes, rollbacks that may be undone, changed options, new, copied and restored directories, edited
+tracker files, removed and archived checkpoints, reused output directories, second stages from rollout 0, launches without
+cells, custom data sources and LoRA. Set SAVE_WALK_SEEDS=FIRST:END for other seeds in the slow test.
 """
 
-import contextlib
 import os
-import random
 import shutil
 from collections import Counter
-from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-import ray
-from framework_twin import Twin
-from saving_runs import STEPS, CannotLoad, Killed, Script, is_periodic, rollouts_in, weights_file, weights_in
+from checked_script import CheckedScript
+from saving_runs import rollouts_in, weights_file, weights_in
 
-from megatron_rollout.config import ConfigError
-from trainer_hooks.frameworks.checkpoints.directories import is_complete, position_file, tracked
+from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of, tracked, tracker_of
 from trainer_hooks.log import read_events
 
 LAUNCHES = 12
 SEEDS = range(8)
 
 
-@dataclass
-class Record:
-    """What the test knows of the run in one --output-dir, from the fake trainer's writes and not from the log."""
+class Walk(CheckedScript):
+    """Its methods are the user's moves. Each is followed by a launch."""
 
-    #: The load options of its first command, besides --load.
-    options: str = ""
-    #: The weights of every checkpoint of its present history that it has completed, by role and rollout.
-    complete: dict = field(default_factory=dict)
-    #: The weights of the recovery checkpoints that it should delete, by directory and rollout.
-    temporary: dict = field(default_factory=dict)
-    #: The weights of every checkpoint that it has ever completed, also of those that it has rolled back.
-    written: list = field(default_factory=list)
-    steps_used: set = field(default_factory=set)
-    #: The --save of each of its launches.
-    saves: set = field(default_factory=set)
-    #: The rollout after which it began, and the weights of each role then.
-    origin: tuple = None
-
-
-class Walk(Script):
     def __init__(self, root, seed):
-        self.rng = random.Random(seed)
-        has_lora = self.rng.random() < 0.2
-        super().__init__(root, use_critic=not has_lora and self.rng.random() < 0.5, lora_rank=has_lora, save_hf="hf")
-        if self.rng.random() < 0.2:
-            self.options["data_source_path"] = "custom.Source"
-        root.mkdir(exist_ok=True)
-        self.root, self.twin = root, Twin(root)
-        self.roles = ("actor", "critic") if self.options["use_critic"] else ("actor",)
-        self.counts = Counter(lora=has_lora)
-        self.records = {self.options["output_dir"]: Record()}
-        self.saves, self.backups = [self.options["save"]], []
-        #: Whether the user has changed the files or the directories, so that the next launch may be refused.
-        self.is_disturbed = False
-        #: The rollout and the launch of each requested save whose dataset position the script has yet to save.
-        self.late_positions = set()
-        self.in_cells = True
-        self.fault, self.points_left, self.wanted = None, 0, None
+        super().__init__(root, seed)
+        self.backups = []
         self.change_options()
-
-    @property
-    def record(self):
-        return self.records[self.options["output_dir"]]
-
-    @property
-    def points(self):
-        complete = self.record.complete
-        return {rollout for _, rollout in complete if all((role, rollout) in complete for role in self.roles)}
-
-    def directories(self, save=None):
-        return {role: (save or self.options["save"]) + "_critic" * (role == "critic") for role in self.roles}
-
-    def has_point(self, save, rollout):
-        """Return whether `save` holds the present run's checkpoints of a rollout."""
-        return all(
-            is_complete(path, rollout) and weights_in(path, rollout) == self.record.complete.get((role, rollout))
-            for role, path in self.directories(save).items()
-        )
-
-    def files(self):
-        """Return the size and the modification time of each file. Opening an event log sets its time."""
-        folders = (entry.path for entry in os.scandir(self.root) if entry.name != "twin")
-        paths = (f"{folder}/{name}" for top in folders for folder, _, names in os.walk(top) for name in names)
-        stats = {path: os.stat(path) for path in paths}
-        return {path: (stat.st_size, path.endswith(".jsonl") or stat.st_mtime_ns) for path, stat in stats.items()}
-
-    def complete_checkpoints(self):
-        return {(path, n) for path in self.directories().values() for n in rollouts_in(path) if is_complete(path, n)}
-
-    def is_scripts(self, role, rollout):
-        interval, rollouts = self.options["save_interval"], self.options["num_rollout"]
-        return (role, rollout) in self.asked or is_periodic(rollout, interval, None, rollouts)
-
-    # The fake trainer's hooks.
-
-    def point(self, name):
-        where = {Killed: ("launch", "generate", "train", "write", "complete")}.get(self.fault, ("generate", "train"))
-        if self.fault and name in where:
-            self.points_left -= 1
-            if self.points_left < 0:
-                fault, self.fault = self.fault, None
-                self.counts[fault.__name__, name] += 1
-                raise fault()
-
-    def has_write_ended(self):
-        return self.rng.random() < 0.6
-
-    def has_write_failed(self):
-        has_failed = self.in_cells and self.rng.random() < 0.15
-        self.counts["failed writes"] += has_failed
-        self.has_failed_write |= has_failed
-        return has_failed
-
-    def after_load(self, first, position_launch):
-        self.has_loaded, self.asked, self.has_failed_write = True, set(), False
-        for directory in self.directories().values():
-            if tracked(directory) != self.tracked_before[directory]:
-                self.twin.note_rewind(directory)
-            if self.wanted is None:
-                self.twin.rewind(directory)
-        if self.in_cells:
-            self.check_resume(first, position_launch)
-
-    def check_resume(self, first, position_launch):
-        record = self.record
-        weights = {role: trainer.weights for role, trainer in self.trainers.items()}
-        if not self.is_disturbed and self.points:
-            assert first - 1 == (max(self.points) if self.wanted is None else self.wanted)
-        if self.points and (first - 1, weights) != record.origin:
-            assert weights == {role: record.complete.get((role, first - 1)) for role in weights}, "another history"
-            *_, launch = weights["actor"][-1]
-            is_late = (first - 1, launch) in self.late_positions  # The framework alone has the same gap.
-            assert self.is_disturbed or is_late or position_launch == launch, "another launch's dataset position"
-            save, latest = self.options["save"], self.tracked_before[self.options["save"]]
-            if self.options["load"] == save and self.wanted is None and latest is not None:
-                # The framework alone would go on from this checkpoint, and so would overwrite none before it.
-                assert weights_in(save, latest) in (None, *record.written, record.origin[1]["actor"]), (
-                    "--load is overruled"
-                )
-        else:
-            assert self.is_disturbed or record.origin in (None, (first - 1, weights)), "another origin"
-            record.origin = first - 1, weights
-        record.saves.add(self.options["save"])
-        record.complete = {key: weights for key, weights in record.complete.items() if key[1] < first}
-        self.is_disturbed = False
-
-    def on_script_position(self, rollout, position):
-        self.twin.save_position(self.options["save"], rollout, position)
-        self.late_positions.discard((rollout, self.launches))
-
-    def before_script_save(self, trainer, rollout):
-        self.asked.add((trainer.role, rollout))
-        position = position_file(self.options["save"], rollout)
-        is_early = position.exists() and position.read_text().endswith(f" {self.launches}")
-        if not (is_early or is_periodic(rollout, self.options["save_interval"], None, None)):
-            self.late_positions.add((rollout, self.launches))
-        self.record.temporary.pop((trainer.args.save, rollout), None)
-        self.twin.begin_save(trainer.args.save, rollout)
-        if is_complete(trainer.args.save, rollout) and weights_in(trainer.args.save, rollout) == trainer.weights:
-            self.counts["adopted"] += 1
-            self.twin.finish_save(trainer.args.save, rollout, self.options)
-
-    def before_write(self, trainer, rollout):
-        assert not (self.in_cells and is_complete(trainer.args.save, rollout)), "a mix would count as complete"
-        if self.is_scripts(trainer.role, rollout):
-            self.twin.begin_save(trainer.args.save, rollout)
-
-    def after_write(self, trainer, rollout, weights):
-        assert len(weights) % STEPS == 0, "half a rollout is saved"
-        if self.in_cells:
-            self.record.complete[trainer.role, rollout] = weights
-            self.record.written.append(weights)
-        if self.is_scripts(trainer.role, rollout):
-            self.twin.finish_save(trainer.args.save, rollout, self.options)
-            return
-        self.counts["recovery saves"] += 1
-        self.twin.note_recovery_save(trainer.args.save, rollout)
-        if not self.has_failed_write:  # Otherwise it may make up for a script checkpoint.
-            self.record.temporary[trainer.args.save, rollout] = weights
-
-    @contextlib.contextmanager
-    def ending(self, error):
-        if isinstance(error, AssertionError):
-            raise error
-        self.run.pruner.finish()
-        before = self.complete_checkpoints()
-        yield
-        self.run.pruner.finish()
-        assert before <= self.complete_checkpoints(), "the last save has deleted a checkpoint"
-
-    # The launches.
-
-    def launch(self, more="", interrupts=False, rollouts=None):
-        """Launch in cells, with a random fault unless `rollouts` is given. After a refusal, begin a new run."""
-        self.fault = self.rng.choice((None, Killed, Killed, KeyError, ray.exceptions.ActorDiedError))
-        self.points_left = self.rng.randrange(30)
-        if interrupts:
-            self.fault, self.points_left = Killed, self.rng.randrange(len(self.roles) + 1)
-        if rollouts:
-            self.fault = None
-        self.has_loaded, self.exports = False, []
-        self.tracked_before = {path: tracked(path) for path in self.directories().values()}
-        before, directories = self.files(), self.directories().values()
-        try:
-            self.run_in_cells(rollouts or self.rng.randint(2, 6), f"{self.record.options} {more}")
-        except (Killed, KeyError, ray.exceptions.ActorDiedError):
-            assert self.fault is None, "that was not the injected error"
-        except CannotLoad:
-            assert not self.points
-            self.new_run(*[self.new_directory()] * 2)
-        except ConfigError:
-            # A backup that only an earlier --load has named is unknown to the run.
-            known = {*self.record.saves, self.options["load"]}
-            is_reachable = self.points and any(self.has_point(save, max(self.points)) for save in known)
-            assert self.is_disturbed or not is_reachable, "a run whose checkpoint is the latest was refused"
-            assert self.files() == before, "a refused launch has changed files"
-            self.counts["refusals"] += 1
-            self.new_run(self.options["save"], self.rng.choice((self.options["save"], self.new_directory())))
-        if not self.has_loaded:
-            saved = {path: state for path, state in before.items() if not path.endswith(".jsonl")}
-            assert saved.items() <= self.files().items(), "a launch has changed --save before it had loaded"
-        interval, end = self.options["save_interval"], self.options["num_rollout"]
-        assert all(number in self.requested or is_periodic(number, interval, None, end) for number in self.exports)
-        self.counts["compared files"] += self.twin.check(directories)
-
-    def launch_alone(self, more=""):
-        self.in_cells, self.fault = False, None
-        self.tracked_before = {path: tracked(path) for path in self.directories().values()}
-        self.run_alone(self.rng.randint(1, 5), more)
-        self.in_cells, self.is_disturbed = True, True
-        self.counts["runs alone"] += 1
-        self.twin.check(self.directories().values())
-
-    def new_directory(self):
-        self.saves.append(f"{self.root}/save{len(self.saves)}")
-        return self.saves[-1]
-
-    def new_run(self, load, save, options=""):
-        self.options |= dict(output_dir=f"{self.root}/output{len(self.records)}", save=save)
-        self.options["load"] = load if self.is_loadable(load) else "initial"
-        self.records[self.options["output_dir"]] = Record(options)
-        self.is_disturbed = False
-
-    def is_loadable(self, save):
-        """Return whether the framework alone could go on from `save`, or would start there from the initial model."""
-        latest = tracked(save)
-        paths = self.directories(save).values()
-        if any(tracked(path) != latest for path in paths):
-            return False
-        return latest is None or all(is_complete(p, latest) for p in paths) and position_file(save, latest).exists()
-
-    # The user's moves. Each is followed by a launch.
 
     def change_options(self):
         interval = self.rng.choice((1, 2, 3, 5))
@@ -270,7 +40,7 @@ class Walk(Script):
         self.requested = {rollout for rollout in range(100) if self.rng.random() < 0.1}
 
     def roll_back(self):
-        """Half of the rollbacks are interrupted. The user names the checkpoint's directory in --load.
+        """The user names the checkpoint's directory in --load. The job may be interrupted, or requeued before it saves.
 
         The critic's --load stays, unless --ckpt-step would select a checkpoint there.
         """
@@ -284,11 +54,99 @@ class Walk(Script):
             words = f"--load {directory} --ckpt-step {self.wanted}"
             if is_complete(f"{self.options['load']}_critic", self.wanted):
                 words += f" --critic-load {directory}_critic"
-            self.launch(words, interrupts=self.rng.random() < 0.5)
+            if self.rng.random() < 0.4:
+                self.change_options()
+                self.launch(words, rollouts=0)
+                if self.has_loaded:
+                    self.launch(words, rollouts=5)
+            else:
+                self.launch(words, interrupts=self.rng.random() < 0.5)
             self.counts["rollbacks" if self.has_loaded else "interrupted rollbacks"] += 1
             self.wanted = None
             if directory not in self.record.saves:  # Only that --load has led to this backup.
                 self.is_disturbed = True
+
+    def undo_rollback(self):
+        """The user tries a rollback, perhaps in a new --save, and then returns to the state before it."""
+        options, output, save = dict(self.options), self.options["output_dir"], self.options["save"]
+        latest = tracked(save)
+        how = self.rng.choice(("copy", "tracker file", "new --save"))
+        if how == "copy":
+            self.backups.append((save, self.new_directory()))
+            self.copy(*self.backups[-1])
+        elif how == "new --save":
+            self.move()
+        self.roll_back()
+        if self.options["output_dir"] != output:  # The rollback was refused.
+            return
+        self.options |= dict(load=options["load"], save=save)
+        if how == "copy":
+            self.remove_directories(save)
+            self.copy(self.backups[-1][1], save)
+        elif how == "tracker file" and self.is_in_twin(latest):
+            self.write_tracker(latest)
+        self.is_disturbed = True
+        self.counts["undone rollbacks"] += 1
+
+    def is_in_twin(self, rollout):
+        """Return whether each role's --save has a checkpoint of `rollout` that the script has saved."""
+        paths = self.directories().values()
+        return rollout is not None and all(is_complete(p, rollout) and self.twin.has_same(p, rollout) for p in paths)
+
+    def write_tracker(self, rollout):
+        for path in self.directories().values():
+            if tracked(path) is not None:
+                tracker_of(path).write_text(str(rollout))
+                self.twin.follow_tracker(path)
+
+    def edit_tracker(self):
+        """The user names another of the script's checkpoints, which may be a later one, or another run's."""
+        if rollouts := list(filter(self.is_in_twin, rollouts_in(self.options["save"]))):
+            rollout = self.rng.choice(rollouts)
+            self.hide_after(rollout)
+            self.write_tracker(rollout)
+            self.counts["edited tracker files"] += 1
+
+    def remove_checkpoint(self):
+        """The user frees the disk of the actor's latest checkpoint, and perhaps of the critic's."""
+        save = self.options["save"]
+        if (latest := tracked(save)) is None or latest not in rollouts_in(save):
+            return
+        self.hide_after(max((n for n in rollouts_in(save) if n < latest and is_complete(save, n)), default=None))
+        for directory in list(self.directories().values())[: self.rng.randint(1, 2)]:
+            for path in (path_of(directory, latest), path_of(self.twin.of(directory), latest)):
+                if path.is_symlink():
+                    path.unlink()
+                shutil.rmtree(path, ignore_errors=True)
+        self.counts["removed checkpoints"] += 1
+
+    def hide_after(self, rollout):
+        """The run must go on after `rollout`, if that is its own checkpoint and only --save has its later ones."""
+        save = self.options["save"]
+        self.hidden = {point for point in self.points if rollout is None or point > rollout}
+        others = {*self.record.saves, self.options["load"]} - {save}
+        has_copies = any(self.has_point(other, point) for other in others for point in self.hidden)
+        is_own = rollout in self.points and self.has_point(save, rollout) and self.has_point(save, max(self.points))
+        self.is_disturbed |= has_copies or not is_own
+
+    def archive_checkpoint(self):
+        """The user moves the script's latest checkpoint to other storage, and leaves a symbolic link."""
+        save = self.options["save"]
+        if rollouts := list(filter(self.is_in_twin, range((tracked(save) or 0) + 1))):
+            latest = rollouts[-1]
+            archive = Path(self.new_directory())
+            archive.mkdir()
+            for name, path in (("real", path_of(save, latest)), ("twin", path_of(self.twin.of(save), latest))):
+                path.symlink_to(path.rename(archive / name))
+            self.counts["archived checkpoints"] += 1
+
+    def copy_whole_run(self):
+        """The run's directories are copied as by `cp -r`, which gives every file a new time, and keep their names."""
+        for directory in filter(os.path.isdir, (self.options["output_dir"], *self.directories().values())):
+            original = shutil.move(directory, self.root / "original")
+            shutil.copytree(original, directory, symlinks=True, copy_function=shutil.copy)
+            shutil.rmtree(original)
+        self.counts["copied runs"] += 1
 
     def move(self):
         """Scripts name one directory twice, or name the initial model in --load."""
@@ -337,15 +195,18 @@ class Walk(Script):
             self.back_up()
         original, backup = self.backups.pop()
         if is_lost := self.rng.random() < 0.7:
-            for path in self.directories(original).values():
-                shutil.rmtree(path, ignore_errors=True)
-                shutil.rmtree(self.twin.of(path), ignore_errors=True)
+            self.remove_directories(original)
         if is_lost and self.rng.random() < 0.4:
             self.copy(backup, original)
             backup = original
         self.options |= dict(load=backup, save=backup)
         self.is_disturbed = True
         self.counts["restores"] += 1
+
+    def remove_directories(self, save):
+        for path in self.directories(save).values():
+            shutil.rmtree(path, ignore_errors=True)
+            shutil.rmtree(self.twin.of(path), ignore_errors=True)
 
     def copy(self, source, target):
         copy_file = self.rng.choice((shutil.copy, shutil.copy2))  # The second keeps the file times.
@@ -370,7 +231,7 @@ class Walk(Script):
         """A launch without faults leaves none of the run's recovery checkpoints in its --save, except the newest."""
         self.requested, self.options["async_save"] = set(), False
         for _ in range(3):
-            self.launch(rollouts=5)  # The script saves within so many, even if all recovery saves are skipped.
+            self.launch(rollouts=5)  # The script saves within so many, even without recovery saves.
             if self.has_loaded:
                 break
         assert self.has_loaded
@@ -387,7 +248,8 @@ def walk(root, seed, launches=LAUNCHES):
     run = Walk(root, seed)
     moves = {
         run.change_options: 6, run.roll_back: 5, run.move: 2, run.leave_and_return: 2, run.second_stage: 2,
-        run.reuse_directories: 2, run.back_up: 4, run.restore: 3, lambda: None: 4,
+        run.reuse_directories: 2, run.back_up: 4, run.restore: 3, run.undo_rollback: 3, run.edit_tracker: 2,
+        run.remove_checkpoint: 2, run.archive_checkpoint: 3, run.copy_whole_run: 2, lambda: None: 3,
     }  # fmt: skip
     for _ in range(launches):
         run.rng.choices(list(moves), list(moves.values()))[0]()
@@ -405,7 +267,18 @@ def test_the_files_of_the_framework_alone_stay_and_every_resume_finds_the_newest
             error.add_note(f"The seed is {seed}.")
             raise
     moves = "rollbacks", "interrupted rollbacks", "moves", "runs alone", "second stages", "reuses", "restores", "lora"
-    results = "failed writes", "adopted", "deletions", "refusals", "recovery saves", "compared files"
+    moves += "undone rollbacks", "edited tracker files", "removed checkpoints", "archived checkpoints", "copied runs"
+    results = (
+        "same choice",
+        "due saves",
+        "saves before a restart",
+        "failed writes",
+        "adopted",
+        "deletions",
+        "refusals",
+        "recovery saves",
+        "compared files",
+    )
     faults = ("Killed", "write"), ("Killed", "complete"), ("KeyError", "generate"), ("ActorDiedError", "train")
     assert all(counts[name] >= 1 for name in (*moves, *results, *faults)), counts
 

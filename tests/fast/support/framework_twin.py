@@ -1,18 +1,16 @@
-"""The files that the framework alone would have after the same sequence of launches as a `saving_runs.Script`.
+"""What the framework alone would load and keep in the same sequence of launches as a `saving_runs.Script`.
 
-The twin repeats only the script's own saves, in a parallel tree, and lets Megatron's code delete its checkpoints. It
-knows nothing of markers, identities or the event log.
+The twin chooses its checkpoint by the tracker file and --ckpt-step. It repeats only the script's own saves, in a parallel
+tree, and lets Megatron's code delete its checkpoints. It knows nothing of markers, identities or the event log.
 """
 
 import shutil
 from pathlib import Path
 
 from megatron_retention import finish_save
-from saving_runs import rollouts_in, weights_file
+from saving_runs import rollouts_in, weights_file, weights_in
 
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, position_file, tracked
-
-_REWOUND = "rewound"
 
 
 class Twin:
@@ -26,6 +24,17 @@ class Twin:
     def of(self, directory):
         return self._twin_root / Path(directory).name
 
+    @staticmethod
+    def choose(directory, step=None):
+        """Return the weights that the framework alone would load from `directory`, or None if the load would fail.
+
+        Without a tracker file, it starts from the initial weights.
+        """
+        latest = tracked(directory)
+        if latest is None:
+            return []
+        return weights_in(directory, latest if step is None else step)
+
     def begin_save(self, directory, rollout):
         """The script's save has begun, so whatever had its number is lost."""
         (path_of(self.of(directory), rollout) / "weights").unlink(missing_ok=True)
@@ -34,7 +43,6 @@ class Twin:
         """The script's save is complete. `args` are the command line's options."""
         path_of(self.of(directory), rollout).mkdir(parents=True, exist_ok=True)
         shutil.copyfile(weights_file(directory, rollout), path_of(self.of(directory), rollout) / "weights")
-        (self.of(directory) / _REWOUND).unlink(missing_ok=True)
         if not args["lora_rank"]:  # Miles saves an adapter without Megatron's code.
             finish_save(self.of(directory), rollout, args["save_retain_interval"])
 
@@ -45,28 +53,21 @@ class Twin:
     def note_recovery_save(self, directory, rollout):
         self._tracked_then[weights_file(directory, rollout).read_bytes()] = tracked(self.of(directory))
 
-    def note_rewind(self, directory):
-        """A resume has moved the real tracker file back. The framework alone can do the same only in two ways.
-
-        One is --ckpt-step. Once that option is gone, the user has to edit the tracker file, which `rewind` does.
-        """
+    def follow_tracker(self, directory):
+        """The twin's user edits its tracker file to name the state that the real one names."""
         rollout = tracked(directory)
         # The twin has a recovery checkpoint too if the script has adopted it.
-        if rollout is not None and not self._has_same(directory, rollout):
+        if rollout is not None and not self.has_same(directory, rollout):
             rollout = self._tracked_then.get(weights_file(directory, rollout).read_bytes(), rollout)
         self.of(directory).mkdir(parents=True, exist_ok=True)
-        (self.of(directory) / _REWOUND).write_text(str(rollout or 0))
+        (self.of(directory) / TRACKER).write_text(str(rollout or 0))
 
-    def _has_same(self, directory, rollout):
+    def has_same(self, directory, rollout):
         file = path_of(self.of(directory), rollout) / "weights"
         return file.exists() and file.read_bytes() == weights_file(directory, rollout).read_bytes()
 
-    def rewind(self, directory):
-        if (self.of(directory) / _REWOUND).exists():
-            (self.of(directory) / _REWOUND).replace(self.of(directory) / TRACKER)
-
     def check(self, directories):
-        """Assert that the real run has every checkpoint and dataset position of the twin. Return their number."""
+        """Assert that the real run has every checkpoint of the twin, with its dataset position. Return the files' number."""
         count = 0
         for real in map(Path, directories):
             twin = self.of(real)
@@ -76,6 +77,9 @@ class Twin:
                     assert file and file.read_bytes() == expected.read_bytes(), f"{path_of(real, rollout)} is lost"
                     count += 1
             for expected in twin.glob("rollout/*"):
+                if not (path_of(twin, int(expected.stem.rpartition("_")[2])) / "weights").exists():
+                    expected.unlink()  # Nothing can load a position without its checkpoint.
+                    continue
                 file = real / "rollout" / expected.name
                 assert file.exists() and file.read_text() == expected.read_text(), f"{file} is lost"
                 count += 1

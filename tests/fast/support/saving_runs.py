@@ -302,11 +302,13 @@ class Script:
             manager.get_num_rollout_per_epoch = lambda: per_epoch
         for rollout in range(first, min(first + rollouts, args.num_rollout)):
             self.point("generate")
+            self.before_generation(rollout)
             manager._get_rollout_data(rollout)
             is_scheduled = self.saves_after(rollout, args.save_interval, per_epoch, args.num_rollout)
             if is_scheduled and isinstance(models["actor"], _Cells):
                 self.on_script_position(rollout, manager.position())
             train(rollout, manager.prompts - 1)
+            self.after_training(rollout)
             if is_scheduled or rollout in self.requested:
                 for role, model in models.items():
                     self.before_script_save(self.trainers[role], rollout)
@@ -324,6 +326,12 @@ class Script:
         return False
 
     def after_load(self, first, position_launch):
+        pass
+
+    def before_generation(self, rollout):
+        pass
+
+    def after_training(self, rollout):
         pass
 
     def on_script_position(self, rollout, position):

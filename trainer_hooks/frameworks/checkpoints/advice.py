@@ -108,13 +108,10 @@ def advice(costs: SaveCosts, args: Namespace) -> str:
         text += f"{100 * costs.loss(current, between_s):.1f} % of its time"
         if best == current:
             text += ", and no other --recovery-save-interval would pay."
+        elif best == script_interval:
+            text += f", and would cost {100 * costs.loss(best, between_s):.1f} % without --recovery-save-interval."
         else:
-            change = (
-                "without --recovery-save-interval"
-                if best == script_interval
-                else f"with --recovery-save-interval {best}"
-            )
-            text += f", and would cost {100 * costs.loss(best, between_s):.1f} % {change}."
+            text += f", and would cost {100 * costs.loss(best, between_s):.1f} % with --recovery-save-interval {best}."
     if not in_background and _can_save_in_background(args):
         worker = "" if option(args, "use_persistent_ckpt_worker") else " --use-persistent-ckpt-worker"
         text += f" With --async-save{worker}, training would go on during the write, and a shorter interval would pay."

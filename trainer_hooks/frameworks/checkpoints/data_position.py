@@ -14,14 +14,15 @@ import contextlib
 import functools
 import inspect
 import logging
+import os
 from argparse import Namespace
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks.checkpoints.directories import is_full, position_file
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples, has_stock_data_source
-from trainer_hooks.frameworks.checkpoints.retention import mark_position, position_writer, taken_path
+from trainer_hooks.frameworks.checkpoints.retention import taken_path
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
 from trainer_hooks.frameworks.rollouts.staleness import flattened
 from trainer_hooks.frameworks.settings import Settings, option
@@ -34,13 +35,22 @@ def recovery_save_problem(args: Namespace, rollout_id: int) -> str:
     """Return why no recovery checkpoint can be saved after this rollout, or "" if one can."""
     if taken := taken_path(args, rollout_id):
         return f"{taken} already exists, and only the script's own save may overwrite it"
-    settings = Settings(args)
-    is_saved = position_writer(settings.position_directory, rollout_id) == settings.checkpoint_identity
-    if is_saved or not option(args, "rollout_global_dataset"):
+    if not option(args, "rollout_global_dataset"):
         return ""
     if not has_stock_data_source(args):
+        if _is_planned(args, rollout_id):
+            return ""
         return "the position of a custom --data-source-path is saved only with the planned checkpoints"
+    file = position_file(Settings(args).position_directory, rollout_id)
+    with contextlib.suppress(OSError):
+        if file.name in os.listdir(file.parent):  # Unlike a lookup, this is current on NFS.
+            return ""
     return f"the dataset position of rollout {rollout_id} is missing"
+
+
+def _is_planned(args: Namespace, rollout_id: int) -> bool:
+    """Return whether a recovery save is due after a rollout, or Miles may save then on request."""
+    return is_recovery_due(args, rollout_id) or bool(option(args, "save_trigger_sentinel"))
 
 
 def _script_saves_after(manager: PromptManager, args: Namespace, rollout_id: int) -> bool:
@@ -49,23 +59,22 @@ def _script_saves_after(manager: PromptManager, args: Namespace, rollout_id: int
     return script_saves_after(Namespace(**vars(args) | {"num_rollout": rollouts}), rollout_id)
 
 
-def _save_for_recovery(args: Namespace, source: Any, save: Callable[[int], None], rollout_id: int) -> None:
-    """Save the dataset position if a recovery checkpoint may need it. A storage error does not end the run."""
-    is_planned = is_recovery_due(args, rollout_id) or option(args, "save_trigger_sentinel")  # Miles saves on request.
+def _save_for_recovery(args: Namespace, source: Any, rollout_id: int) -> None:
+    """Save the dataset position if a recovery checkpoint may need it. A storage error ends only a custom source's run."""
+    is_planned = _is_planned(args, rollout_id)
     if not (is_planned or has_stock_data_source(args)) or taken_path(args, rollout_id):
         return
     if isinstance(source, KeepsOpenSamples) and not is_planned:
         source.unscheduled.add(rollout_id)
     try:
-        save(rollout_id)
+        source.save(rollout_id)
     except (OSError, RuntimeError) as error:  # torch reports a failed write as a RuntimeError.
+        if not has_stock_data_source(args):  # The driver could not tell that its checkpoint would lack the position.
+            raise
         reason = f"the disk of --save {args.save} is full" if is_full(args.save) else error
         logger.warning("The dataset position of rollout %d was not saved, and the run goes on: %s", rollout_id, reason)
         with contextlib.suppress(OSError):
             position_file(args.save, rollout_id).unlink()
-        return
-    with contextlib.suppress(OSError):  # The driver skips the save of a rollout whose position has no marker.
-        mark_position(args, rollout_id, temporary=True)
 
 
 def with_early_position(manager: Any, withheld: Mapping[str, object] | None = None) -> type:
@@ -77,7 +86,7 @@ def with_early_position(manager: Any, withheld: Mapping[str, object] | None = No
     generate = require(manager, "_get_rollout_data", reason="Save the dataset position after generation.")
 
     class Saving(manager):
-        _save_once: Callable[[int], None] | None = None
+        _saves_once = False
 
         def _save_position(self, rollout_id: int, data: Any) -> None:
             args, source = Namespace(**{**vars(self.args), **(withheld or {})}), self.data_source
@@ -85,18 +94,13 @@ def with_early_position(manager: Any, withheld: Mapping[str, object] | None = No
                 source.release(flattened(data[0]))
             if not (args.save and args.rollout_global_dataset):
                 return
-            if self._save_once is None:  # The script's own save of the same rollout then only removes the marker.
-                save_once = self._save_once = functools.cache(source.save)
-
-                def save_for_script(rollout_id: int) -> None:
-                    mark_position(args, rollout_id, temporary=False)
-                    save_once(rollout_id)
-
-                patch(source, "save", save_for_script, reason="Keep the early position.")
+            if not self._saves_once:  # The script's own save of the same rollout then does nothing.
+                self._saves_once = True
+                patch(source, "save", functools.cache(source.save), reason="Keep the early position.")
             if _script_saves_after(self, args, rollout_id):
                 source.save(rollout_id)
             else:
-                _save_for_recovery(args, source, self._save_once, rollout_id)
+                _save_for_recovery(args, source, rollout_id)
 
     # Ray may pickle these methods with a copy of their local class, for which `super()` would fail.
     class SyncManager(Saving):

@@ -101,6 +101,14 @@ def tracked(directory: str | None) -> int | None:
         return None
 
 
+def latest_in(directory: str | None) -> int | None:
+    """Return the rollout that the tracker file names or, if that checkpoint was removed, the last finished one before it."""
+    latest = tracked(directory)
+    if directory is None or latest is None or path_of(directory, latest).is_dir():
+        return latest
+    return max((rollout for rollout in finish_times(directory) if rollout < latest), default=None)
+
+
 def track(directory: str, rollout: int) -> None:
     """Make the tracker file name the checkpoint of `rollout`."""
     if tracked(directory) != rollout:

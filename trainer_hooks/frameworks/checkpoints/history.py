@@ -91,6 +91,20 @@ class History(LogReplay):
                     return rollout, directory
         return None
 
+    def undone_rollback(self, args: Namespace) -> tuple[int, str] | None:
+        """Return the rollout and a role's --save, if its tracker file names a complete checkpoint that was rolled back.
+
+        A resume moves that file before it logs the rollback. So the user has gone back to the state before the rollback.
+        """
+        for role_args in options_by_role(args).values():
+            save = option(role_args, "save")
+            latest = directories.latest_in(save)
+            if latest is None or latest not in finish_times(save) or not self._has_begun(save, latest):
+                continue
+            if latest not in self.accepted or self.identity_of(save, latest) != self.trained_by[latest]:
+                return latest, save
+        return None
+
     def is_displaced(self, role: str, args: Namespace) -> bool:
         """Return whether a role's --save ends with another run's checkpoint that this run did not begin with.
 
@@ -98,7 +112,7 @@ class History(LogReplay):
         """
         if self.first is None or not self.accepted or not self._has_other_runs(option(args, "save")):
             return False
-        times, latest = finish_times(args.save), tracked(args.save)
+        times, latest = finish_times(args.save), directories.latest_in(args.save)
         is_first_save = any(is_same_directory(args.save, path) for path in self.save_directories[role][:1])
         was_there = is_first_save and max(times.values(), default=0.0) < self.first.time
         return not was_there and not (latest is not None and self._began_with(args.save, latest))
@@ -110,7 +124,8 @@ class History(LogReplay):
         """
         if directory is None or self.saved(directory):
             return False
-        rollouts = list(finish_times(directory)) if (latest := tracked(directory)) is None else [latest]
+        latest = directories.latest_in(directory)
+        rollouts = list(finish_times(directory)) if latest is None else [latest]
         return bool(rollouts) and not any(self._has_begun(directory, rollout) for rollout in rollouts)
 
     def saved(self, directory: str | None) -> set[int]:
@@ -119,12 +134,12 @@ class History(LogReplay):
 
     def _read_saved(self, directory: str) -> frozenset[int]:
         times = finish_times(directory)
-        latest = tracked(directory)
-        if latest is None:  # A save may have stopped while it rewrote the tracker file.
-            rollouts = {rollout for rollout in times if directories.is_complete(directory, rollout)}
-        else:
+        latest = directories.latest_in(directory)
+        rollouts = set() if latest is None else {latest, *(rollout for rollout in times if rollout < latest)}
+        if latest is not None and latest == tracked(directory):
             times[latest] = directories.tracker_of(directory).stat().st_mtime
-            rollouts = {rollout for rollout in times if rollout <= latest}
+        else:  # A save has stopped while it rewrote the tracker file, or the user has removed the checkpoint.
+            rollouts |= {rollout for rollout in times if directories.is_complete(directory, rollout)}
         written = {rollout for rollout in rollouts & self.covered if self.wrote(directory, rollout, times[rollout])}
         if latest is not None and latest not in written and not self._has_begun(directory, latest):
             return frozenset()  # The run that has saved since may have changed the dataset positions.
@@ -160,14 +175,15 @@ class History(LogReplay):
     def saves_in_place(self, args: Namespace, load: str | None = None) -> bool:
         """Return whether `load`, by default the role's --load, is or was a --save that holds a checkpoint of this run.
 
-        A checkpoint from which the run cannot resume counts too, if the tracker file still names it.
+        A checkpoint that was removed, or from which the run cannot resume, counts too if the tracker file still names it.
         """
         directory = load or args.load
         saves = option(args, "save"), *itertools.chain(*self.save_directories.values())
         if not any(is_same_directory(directory, path) for path in saves):
             return False
         latest = tracked(directory)
-        return bool(self.saved(directory)) or (latest is not None and self._has_begun(directory, latest))
+        is_removed = latest != directories.latest_in(directory)
+        return bool(self.saved(directory)) or is_removed or (latest is not None and self._has_begun(directory, latest))
 
     def _began_with(self, directory: str, rollout: int) -> bool:
         """Return whether a role began with this checkpoint, as far as the log and the checkpoint can tell."""

@@ -13,14 +13,8 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
-from trainer_hooks.frameworks.checkpoints import adapters
-from trainer_hooks.frameworks.checkpoints.directories import (
-    holds_adapter,
-    is_same_directory,
-    path_of,
-    tracked,
-    tracks_adapters,
-)
+from trainer_hooks.frameworks.checkpoints import adapters, directories
+from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, path_of, tracked
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -38,12 +32,10 @@ def identity_of(directory: str, rollout: int) -> str | None:
     """
     path = path_of(directory, rollout)
     try:
-        if holds_adapter(directory, rollout):
+        if directories.holds_adapter(directory, rollout):
             return adapters.identity_of(path)
         options = _common_state(path).get("args")
-    except (
-        Exception
-    ) as error:  # A save may have been interrupted anywhere. Megatron reports damage if it loads the file.
+    except Exception as error:  # A save may have stopped anywhere. Megatron reports damage if it loads the file.
         logger.warning("Cannot tell which run has written %s: %r", path, error)
         return None
     return None if options is None else Settings(options).checkpoint_identity
@@ -57,7 +49,7 @@ def loaded_rollout(args: Namespace) -> int | None:
     if latest is None:
         return None
     step = option(args, "ckpt_step")
-    if step is None or (step == 0 and not tracks_adapters(args.load)):  # Megatron takes 0 for no step.
+    if step is None or (step == 0 and not directories.tracks_adapters(args.load)):  # Megatron takes 0 for no step.
         return latest
     return int(step)
 

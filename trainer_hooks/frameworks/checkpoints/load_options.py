@@ -88,9 +88,8 @@ def wanted_rollout(
     new = {role: _new_options(args, role, history, latest) for role in roles}
     steps = {options["ckpt_step"] for options in new.values() if "ckpt_step" in options}
     if len(steps) > 1:
-        raise ConflictingOption(
-            f"--ckpt-step {' and '.join(map(str, sorted(steps)))}: all roles must resume from one rollout"
-        )
+        listed = " and ".join(map(str, sorted(steps)))
+        raise ConflictingOption(f"--ckpt-step {listed}: all roles must resume from one rollout")
     rollout = steps.pop() if steps else latest
     saved = {role: history.checkpoints(role, roles) for role in roles}
     run_directories = {path for role in roles for path in (option(roles[role], "save"), *saved[role].values())}
@@ -102,16 +101,17 @@ def wanted_rollout(
             if conflict := _other_directory_conflict(new[role], load, role_args, history, rollout, run_dir):
                 raise ConflictingOption(f"{conflict} for the {role}" if len(roles) > 1 else conflict)
     if rollout not in points:
+        elsewhere = {role: dict(history.completed[role]).get(rollout) for role in roles if rollout not in saved[role]}
+        if elsewhere and all(rollout in history.saved(path) for path in elsewhere.values()):
+            loads = " and ".join(f"--load {path} for the {role}" for role, path in elsewhere.items())
+            raise ConflictingOption(f"--ckpt-step {rollout}, which is in an earlier --save; to roll back, pass {loads}")
         listed = ", ".join(["..."] * (len(points) > 10) + [str(point) for point in sorted(points)[-10:]])
         raise ConflictingOption(
             f"--ckpt-step {rollout}: the run's complete checkpoints are those of the rollouts {listed}"
         )
     if rollout < latest:
-        logger.warning(
-            "--ckpt-step %d rolls the run back from rollout %d. It will overwrite its later checkpoints.",
-            rollout,
-            latest,
-        )
+        message = "--ckpt-step %d rolls the run back from rollout %d. It will overwrite its later checkpoints."
+        logger.warning(message, rollout, latest)
     warnings = (_ignored_options_warning(args, role, history, rollout, new[role], run_directories) for role in roles)
     for warning in filter(None, dict.fromkeys(warnings)):
         logger.warning(warning)

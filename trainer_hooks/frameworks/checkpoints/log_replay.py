@@ -117,13 +117,22 @@ class LogReplay:
         """The rollouts whose steps are all in the log. On a full disk, the log may have ended before a checkpoint."""
         return {rollout for rollout in self.trained if self._uncommitted[rollout] <= 0}
 
+    @property
+    def checkpoint_steps(self) -> set[int]:
+        """The --ckpt-step of each launch that had one."""
+        return {options["ckpt_step"] for options in self._load_options.values() if options and "ckpt_step" in options}
+
     def last_step(self, role: str, before_rollout: int) -> Position | None:
         """Return the role's last committed step before a rollout, if any."""
         return max((step for step in self.steps[role].items() if step[0] < before_rollout), default=None)
 
     def last_directory(self, role: str, default: str | None) -> str | None:
         """Return the directory of a role's last complete checkpoint, or else its last logged --save, or else `default`."""
-        return [default, *self.save_directories[role], *(path for _, path in self.completed[role])][-1]
+        if self.completed[role]:
+            _, directory = self.completed[role][-1]
+            return directory
+        directories = self.save_directories[role]
+        return directories[-1] if directories else default
 
     def position_directory(self, rollout: int) -> str | None:
         """Return the directory in which the dataset position of a rollout was saved, if the log names it."""

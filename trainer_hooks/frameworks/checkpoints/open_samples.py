@@ -28,14 +28,14 @@ logger = logging.getLogger(__name__)
 
 _FILE = "rollout/open_samples_{}.pickle"
 _WRITE_S = 600.0
-#: The modules of the frameworks' own data sources. The second is slime 0.4.0's.
-_STOCK_MODULES = (".rollout.data_source.", "slime.data.data_source.")
+#: The modules of the frameworks' own data sources. The last is slime 0.4.0's.
+_STOCK_MODULES = ("slime.rollout.data_source.", "miles.rollout.data_source.", "slime.data.data_source.")
 
 
 def has_stock_data_source(args: Namespace) -> bool:
     """Return whether the script uses one of the framework's own data sources."""
     path = str(Settings(args).given_data_source_path or option(args, "data_source_path"))
-    return any(module in path for module in _STOCK_MODULES)
+    return path.startswith(_STOCK_MODULES)
 
 
 def keep_open_samples(args: Namespace) -> None:
@@ -169,8 +169,6 @@ class KeepsOpenSamples:
 
         Later groups that are not open are skipped. A custom data source without such a position instead gets back those
         of the `fitting` groups that have no tokens yet.
-
-        A custom data source without such a position gets back the untouched ones among the `fitting` groups.
         """
         if not (spans := state["places"]):  # The first sample's index and the size of each, by group index.
             return

@@ -71,9 +71,8 @@ class CheckpointRecord:
             self._layers = _layers_of(chunks)
             parts = [(0, 0)] * dist.get_world_size()
             dist.all_gather_object(parts, _weights_part(chunks))
-            model.get_args().trainer_cell_record = _Record(
-                weights=dict(parts), schedule=getattr(scheduler, "num_steps", 0)
-            )
+            position = getattr(scheduler, "num_steps", 0)
+            model.get_args().trainer_cell_record = _Record(weights=dict(parts), schedule=position)
             original(rollout, chunks, optimizer, scheduler, **options)
 
         # The optimizer is compared as it is stored, because some optimizers convert their state when they load it.
@@ -192,9 +191,8 @@ def _weights_part(chunks: Sequence[Module]) -> tuple[int, int]:
     named += [pair for chunk in chunks for pair in chunk.named_buffers() if pair[0].endswith("expert_bias")]
     weights = [(name, weight) for name, weight in named if _is_saved_exactly(weight)]
     shapes = [(name, weight.shape, weight.dtype) for name, weight in weights]
-    return zlib.crc32(repr((_parallel_position(), layers, shapes)).encode()), fingerprint(
-        weight for _, weight in weights
-    )
+    part = zlib.crc32(repr((_parallel_position(), layers, shapes)).encode())
+    return part, fingerprint(weight for _, weight in weights)
 
 
 def _is_saved_exactly(weight: Tensor) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_complete, tracked
+from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_complete, latest_in
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
 from trainer_hooks.frameworks.settings import option
@@ -23,9 +23,19 @@ def choices(*directories: str | None) -> str:
     )
 
 
-def remedy_for(history: History, args: Namespace) -> str:
-    """Return the remedy text of `choices` for a run. It offers the directory of the actor's last save, or else --save."""
-    return choices(history.last_directory("actor", option(args, "save")), option(args, "save"))
+def remedy_for(history: History, args: Namespace, step: int | None = None) -> str:
+    """Return the remedy text of `choices` for a run. It offers where the actor has saved `step`, or has saved last."""
+    of_step = [directory for rollout, directory in history.completed["actor"] if rollout == step]
+    return choices(*of_step, history.last_directory("actor", option(args, "save")), option(args, "save"))
+
+
+def explain_undone_rollback(args: Namespace, rollout: int, directory: str) -> str:
+    """Return that the latest checkpoint in `directory` was rolled back, and how to go on from either state."""
+    return (
+        f"The latest checkpoint in --save {directory}, of rollout {rollout}, is one that the run has rolled back, and a "
+        f"resume would overwrite it. To continue from it, pass --load {options_by_role(args)['actor'].save} with a new "
+        "--output-dir and without --ckpt-step. To keep the rollback, pass another --save."
+    )
 
 
 def explain_loss(history: History, args: Namespace) -> str:
@@ -44,19 +54,19 @@ def explain_loss(history: History, args: Namespace) -> str:
     saves = [option(role_args, "save") for role_args in roles.values()]
     last_saves = [history.last_directory(role, save) for role, save in zip(roles, saves, strict=True)]
     for directory in filter(None, saves + last_saves):
-        latest = tracked(directory)
+        latest = latest_in(directory)
         if latest is not None and history.identity_of(directory, latest) not in (None, *history.drivers):
             return _explain_other_run(history, directory, latest)
     if "critic" in roles and any(history.checkpoints(role, roles) for role in roles) and not unreachable:
         names = " and ".join(map(str, last_saves))
         return f"The actor and the critic have no checkpoint of the same rollout in {names}, and {lost}."
-    if unreachable or (history.expects_checkpoint(args) and all(tracked(path) is None for path in last_saves)):
+    if unreachable or (history.expects_checkpoint(args) and all(latest_in(path) is None for path in last_saves)):
         return (
             f"The run should have a checkpoint, but --save {unreachable[1] if unreachable else last_saves[0]} shows "
             "none that it can use. Check that storage and try again. If the checkpoints were moved, name their new "
             "directory in --save."
         )
-    latest = tracked(option(args, "save"))
+    latest = latest_in(option(args, "save"))
     if latest is not None and latest > max(history.covered, default=-1) and history.has_saved_to(args.save):
         return (
             f"--save {args.save} has no checkpoint of this run that its event log covers, because the log ends "

@@ -50,9 +50,8 @@ def fatal_loss(error: BaseException | None) -> str:
             return "the samples were lost with the rollout manager or its node"
         if isinstance(error, ray.exceptions.RayActorError) and getattr(error, "actor_init_failed", False):
             return ""
-        if isinstance(
-            error, ray.exceptions.RayActorError | ray.exceptions.ObjectLostError | ray.exceptions.OutOfMemoryError
-        ):
+        losses = ray.exceptions.RayActorError, ray.exceptions.ObjectLostError, ray.exceptions.OutOfMemoryError
+        if isinstance(error, losses):
             return f"the rollout manager or another actor outside the cells died ({first_line(error)})"
         error = getattr(error, "cause", None) or error.__cause__
     return ""
@@ -73,7 +72,8 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
         SystemExit: There is no checkpoint, or --max-run-restarts is used up. The message says what to do.
     """
     failure = f"The run failed: {fatal_loss(error)}{save_traceback(error, args.output_dir)}."
-    history = _history(args)
+    log = Path(args.output_dir, "events.jsonl")
+    history = History(iter_events(log) if log.exists() else ())
     if (rollout := history.resume_point(args)) is None:
         raise SystemExit(f"error: {failure} {explain_loss(history, args)}")
     is_failed_recovery = isinstance(error, RecoveryTimeout | UpdateKeepsFailing)
@@ -92,11 +92,6 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
         *([] if os.environ.get(_RESTARTS) else ["--output-dir", args.output_dir]),
     ]
     _replace_process(command, {_RESTARTS: f"{rollout}:{restarts + 1}" + ":recovery" * is_failed_recovery})
-
-
-def _history(args: Namespace) -> History:
-    log = Path(args.output_dir, "events.jsonl")
-    return History(iter_events(log) if log.exists() else ())
 
 
 def _restarts_in_a_row(rollout: int, is_failed_recovery: bool) -> int:

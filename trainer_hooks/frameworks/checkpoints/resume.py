@@ -17,7 +17,7 @@ from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, 
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
-from trainer_hooks.frameworks.checkpoints.refusals import choices, explain_loss, remedy_for
+from trainer_hooks.frameworks.checkpoints.refusals import choices, explain_loss, explain_undone_rollback, remedy_for
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.log import EventLog, LogCorrupt, LogInUse
@@ -61,11 +61,16 @@ def prepare_resume(args: Namespace) -> bool:
     except (LogInUse, LogCorrupt) as error:
         raise ConfigError([f"{prefix}: {error}. {choices(option(args, 'save'))}"]) from None
     Settings(args).earlier_drivers = tuple(sorted(history.drivers))
+    Settings(args).earlier_checkpoint_steps = tuple(sorted(history.checkpoint_steps))
     remedy = remedy_for(history, args)
     if history.first is not None and history.first.get("generates", True):
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
     points = history.resume_points(args)
-    if not points or (history.unreachable_latest(args) and not load_options.asks_for_rollback(args, history)):
+    rolls_back = bool(points) and load_options.asks_for_rollback(args, history)
+    undone = history.undone_rollback(args)
+    if undone and not rolls_back:
+        raise ConfigError([f"{prefix}. {explain_undone_rollback(args, *undone)}"])
+    if not points or (history.unreachable_latest(args) and not rolls_back):
         saves = [role_args.save for role_args in saving_roles]
         if history.trained or any(map(history.has_saved_to, saves)):
             if history.expects_checkpoint(args) or any(map(holds_checkpoints, saves)):
@@ -78,18 +83,17 @@ def prepare_resume(args: Namespace) -> bool:
     try:
         rollout = load_options.wanted_rollout(args, roles, history, points)
     except load_options.ConflictingOption as error:
+        remedy = remedy_for(history, args, option(args, "ckpt_step"))
         raise ConfigError([f"{prefix} with {error}. {remedy}"]) from None
     sources = {role: history.checkpoints(role, roles).get(rollout) for role in roles}
     position_dir = _position_directory(args, roles, sources, history, rollout)
     reads_prompts = option(args, "rollout_global_dataset") and not option(args, "load_debug_rollout_data")
     has_positions = reads_prompts and option(args, "save") and has_stock_data_source(args)
-    if has_positions and any(sources.values()) and not (file := position_file(position_dir or "", rollout)).exists():
-        raise ConfigError(
-            [
-                f"{prefix}: the dataset position {file} is missing, so the run would repeat its prompts from the first. "
-                f"Restore that file; the folder rollout/ must move with the checkpoints. {remedy}"
-            ]
-        )
+    file = position_file(position_dir or "", rollout)
+    if has_positions and any(sources.values()) and not file.exists():
+        problem = f"the dataset position {file} is missing, so the run would repeat its prompts from the first"
+        advice = "Restore that file; the folder rollout/ must move with the checkpoints"
+        raise ConfigError([f"{prefix}: {problem}. {advice}. {remedy}"])
     _warn_about_other_runs(roles, history)
     for role, role_args in roles.items():
         skipped = load_options.left_out(args, role, history, rollout)

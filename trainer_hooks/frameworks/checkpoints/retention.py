@@ -3,19 +3,18 @@
 The script's own saves overwrite what has their number, as they do without cells. Everything else obeys these invariants:
 
 1. A recovery save first writes the marker `iter_N/for_recovery.json`, which names its driver and the script's previous
-   checkpoint. The script's save of N removes the marker. A dataset position that the script has not asked for gets the
-   marker `rollout/for_recovery_N.json` in the same way.
-2. A marker counts only while its checkpoint has the same driver's identity, or its position file the same modification
-   time. The framework alone overwrites files and leaves the marker behind.
-3. Nothing that only we write replaces an unmarked checkpoint or dataset position, or the files of another run's
-   checkpoint. If any role's number is taken, all roles skip the save.
+   checkpoint. The script's save of N removes the marker.
+2. A marker counts only while its checkpoint has the same driver's identity. The framework alone overwrites a checkpoint
+   and leaves the marker behind.
+3. Nothing that only we write replaces an unmarked checkpoint, another run's checkpoint, or the dataset position of
+   either. If any role's number is taken, all roles skip the save. A position without a checkpoint is not protected.
 4. Once all roles have completed a checkpoint and the event log covers it, this run's marked checkpoints are deleted if
    they are older, or were rolled back.
 5. If that checkpoint is the script's, the script's previous one is deleted too, if it is this run's and the present
-   options say so. Adapters, symbolic links and the checkpoint in --ckpt-step stay.
+   options say so. Adapters, symbolic links and a checkpoint that --ckpt-step has named stay.
 6. No deletion is replayed from the event log. A kill may therefore leave one checkpoint too many.
-7. A resume is refused if the tracker file of --save names another run's checkpoint that this run did not begin with.
-   `History.is_displaced` checks this at launch, before any file changes.
+7. A resume is refused if the tracker file of --save names another run's checkpoint that this run did not begin with, or
+   one that this run has rolled back. `History` checks both at launch, before any file changes.
 
 Megatron's own deletion is turned off in cells. It would delete a role's previous checkpoint before the other role has
 saved and before the log covers the new one, and it would take a recovery checkpoint for the script's.
@@ -38,7 +37,7 @@ from typing import Any
 from megatron_rollout.directories import write_atomically
 from megatron_rollout.threads import in_daemon_thread
 from trainer_hooks.frameworks.checkpoints import directories
-from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
+from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.log import EventLog
@@ -46,7 +45,6 @@ from trainer_hooks.log import EventLog
 logger = logging.getLogger(__name__)
 
 MARKER = "for_recovery.json"
-_POSITION_MARKER = "rollout/for_recovery_{}.json"
 #: The timeout of a wait for deletions.
 _DELETE_S = 600.0
 
@@ -64,33 +62,12 @@ def is_retained(args: Namespace, rollout: int) -> bool:
 
 
 def taken_path(args: Namespace, rollout: int) -> Path | None:
-    """Return an existing checkpoint or dataset position that a recovery save of `rollout` must not overwrite, or None.
-
-    See the module's invariant 3.
-    """
-    for directory in Settings(args).save_directories:
+    """Return a checkpoint that forbids a recovery save of `rollout` and of its position (invariant 3), or None."""
+    settings = Settings(args)
+    for directory in filter(None, (*settings.save_directories, settings.position_directory)):
         if os.path.lexists(path_of(directory, rollout)) and not _recovery_marker(args, directory, rollout):
             return path_of(directory, rollout)
-    directory = Settings(args).position_directory
-    if directory and position_file(directory, rollout).exists() and position_writer(directory, rollout) is None:
-        return position_file(directory, rollout)
     return None
-
-
-def position_writer(directory: str, rollout: int) -> str | None:
-    """Return the identity of the driver that saved a dataset position only for recovery, according to its marker file.
-
-    Return None if there is no valid marker (the module's invariant 2).
-    """
-    marker = _read_json(Path(directory, _POSITION_MARKER.format(rollout)))
-    return marker.get("identity") if marker.get("modified") == _modified(position_file(directory, rollout)) else None
-
-
-def mark_position(args: Namespace, rollout: int, *, temporary: bool) -> None:
-    """Write the marker file of a dataset position just saved for recovery, or remove it if the script asked for the save."""
-    marker = Path(args.save, _POSITION_MARKER.format(rollout))
-    modified = _modified(position_file(args.save, rollout))
-    _set_marker(marker, {"identity": Settings(args).checkpoint_identity, "modified": modified} if temporary else None)
 
 
 def delete_unused_open_samples(args: Namespace, latest: int, unscheduled: Collection[int]) -> None:
@@ -125,8 +102,9 @@ class Pruner:
         self._roles[role] = args
         latest = directories.tracked(args.save)
         previous = None if latest is None else _recovery_marker(args, args.save, latest).get("follows", latest)
-        chosen = (Settings(args).load_options or {}).get(role, {}).get("ckpt_step")
-        is_spared = latest != loaded_rollout(args) or chosen in (latest, previous)  # A rollback deletes nothing.
+        step = (Settings(args).load_options or {}).get(role, {}).get("ckpt_step")
+        is_chosen = any(chosen in (latest, previous) for chosen in (step, *Settings(args).earlier_checkpoint_steps))
+        is_spared = latest != loaded_rollout(args) or is_chosen  # A rollback deletes nothing.
         self._unreplaced[role] = [] if previous is None or is_spared else [previous]
 
     def begin_save(self, role: str, rollout: int, *, by_script: bool, temporary: bool, overwrites: bool) -> None:
@@ -143,8 +121,12 @@ class Pruner:
             )
         if overwrites:
             directories.mark_incomplete(args.save, rollout)
-        marker = {"identity": Settings(args).checkpoint_identity, "follows": unreplaced[-1] if unreplaced else None}
-        _set_marker(path / MARKER, marker if temporary else None)
+        if temporary:
+            marker = {"identity": Settings(args).checkpoint_identity, "follows": unreplaced[-1] if unreplaced else None}
+            path.mkdir(parents=True, exist_ok=True)
+            write_atomically(path / MARKER, json.dumps(marker))
+        else:
+            (path / MARKER).unlink(missing_ok=True)
         if by_script:
             unreplaced.append(rollout)
             self._requested[rollout].add(role)
@@ -244,24 +226,9 @@ def _delete_in_background(path: Path) -> Future[None]:
     return in_daemon_thread(delete)
 
 
-def _set_marker(path: Path, contents: dict[str, Any] | None) -> None:
-    """Write a marker, or remove it if `contents` is None."""
-    if contents is None:
-        return path.unlink(missing_ok=True)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    write_atomically(path, json.dumps(contents))
-
-
 def _read_json(path: Path) -> dict[str, Any]:
     """Return a marker's contents, or {} if it is missing or damaged."""
     with contextlib.suppress(OSError, ValueError, TypeError):
         os.scandir(path.parent).close()  # NFS hides new names until their folder is opened.
         return dict(json.loads(path.read_text()))
     return {}
-
-
-def _modified(path: Path) -> int:
-    """Return a file's modification time in nanoseconds, or 0 if it is missing, as a custom data source may leave it."""
-    with contextlib.suppress(OSError), path.open("rb") as file:  # Unlike a plain `stat`, this is current on NFS.
-        return os.fstat(file.fileno()).st_mtime_ns
-    return 0

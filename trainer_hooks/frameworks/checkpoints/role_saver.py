@@ -102,8 +102,8 @@ class RoleSaver:
         self._known |= history.drivers - {""}
         if (chosen := resumed_rollout(self._args, directory)) is not None:
             checkpoint_dirs.track(directory, chosen)
-        elif saved := history.saved(directory):  # The role has loaded from elsewhere, or has not trained by then.
-            if earlier := [number for number in saved if number <= rollout]:
+        elif directory and history.saves_in_place(self._args, directory):  # The role has not loaded from there.
+            if earlier := [number for number in history.saved(directory) if number <= rollout]:
                 checkpoint_dirs.track(directory, max(earlier))
             else:
                 set_aside(checkpoint_dirs.tracker_of(directory))

@@ -1,0 +1,182 @@
+"""Resumes after the user has restored, copied or removed checkpoints. `test_save_walk.py` draws more at random."""
+
+import os
+import shutil
+from unittest import mock
+
+import pytest
+import ray
+from saving_runs import Killed, Script, rollouts_in, weights_in
+
+from megatron_rollout.config import ConfigError
+from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracked
+
+
+def checkpoints(directory):
+    return {rollout: weights_in(directory, rollout) for rollout in rollouts_in(directory)}
+
+
+def resumes_after(script, more=""):
+    script.run_in_cells(0, more)
+    (rollout,) = {trainer.loaded for trainer in script.trainers.values()}
+    return rollout
+
+
+def roll_back_and_restore(script, save, rollouts=2):
+    backup = shutil.copytree(save, save.with_name("backup"))
+    script.run_in_cells(rollouts, "--ckpt-step 1")
+    shutil.rmtree(save)
+    backup.rename(save)
+
+
+def edit_the_tracker_file_twice(script, save):
+    (save / TRACKER).write_text("1")
+    script.run_in_cells(1)
+    (save / TRACKER).write_text("7")
+
+
+def experiment_in_another_save(script, save, rollouts=1):
+    with mock.patch.dict(script.options, save=str(save.with_name("experiment"))):
+        script.run_in_cells(rollouts, "--ckpt-step 1")
+
+
+def start_from_a_stale_copy(script, save):
+    complete = save.rename(save.with_name("complete"))
+    shutil.copytree(complete, save, ignore=shutil.ignore_patterns("iter_*[357]"))
+    (save / TRACKER).write_text("1")
+    script.run_in_cells(1)
+    shutil.rmtree(save)
+    complete.rename(save)
+
+
+@pytest.mark.parametrize(
+    "undo", [roll_back_and_restore, edit_the_tracker_file_twice, experiment_in_another_save, start_from_a_stale_copy]
+)
+def test_an_undone_rollback_is_refused_and_both_remedies_work(tmp_path, undo):
+    script, save = Script(tmp_path), tmp_path / "save"
+    script.run_in_cells(8)
+    before = checkpoints(save)
+    undo(script, save)
+    message = (
+        f"--save {save}, of rollout 7, is one that the run has rolled back.* pass --load {save} with a new --output-dir"
+    )
+    with pytest.raises(ConfigError, match=message):
+        script.run_in_cells(6)
+    with mock.patch.dict(script.options, save=f"{tmp_path}/another"):
+        assert resumes_after(script) == 1
+    script.options["output_dir"] = f"{tmp_path}/second"
+    assert resumes_after(script) == 7 and checkpoints(save) == before
+
+
+def test_an_undone_rollback_is_refused_although_the_run_has_trained_that_rollout_again(tmp_path):
+    script = Script(tmp_path)
+    script.run_in_cells(8)
+    experiment_in_another_save(script, tmp_path / "save", rollouts=8)
+    with pytest.raises(ConfigError, match="of rollout 7, is one that the run has rolled back"):
+        script.run_in_cells(0)
+
+
+def test_a_restored_critic_alone_refuses_the_resume(tmp_path):
+    script = Script(tmp_path, use_critic=True)
+    script.run_in_cells(8)
+    roll_back_and_restore(script, tmp_path / "save_critic")
+    with pytest.raises(ConfigError, match=f"--save {tmp_path}/save_critic, of rollout 7, is one that"):
+        script.run_in_cells(0)
+
+
+def test_only_a_new_ckpt_step_rolls_a_restored_copy_back_again(tmp_path):
+    script = Script(tmp_path, save_interval=1)
+    script.run_in_cells(8)
+    roll_back_and_restore(script, tmp_path / "save")
+    with pytest.raises(ConfigError, match="without --ckpt-step"):  # The manual lets the user leave it in the command.
+        script.run_in_cells(0, "--ckpt-step 1")
+    assert resumes_after(script, "--ckpt-step 0") == resumes_after(script) == 0
+
+
+def test_a_role_that_was_ahead_in_a_new_save_refuses_no_later_resume(tmp_path):
+    script = Script(tmp_path, use_critic=True)
+    script.run_in_cells(2)
+    script.options["save"] = f"{tmp_path}/second"
+    with mock.patch.object(script, "before_script_save", side_effect=[None, Killed]), pytest.raises(Killed):
+        script.run_in_cells(2)  # Only the actor saves rollout 3.
+    assert resumes_after(script) == resumes_after(script) == 1
+
+
+def test_a_refused_rollback_names_the_directories_that_have_the_checkpoint(tmp_path):
+    script, first = Script(tmp_path, use_critic=True), tmp_path / "save"
+    script.run_in_cells(4)
+    script.options |= dict(load=f"{tmp_path}/second", save=f"{tmp_path}/second")
+    script.run_in_cells(4)
+    message = f"--load {first} for the actor and --load {first}_critic for the critic.* pass --load {first} with a new"
+    with pytest.raises(ConfigError, match=message):
+        script.run_in_cells(0, "--ckpt-step 3")
+    assert resumes_after(script, f"--ckpt-step 3 --load {first} --critic-load {first}_critic") == 3
+
+
+def test_a_copied_run_saves_before_its_restart(tmp_path):
+    script = Script(tmp_path, save_interval=10)
+    script.run_in_cells(19)
+    original = (tmp_path / "save").rename(tmp_path / "original")
+    shutil.copytree(original, tmp_path / "save", copy_function=shutil.copy)
+    error = ray.exceptions.ActorDiedError
+    with mock.patch.object(script, "before_generation", side_effect=[None] * 7 + [error]), pytest.raises(error):
+        script.run_in_cells(9)
+    assert resumes_after(script) == 16
+
+
+def test_recovery_saves_do_not_depend_on_file_times(tmp_path):
+    def change_times(name):
+        for path in tmp_path.glob("save/rollout/*"):
+            os.utime(path, (1, 1))
+
+    script = Script(tmp_path, save_interval=20, recovery_save_interval=1)
+    script.point = change_times
+    script.run_in_cells(5)
+    assert rollouts_in(tmp_path / "save") == [4]
+
+
+@pytest.mark.parametrize("options", [{}, {"use_critic": True}, {"lora_rank": 8}], ids=str)
+def test_a_run_whose_latest_checkpoint_was_removed_resumes_from_the_one_before(tmp_path, options):
+    script = Script(tmp_path, save_interval=4, recovery_save_interval=1, **options)
+    script.run_in_cells(6)
+    shutil.rmtree(path_of(tmp_path / "save", 5))
+    assert resumes_after(script) == tracked(tmp_path / "save") == 3
+
+
+@pytest.mark.parametrize("save", ["save", "second"])
+def test_a_run_whose_only_checkpoint_was_removed_returns_to_its_origin(tmp_path, save):
+    script = Script(tmp_path)
+    script.run_alone(2)
+    script.options["save"] = f"{tmp_path}/{save}"
+    script.run_in_cells(2)
+    shutil.rmtree(path_of(tmp_path / save, 3))
+    assert resumes_after(script) == 1
+
+
+def test_a_run_without_any_checkpoint_left_does_not_start_over(tmp_path):
+    script = Script(tmp_path)
+    script.run_in_cells(2)
+    shutil.rmtree(path_of(tmp_path / "save", 1))
+    with pytest.raises(ConfigError, match="should have a checkpoint, but --save .* shows none"):
+        script.run_in_cells(0)
+
+
+def test_a_wrong_number_in_the_tracker_file_rolls_nothing_back(tmp_path):
+    script = Script(tmp_path)
+    script.run_in_cells(8)
+    (tmp_path / "save" / TRACKER).write_text("2")
+    assert resumes_after(script) == 7
+
+
+@pytest.mark.parametrize(("is_restored", "message"), [(True, "has rolled back"), (False, "belongs to another run")])
+def test_removing_the_latest_checkpoint_does_not_expose_those_before_it(tmp_path, is_restored, message):
+    script = Script(tmp_path)
+    if is_restored:
+        script.run_in_cells(8)
+        roll_back_and_restore(script, tmp_path / "save")
+    else:
+        script.run_in_cells(2)
+        script.run_alone(6)
+    shutil.rmtree(path_of(tmp_path / "save", 7))
+    with pytest.raises(ConfigError, match=f"of rollout 5, .*{message}"):
+        script.run_in_cells(0)
