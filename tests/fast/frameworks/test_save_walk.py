@@ -18,7 +18,8 @@ from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_o
 from trainer_hooks.log import read_events
 
 LAUNCHES = 12
-SEEDS = range(8)
+#: Together, these make every move and every fault, and undo a rollback that a resume would then overwrite.
+SEEDS = (*range(8), 9, 22, 23)
 
 
 class Walk(CheckedScript):
@@ -121,20 +122,24 @@ class Walk(CheckedScript):
         self.counts["removed checkpoints"] += 1
 
     def hide_after(self, rollout):
-        """The run must go on after `rollout`, if that is its own checkpoint and only --save has its later ones."""
-        save = self.options["save"]
+        """The run must go on after `rollout`, if that is its own checkpoint and only --save has its later ones.
+
+        A copy that lacks the latest checkpoint counts as an older backup, and may be refused.
+        """
+        save, newest = self.options["save"], max(self.points, default=None)
+        is_original = self.record.saved_in.get(newest) == save and self.has_point(save, newest) and not self.hidden
         self.hidden = {point for point in self.points if rollout is None or point > rollout}
         others = {*self.record.saves, self.options["load"]} - {save}
         has_copies = any(self.has_point(other, point) for other in others for point in self.hidden)
-        is_own = rollout in self.points and self.has_point(save, rollout) and self.has_point(save, max(self.points))
-        self.is_disturbed |= has_copies or not is_own
+        is_own = rollout in self.points and self.has_point(save, rollout)
+        self.is_disturbed |= has_copies or not (is_own and is_original)
 
     def archive_checkpoint(self):
         """The user moves the script's latest checkpoint to other storage, and leaves a symbolic link."""
         save = self.options["save"]
         if rollouts := list(filter(self.is_in_twin, range((tracked(save) or 0) + 1))):
             latest = rollouts[-1]
-            archive = Path(self.new_directory())
+            archive = Path(f"{self.new_directory()}_archive")
             archive.mkdir()
             for name, path in (("real", path_of(save, latest)), ("twin", path_of(self.twin.of(save), latest))):
                 path.symlink_to(path.rename(archive / name))

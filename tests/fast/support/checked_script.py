@@ -29,6 +29,8 @@ class Record:
     temporary: dict = field(default_factory=dict)
     #: The weights of every checkpoint that it has ever completed, also of those that it has rolled back.
     written: list = field(default_factory=list)
+    #: The --save in which it has last completed each rollout's checkpoint.
+    saved_in: dict = field(default_factory=dict)
     steps_used: set = field(default_factory=set)
     #: The --save of each of its launches.
     saves: set = field(default_factory=set)
@@ -216,6 +218,7 @@ class CheckedScript(Script):
         if self.in_cells:
             self.record.complete[trainer.role, rollout] = weights
             self.record.written.append(weights)
+            self.record.saved_in[rollout] = self.options["save"]
         if self.is_scripts(trainer.role, rollout):
             self.twin.finish_save(trainer.args.save, rollout, self.options)
             return
