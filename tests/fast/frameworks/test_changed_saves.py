@@ -93,6 +93,16 @@ def test_only_a_new_ckpt_step_rolls_a_restored_copy_back_again(tmp_path):
     assert resumes_after(script, "--ckpt-step 0") == resumes_after(script) == 0
 
 
+def test_a_rollback_that_names_a_backup_in_load_survives_a_requeue(tmp_path):
+    script = Script(tmp_path)
+    script.run_in_cells(8)
+    backup = shutil.copytree(tmp_path / "save", tmp_path / "backup")
+    for _ in range(2):
+        assert resumes_after(script, f"--load {backup} --ckpt-step 3") == 3
+    with pytest.raises(ConfigError, match=f"--load {backup}, which is new"):  # It would select the rolled-back 7.
+        script.run_in_cells(0, f"--load {backup}")
+
+
 def test_a_role_that_was_ahead_in_a_new_save_refuses_no_later_resume(tmp_path):
     script = Script(tmp_path, use_critic=True)
     script.run_in_cells(2)

@@ -164,6 +164,8 @@ def _other_directory_conflict(
     """Describe a role's `new` option that selects a checkpoint in `load` while the run's are in `run_dir`, or return ""."""
     if tracked(load) is None or history.started_from(role):  # What the run began with may have been moved there.
         return ""
+    if "ckpt_step" in new and rollout in history.saved(load):  # A copy of this run's checkpoint.
+        return ""
     if "load" in new and not history.saves_in_place(role, load):
         return f"--load {load}, which is new and has another run's checkpoint; to resume, pass the earlier --load"
     if "ckpt_step" in new and rollout in finish_times(load):

@@ -116,9 +116,8 @@ class Pruner:
         args, unreplaced = self._roles[role], self._unreplaced[role]
         path = path_of(args.save, rollout)
         if path in self._deletions and wait([self._deletions[path]], _DELETE_S).not_done:
-            raise TimeoutError(
-                f"{path} cannot be saved: deleting the old checkpoint there has taken {_DELETE_S:g} s. Check that storage."
-            )
+            problem = f"deleting the old checkpoint there has taken {_DELETE_S:g} s"
+            raise TimeoutError(f"{path} cannot be saved: {problem}. Check that storage.")
         if overwrites:
             directories.mark_incomplete(args.save, rollout)
         if temporary:
