@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import wait
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from megatron_rollout.threads import in_daemon_thread
 from trainer_hooks.cells.quorum import NoLiveCells
@@ -49,6 +49,14 @@ class _Members(Protocol):
     def work(self, cells: Sequence[Cell], call: Call, timeout_s: float) -> dict[int, list[Any]]: ...
 
 
+class _Limits(NamedTuple):
+    """For how many seconds a cell may write nothing: at all, while the storage answers, and without heartbeats."""
+
+    silent_s: float
+    unexplained_s: float
+    frozen_s: float
+
+
 class SaveWatch:
     """Runs a save on one cell of a group at a time, and lets another cell take over if that one dies or hangs.
 
@@ -57,15 +65,21 @@ class SaveWatch:
     only `last_cell_s`.
 
     If the storage itself is unresponsive, the save waits for up to `outage_s`. To find that out, the driver makes a
-    test write before it kills the last cell. It also suspects the storage if the cell that took over a stalled save
-    stalls too.
+    test write before it kills the last cell.
+
+    Once a cell has stalled, the storage is suspect, and the cells that take over share one allowance of `outage_s`.
+    While the driver's test write succeeds, each but the last may use half of what is left, so that a cell with a working
+    mount still gets its turn. When the allowance is used up, all cells are killed, which restarts the run.
     """
 
     def __init__(self, cells: _Members, timeouts: CellTimeouts) -> None:
         self._cells = cells
         self._timeouts = timeouts
         self._limit = limits_by_phase(timeouts)[Phase.SAVE]
+        self._outage_s = max(timeouts.save_stall_s, timeouts.outage_s)
         self._stalled_at = -math.inf
+        #: For how much longer the cells may write nothing while the storage is suspect.
+        self._allowance_s = 0.0
 
     def on_one(
         self, begin: Callable[[Cell], Sequence[Any]], directories: Sequence[str], prefer: Cell | None, settle: Call
@@ -74,68 +88,78 @@ class SaveWatch:
         cells = self._cells
         interrupted = None
         while live := cells.live:
-            cell = prefer if prefer is not None and prefer in live else live[0]
+            cell = prefer if prefer in live else live[0]
             started = [settle(cell, actor) for actor in cell.actors] if cell is interrupted else begin(cell)
             calls = dict(zip(cell.actors, started, strict=True))
             assert cell.heartbeat is not None
             cell.heartbeat.pulse.is_saving = True
+            is_suspect = time.monotonic() - self._stalled_at < self._timeouts.outage_s
             try:
-                stall = self._await(cell, started, directories)
+                stalled_s = self._await(cell, started, directories, is_suspect)
             finally:
                 cell.heartbeat.pulse.is_saving = False
-            if stall:
-                cells.mark_dead(cell, DeathCause(DeathKind.STALLED_SAVE, stall))
-                self._stalled_at = time.monotonic()
+            if stalled_s:
+                self._end_stall(cell, stalled_s, is_suspect)
             elif any(is_interrupted(outcome(call)) for call in finished_calls(list(started), 0.0)):
                 cells.died(cell)
                 interrupted = prefer = cell
             elif cell is interrupted:
                 interrupted = None
             elif results := cells.work([cell], lambda _, actor: calls[actor], self._timeouts.progress_s):  # noqa: B023
-                if self._storage_is_suspect and _storage_answers(directories):  # Only the stalled cell was at fault.
+                if is_suspect and _storage_answers(directories):  # Only the stalled cell was at fault.
                     self._stalled_at = -math.inf
                 return cell, results[cell.index]
         raise NoLiveCells(f"no {cells.role} cell holds the run's state any more")
 
-    @property
-    def _storage_is_suspect(self) -> bool:
-        return time.monotonic() - self._stalled_at < self._timeouts.outage_s
+    def _end_stall(self, cell: Cell, stalled_s: float, was_suspect: bool) -> None:
+        """Kill the cell whose save has stalled, and all others if that has used up the allowance."""
+        cells = self._cells
+        detail = f"it wrote nothing to its checkpoint for {stalled_s:.0f} s"
+        cells.mark_dead(cell, DeathCause(DeathKind.STALLED_SAVE, detail))
+        self._stalled_at = time.monotonic()
+        self._allowance_s = self._allowance_s - stalled_s if was_suspect else self._outage_s
+        if self._allowance_s <= 0:
+            detail = f"the save has stalled on one cell after another for {self._outage_s:.0f} s"
+            for other_cell in cells.live:
+                cells.mark_dead(other_cell, DeathCause(DeathKind.STALLED_SAVE, detail))
 
-    def _await(self, cell: Cell, calls: Sequence[ObjectRef], directories: Sequence[str]) -> str:
-        """Wait for a cell's save calls. Return "" when they have ended, or a cause of death if the cell hangs."""
+    def _limits(self, cell: Cell, is_suspect: bool) -> _Limits:
         timeouts = self._timeouts
-        learned_s = self._limit.seconds()
-        outage_s = max(timeouts.save_stall_s, timeouts.outage_s)
-        last_cell_s = max(timeouts.save_stall_s, timeouts.last_cell_s)  # A false alarm would restart the run.
-        poll_s = min(_POLL_S, learned_s / 4)
+        is_last_cell = cell in self._cells.irreplaceable()
+        if is_suspect:
+            shortest_s = max(self._limit.seconds(), timeouts.last_cell_s)
+            own_part_s = self._allowance_s if is_last_cell else self._allowance_s / 2
+            return _Limits(max(shortest_s, self._allowance_s), max(shortest_s, own_part_s), timeouts.last_cell_s)
+        if is_last_cell:  # A false alarm would restart the run.
+            return _Limits(self._outage_s, max(timeouts.save_stall_s, timeouts.last_cell_s), timeouts.last_cell_s)
+        return _Limits(timeouts.save_stall_s, self._limit.seconds(), math.inf)
+
+    def _await(self, cell: Cell, calls: Sequence[ObjectRef], directories: Sequence[str], is_suspect: bool) -> float:
+        """Wait for a cell's save calls. Return 0 when they have ended, or its seconds without a write if the cell hangs."""
+        assert cell.heartbeat is not None
+        poll_s = min(_POLL_S, self._limit.seconds() / 4)
         silent = Stopwatch(poll_s)
-        unexplained = Stopwatch(poll_s)  # The part of the time without writes that the storage does not explain.
-        frozen = Stopwatch(poll_s)  # The part of the time without writes in which the cell also sent no heartbeats.
+        unexplained = Stopwatch(poll_s)
+        frozen = Stopwatch(poll_s)
         slowest_s = 0.0
         for has_grown in _looks(calls, directories, poll_s):
             slowest_s = max(slowest_s, unexplained.read())
-            if has_grown or (cell.heartbeat is not None and cell.heartbeat.responsive):
-                frozen.restart()
-            is_frozen = frozen.read() > timeouts.last_cell_s
             if has_grown:
                 silent.restart()
                 unexplained.restart()
+                frozen.restart()
                 continue
-            is_last_cell = cell in self._cells.irreplaceable()
-            limit_s = last_cell_s if is_last_cell else learned_s
-            if unexplained.read() > limit_s / 2 and not _storage_answers(directories):
+            if cell.heartbeat.responsive:
+                frozen.restart()
+            limits = self._limits(cell, is_suspect)
+            if unexplained.read() > limits.unexplained_s / 2 and not _storage_answers(directories):
                 unexplained.restart()
-            if self._storage_is_suspect:
-                is_stalled = silent.read() > outage_s or is_frozen
-            elif is_last_cell:
-                is_stalled = silent.read() > outage_s or is_frozen or unexplained.read() > limit_s
-            else:
-                is_stalled = silent.read() > timeouts.save_stall_s or unexplained.read() > limit_s
-            if is_stalled:
-                return f"it wrote nothing to its checkpoint for {silent.read():.0f} s"
+            elapsed = silent.read(), unexplained.read(), frozen.read()
+            if any(seconds > limit_s for seconds, limit_s in zip(elapsed, limits, strict=True)):
+                return silent.read()
         if cell.alive:
             self._limit.observe(slowest_s)
-        return ""
+        return 0.0
 
 
 def await_writes(calls: Iterable[ObjectRef], directories: Sequence[str], limit_s: Callable[[], float]) -> bool:
