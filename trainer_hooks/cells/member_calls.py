@@ -17,6 +17,11 @@ from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
 from trainer_hooks.cells.supervision.health import DeathKind, death_of, is_interrupted
 
 
+def last_result(cell: Cell, actor: Any) -> Any:
+    """Ask a rank again for the result of its last attempt. It answers once its earlier work has ended."""
+    return actor.last_result.remote()
+
+
 class MemberCalls:
     """Implements the methods of `Membership` that call all ranks of some cells. The arguments are documented there.
 

@@ -15,6 +15,7 @@ from weakref import WeakSet
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.connectivity import DeadlockWatch, StallWatch, largest_connected, probe_limit_s
 from trainer_hooks.cells.member_calls import MemberCalls
+from trainer_hooks.cells.member_calls import last_result as last_result
 from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.cells.recovery_deadline import RecoveryDeadline
 from trainer_hooks.cells.supervision.calls import Call, Failed
@@ -37,11 +38,6 @@ _SHRINK_AFTER = 4
 _POLL_S = 0.5
 
 
-def last_result(cell: Cell, actor: Any) -> Any:
-    """Ask a rank again for the result of its last attempt. It answers once its earlier work has ended."""
-    return actor.last_result.remote()
-
-
 class Membership(Fleet):
     """Keeps the cells that hold a model's training state connected, and admits replacements.
 
@@ -58,6 +54,7 @@ class Membership(Fleet):
         members: The cells of the current quorum.
         quorum_id: Grows whenever the membership changes, also across restarts of the driver.
         pace: Adapts the cells' hang timeouts, which are at most `timeouts.progress_s`.
+        recovery: The last resort for a step that keeps failing.
         on_heal: Called with (cell, source) before each state transfer.
         on_up: Called when a cell has received the run's state.
         on_down: Called with (cell, reason) before a cell is killed.
@@ -95,7 +92,7 @@ class Membership(Fleet):
         self._stopwatch = Stopwatch(fleet["timeouts"].heartbeat_s)
         self.pace = HangTimeouts(fleet["timeouts"])
         self._save_watch = SaveWatch(self, fleet["timeouts"])
-        self._recovery = RecoveryDeadline(fleet["timeouts"].recovery_s, f"the {role}'s step")
+        self.recovery = RecoveryDeadline(fleet["timeouts"], f"the {role}'s step", num_cells)
         self._heals = itertools.count(1)
         #: For each cell, the sets of nodes from which it has failed to connect to other cells since its last heal. The
         #: cell with the latest failure comes last.
@@ -130,12 +127,13 @@ class Membership(Fleet):
         return [cell for cell in self.those(State.EMPTY) if not self.stays_out(cell.index)]
 
     def leaving(self, cell: Cell, why: str) -> None:
-        if cell.cause is not None and cell.cause.kind in OF_LINKS and cell.cause.may_be_gpu:
-            self._cannot_link[cell.index] = self._cannot_link.pop(cell.index, set()) | {self._nodes_of(cell)}
-        if cell.cause is not None and cell.cause.kind is DeathKind.HANG:
-            self.pace.note_alarm(cell)
-        if cell.ready_at and cell.cause is not None:
-            self._calls.last_loss = cell
+        if (cause := cell.cause) is not None:
+            if cause.kind in OF_LINKS and cause.may_be_gpu:
+                self._cannot_link[cell.index] = self._cannot_link.pop(cell.index, set()) | {self._nodes_of(cell)}
+            if cause.kind is DeathKind.HANG:
+                self.pace.note_alarm(cell)
+            if cell.ready_at:
+                self._calls.last_loss = cell
         if cell in self.members:
             self._abort(f"cell {cell.index} is dead: {why}")
         self.on_down(cell, why)
@@ -209,9 +207,7 @@ class Membership(Fleet):
             return (actor.receive_heal if receives else actor.send_heal).remote(self.store, number)
 
         assert cell.heartbeat is not None
-        cell.heartbeat.patience_s = (
-            self.pace.heals.seconds()
-        )  # The source holds the training state, so `pace` sets its timeout.
+        cell.heartbeat.patience_s = self.pace.heals.seconds()  # `pace` sets the timeout of the source.
         moved, errors = self._in_pair([source, cell], transfer)
         cell.heartbeat.patience_s = math.inf
         if not errors:
@@ -303,13 +299,13 @@ class Membership(Fleet):
 
     def form_quorum(self) -> None:
         """Connect the live cells in cross-cell process groups. Raises NoLiveCells."""
-        self._recovery.reset()
+        self.recovery.reset()
         self._form_quorum()
 
     def _form_quorum(self) -> None:
         failures = 0
         while True:
-            with self._recovery.paused():
+            with self.recovery.paused():
                 self.gather()
             with self.changed:
                 live = self.live
@@ -323,7 +319,7 @@ class Membership(Fleet):
                 self.members, self._linked = live, True
                 if changed:  # Under the lock, so that no member's death is logged first.
                     self._log_quorum()
-            self._recovery.begin_attempt()
+            self.recovery.begin_attempt()
             if not (errors := self._form_link()):
                 return
             failures += 1
@@ -331,14 +327,21 @@ class Membership(Fleet):
             first = (local_errors or list(errors))[0]
             cause = f"forming a quorum: {first_line(errors[first])}"
             self._blame(self.cells[index] for index in local_errors)
-            self._recovery.note_failure(cause)
             if not local_errors and len(live) > 1:
                 failures = self._isolate(failures, cause)
             elif failures >= _TRIES and all(cell.alive for cell in live) and not is_interrupted(errors[first]):
                 self.mark_dead(self.cells[first], death_by(DeathKind.EXCEPTION, errors[first], cause))
+            self._note_failure(cause)
+
+    def _note_failure(self, cause: str) -> None:
+        """Report a failed attempt to the last resort, once the cells at fault are killed. Raises RecoveryTimeout."""
+        if self.wait and self._recently_lost():  # `gather` limits how long a step waits for that cell.
+            self.recovery.discount_attempt()
+        else:
+            self.recovery.note_failure(cause, has_death=not all(cell.alive for cell in self.members))
 
     def _blame(self, cells: Iterable[Cell]) -> None:
-        self._recovery.blame(f"{self._name} cell {cell.index} ({self.describe(cell)})" for cell in cells)
+        self.recovery.blame(f"{self._name} cell {cell.index} ({self.describe(cell)})" for cell in cells)
 
     def _log_quorum(self) -> None:
         inexact = self.wait and len(self.members) < len(self.cells)

@@ -173,7 +173,7 @@ class TrainGroup(Membership):
         left = list(steps)
         self._started_over = False
         waited = False
-        self._recovery.reset()
+        self.recovery.reset()
         while True:
             self._form_quorum()
             shares = self.split(data)
@@ -183,16 +183,16 @@ class TrainGroup(Membership):
                 shares = self.split(data)
             self.on_split()
             had_started_over = self._started_over
-            self._recovery.begin_attempt()
+            self.recovery.begin_attempt()
             with self._waiting_for(self.members):
                 taken, answers, discard = self._attempt(left, shares, work, first=steps[0].step_index)
             if discard is None:
                 return answers
             del left[:taken]
             self.disconnect()
-            if self._started_over == had_started_over:  # Starting over with a replacement is no failure.
-                self._recovery.note_failure(f"{left[0]} was discarded: {discard.cause}")
             self._kill_cells_at_fault(left[0], discard)
+            if self._started_over == had_started_over:  # Starting over with a replacement is no failure.
+                self._note_failure(f"{left[0]} was discarded: {discard.cause}")
 
     def _kill_cells_at_fault(self, step: Step, discard: _Discard) -> None:
         """After a discarded attempt, kill the cells that caused it. Raises StepFailed if no retry can succeed."""
@@ -282,7 +282,7 @@ class TrainGroup(Membership):
                     if not cell.alive or any(map(_is_own_failure, cell_votes))
                 )
                 return taken, {}, _Discard(cause, votes, causes, samples)
-            self._recovery.note_success()
+            self.recovery.note_success()
             unreliable = self._retries.note_commit(_not_finite(votes))
             self._unreliable.update(cell for cell in members if cell.index in unreliable)
             gradient = next((vote.gradient for vote in votes[members[0]] if vote.gradient is not None), None)

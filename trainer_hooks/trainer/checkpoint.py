@@ -159,12 +159,21 @@ class Checkpoints:
         except (NoLiveCells, CheckpointDamaged) as error:
             raise RunLost(f"{error}; {_hint(checkpoints)}") from error
 
-    def _save_last_rollout(self) -> None:
-        """Save the last trained rollout, unless it has a checkpoint or a role has taken a step since. Log a failure."""
+    def can_recover(self) -> bool:
+        """Return whether there is a checkpoint to recover from, or the live cells could save one now."""
+        return self._savable_end() is not None or bool(self._resumable())
+
+    def _savable_end(self) -> _RolloutEnd | None:
+        """Return the last trained rollout, unless the run saves nothing or a role has taken a step since."""
         end = self._last_end
         if not (self.args.save or self.args.save_interval) or end is None or end.steps != self._steps():
-            return
-        if not (self.directory / f"rollout-{end.rollout_id:07d}").exists():
+            return None
+        return end
+
+    def _save_last_rollout(self) -> None:
+        """Save the last trained rollout, if that is possible and it has no checkpoint. Log a failure."""
+        end = self._savable_end()
+        if end is not None and not (self.directory / f"rollout-{end.rollout_id:07d}").exists():
             try:
                 self._begin(end)
                 self._settle(wait=True)

@@ -6,6 +6,7 @@ import pytest
 
 from trainer_hooks.cells import recovery_deadline
 from trainer_hooks.cells.recovery_deadline import RecoveryDeadline, RecoveryTimeout
+from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, spares_trainers
 
 HOUR = 3600.0
@@ -17,14 +18,14 @@ class Work:
     def __init__(self, monkeypatch):
         self.now = 0.0
         monkeypatch.setattr(recovery_deadline, "time", SimpleNamespace(monotonic=lambda: self.now))
-        self.deadline = RecoveryDeadline(1800.0, "the step")
+        self.deadline = RecoveryDeadline(CellTimeouts(), "the step", cells=4)
 
-    def attempt(self, seconds, *, fails, failing=()):
+    def attempt(self, seconds, *, fails, failing=(), has_death=False):
         self.deadline.begin_attempt()
         self.now += seconds
         if fails:
             self.deadline.blame(failing)
-            self.deadline.note_failure("the link is down")
+            self.deadline.note_failure("the link is down", has_death=has_death)
         else:
             self.deadline.note_success()
 
@@ -62,14 +63,37 @@ def test_slow_attempts_and_waits_for_gpus_do_not_time_out(work):
     assert work.fail_until_timeout(100.0)[1] == 1900.0, "a success starts the count anew"
 
 
-def test_the_healthy_servers_that_a_diagnosis_probes_do_not_use_up_the_timeout(work):
+def test_the_probes_of_a_diagnosis_do_not_use_up_the_timeout(work):
     work.attempt(45.0, fails=False)
     work.attempt(45.0, fails=True)
     for _ in range(63):
-        work.deadline.begin_attempt()
-        work.now += 45.0
-        work.deadline.discount_attempt()
+        with work.deadline.paused():
+            work.now += 480.0
     assert work.fail_until_timeout(100.0)[1] == 1800.0
+
+
+def test_attempts_that_cost_a_cell_are_counted_and_not_timed(work):
+    work.attempt(60.0, fails=True)
+    for _ in range(34):
+        work.attempt(HOUR, fails=True, has_death=True)
+    work.attempt(60.0, fails=True)
+    with pytest.raises(RecoveryTimeout, match="the step has lost a cell in 35 attempts"):
+        work.attempt(1.0, fails=True, has_death=True)
+    work.attempt(60.0, fails=False)
+    work.attempt(1.0, fails=True, has_death=True)
+
+
+def test_a_run_that_cannot_restart_keeps_trying_for_four_hours(work, caplog):
+    work.deadline.can_restart = lambda: False
+    for _ in range(2):
+        assert work.fail_until_timeout(100.0)[1] == 1900.0 + 4 * HOUR
+        work.attempt(60.0, fails=False)
+    assert "no checkpoint and cannot save one now, so it keeps trying for 14400 s" in caplog.text
+
+
+def test_a_run_stops_trying_once_it_can_restart(work):
+    work.deadline.can_restart = lambda: work.now > 2 * HOUR
+    assert work.fail_until_timeout(100.0)[1] == 2 * HOUR
 
 
 def test_the_error_names_the_failing_parties_and_leads_to_a_save_and_a_restart(work):

@@ -61,7 +61,8 @@ def position_of_rollout_4(tmp_path, monkeypatch):
     (tmp_path / "rollout/global_dataset_state_dict_4.pt").touch()
 
 
-def saves_after(monkeypatch, error, actor=(), critic=(), **options):
+def start_groups(monkeypatch, actor=(), critic=(), **options):
+    """Return the list to which the groups append their saves."""
     calls = []
     stock = "slime.rollout.data_source.RolloutDataSource"
     defaults = dict(use_critic=True, num_critic_only_steps=0, rollout_global_dataset=True, data_source_path=stock)
@@ -71,6 +72,11 @@ def saves_after(monkeypatch, error, actor=(), critic=(), **options):
     vars(groups["critic"]).update(critic)
     Settings(args).position_directory = "."
     monkeypatch.setattr(last_save, "live_groups", groups)
+    return calls
+
+
+def saves_after(monkeypatch, error, **changes):
+    calls = start_groups(monkeypatch, **changes)
     last_save.save_live_state(error)
     return calls
 
@@ -116,6 +122,28 @@ def test_only_the_loss_of_the_manager_or_the_servers_leads_to_a_save(monkeypatch
 def test_what_is_saved(monkeypatch, caplog, changes, saved, reason):
     assert saves_after(monkeypatch, MANAGER_DIED, **changes) == saved
     assert reason in caplog.text and ("have not saved" in caplog.text) == bool(reason)
+
+
+@pytest.mark.parametrize("checkpoint", [None, 0])
+@pytest.mark.parametrize(
+    ("changes", "can_save"),
+    [
+        ({}, True),
+        (dict(save=None), False),
+        (dict(actor={"trained": None}, critic={"trained": None}), False),
+        (dict(actor={"is_within_rollout": True}), False),
+        (dict(critic={"trained": 5}), False),
+        (dict(actor={"trained": 5}, critic={"trained": 5}), False),
+    ],
+)
+def test_a_run_can_restart_if_it_has_a_checkpoint_or_could_save_one(
+    monkeypatch, tmp_path, changes, can_save, checkpoint
+):
+    calls = start_groups(monkeypatch, **changes)
+    (tmp_path / "events.jsonl").touch()
+    last_save.live_groups["actor"].run.log = SimpleNamespace(path=tmp_path / "events.jsonl")
+    monkeypatch.setattr(last_save.History, "resume_point", lambda *_: checkpoint)
+    assert last_save.can_restart() == (can_save or checkpoint is not None) and calls == []
 
 
 def test_the_servers_are_not_ended_for_a_save_that_is_refused(monkeypatch):

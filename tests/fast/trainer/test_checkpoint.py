@@ -214,6 +214,19 @@ def test_a_failed_save_is_retried_and_three_failures_end_the_run(
             run.written()
 
 
+def test_a_run_can_recover_if_it_has_a_checkpoint_or_could_save_one(tmp_path):
+    run = Run(tmp_path, save_interval=2)
+    assert not run.checkpoints.can_recover()
+    run.rollout(0)
+    assert run.checkpoints.can_recover()
+    run.group.arbiter.committed["actor"] = (1, 0)
+    assert not run.checkpoints.can_recover()
+    run.rollout(1)
+    run.written()
+    run.group.arbiter.committed["actor"] = (2, 0)
+    assert run.checkpoints.can_recover()
+
+
 @pytest.mark.parametrize(("problem", "resumes_at"), [("", 3), ("a step was taken", 2), ("the save fails", 2)])
 def test_a_recovery_that_times_out_saves_the_last_trained_rollout(tmp_path, monkeypatch, problem, resumes_at):
     run = Run(tmp_path, save_interval=2)

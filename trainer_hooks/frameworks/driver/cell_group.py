@@ -40,6 +40,7 @@ from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
+from trainer_hooks.frameworks.driver.last_save import can_restart, live_groups
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.skipping import SKIPPED, token_share, without, zero_advantage_rows
@@ -52,9 +53,6 @@ from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_v
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 from trainer_hooks.zero_advantages import SKIP, SavingAdvice
-
-#: The cell groups of this process's run that have started and not ended, by role.
-live_groups: dict[str, FrameworkCells] = {}
 
 
 @renamed_method(old="start_host", new="start_actors")
@@ -120,6 +118,7 @@ class FrameworkCells:
         self.run.savers.append(self.saver)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
         self.cells.on_down = lambda cell, why: self._note_down(cell)
+        self.cells.recovery.can_restart = can_restart
         atexit.register(self._end)
         if self.role == "actor" and args.control_port is not None:
             self.run.start_control_api(args)

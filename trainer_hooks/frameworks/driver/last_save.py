@@ -3,19 +3,50 @@
 from __future__ import annotations
 
 import logging
+from typing import TYPE_CHECKING
 
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
+from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, spares_trainers
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
-from trainer_hooks.frameworks.driver.cell_group import FrameworkCells, live_groups
 from trainer_hooks.frameworks.settings import option, roles_in
+from trainer_hooks.log import iter_events
+
+if TYPE_CHECKING:
+    from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 
 logger = logging.getLogger(__name__)
+
+#: The cell groups of this process's run that have started and not ended, by role.
+live_groups: dict[str, FrameworkCells] = {}
 
 
 class _CannotSave(RuntimeError):
     pass
+
+
+def can_restart() -> bool:
+    """Return whether the run has a checkpoint to restart from, or `save_live_state` could save one now."""
+    actor = live_groups["actor"]
+    if History(iter_events(actor.run.log.path)).resume_point(actor.args) is not None:
+        return True
+    rollout = _last_trained()
+    try:
+        _check(_groups_in(rollout), rollout)
+    except _CannotSave:
+        return False
+    return bool(option(actor.args, "save"))
+
+
+def _last_trained() -> int:
+    """Return the last rollout that a role has finished under this driver, or -1."""
+    return max((group.trained for group in live_groups.values() if group.trained is not None), default=-1)
+
+
+def _groups_in(rollout: int) -> list[FrameworkCells]:
+    roles = roles_in(live_groups["actor"].args, rollout)
+    return [group for role, group in live_groups.items() if role in roles]
 
 
 def save_live_state(error: Exception) -> None:
@@ -47,10 +78,10 @@ def save_live_state(error: Exception) -> None:
 
 def _save(actor: FrameworkCells, restarts: bool) -> None:
     groups = list(live_groups.values())
-    rollout = max((group.trained for group in groups if group.trained is not None), default=None)
-    if rollout is None:  # The run still has the state that it has loaded.
+    rollout = _last_trained()
+    if rollout < 0:  # The run still has the state that it has loaded.
         return
-    due = [group for group in groups if restarts and group.role in roles_in(actor.args, rollout)]
+    due = _groups_in(rollout) if restarts else []
     is_saved = all(group.saver.latest == rollout for group in due)
     if any(group.saver.is_writing for group in groups):
         _prepare(actor, groups)

@@ -162,7 +162,8 @@ class WeightUpdate:
         self._updated: dict[int, Cell] = {}
         #: For each cell that has failed, the weight version until which it sends only if no other cell can.
         self._avoided_until: WeakKeyDictionary[Cell, int] = WeakKeyDictionary()
-        self._recovery = RecoveryDeadline(cells.timeouts.recovery_s, "the weight update")
+        self._recovery = RecoveryDeadline(cells.timeouts, "the weight update", len(cells.cells))
+        self._recovery.can_restart = cells.recovery.can_restart
         self._has_lost_a_sender = False
         self._interrupted: set[Cell] = set()
         pool.on_outage = self._release_senders
@@ -233,13 +234,10 @@ class WeightUpdate:
         servers = self._pool.engines()
         if needs_all and self._pool.has_lost_a_server():
             return RuntimeError("a colocated server has died")
-        return self._timed(self._send_to, self._senders, servers)
-
-    def _timed(self, attempt: Callable[..., Exception | None], *arguments: object) -> Exception | None:
-        """Run one attempt under the recovery deadline, and return its error or None. Raises RecoveryTimeout."""
         self._recovery.begin_attempt()
-        if (error := attempt(*arguments)) is not None:
-            self._recovery.note_failure(first_line(error))
+        if (error := self._send_to(self._senders, servers)) is not None:
+            # A server's death is an ordinary failure, because servers that are out of restarts keep being retried.
+            self._recovery.note_failure(first_line(error), has_death=not all(cell.alive for cell in self._senders))
         return error
 
     def _send_to(self, cells: Sequence[Cell], servers: Sequence[RolloutServer]) -> Exception | None:
@@ -473,10 +471,9 @@ class WeightUpdate:
         return refusals
 
     def _probe(self, sender: Cell, receivers: Sequence[RolloutServer]) -> Exception | None:
-        """Run `_send_only` as part of a diagnosis. Only a failure counts towards the recovery timeout."""
-        if (error := self._timed(self._send_only, sender, receivers)) is None:
-            self._recovery.discount_attempt()
-        return error
+        """Run `_send_only` as part of a diagnosis. That ends by itself, so the recovery timeout leaves it out."""
+        with self._recovery.paused():
+            return self._send_only(sender, receivers)
 
     def _send_only(self, sender: Cell, receivers: Sequence[RolloutServer]) -> Exception | None:
         """Send the weights only to `receivers`, and return the error or None. The next attempt reconnects everything."""
