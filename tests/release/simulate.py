@@ -20,16 +20,18 @@ A lost node closes no connection. A server may also go silent in a weight update
 group. One schedule in eight has a network partition: between two nodes, or between one node and a random subset of the
 others.
 
-No driver may go without a commit for more than an hour, or for five hung attempts at a step, which the last resort allows.
+No driver may go without a commit for more than an hour, or for five hung attempts at a step.
 That leaves out the durations of the passing faults, and --cell-start-timeout where the run waits for a start: with
 --on-cell-failure wait, or for a colocated start that fails. A hung save adds its documented timeout: an hour for a driver's
 first save, and four hours if it hangs on a second cell too. `longest_stall_s` is the longest time between two commits,
 without the planned generation. It includes those timeouts, the faults' durations, which reach 3.5 hours, and all restarts.
-A restart for --recovery-timeout needs a lasting fault, and must lose no rollout that the cells could have saved.
+A restart by the last resort needs a lasting fault, and must lose no rollout that the cells could have saved.
 
 The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s. Nine
 schedules in ten skip the polls of the servers while all of those are well. A hung copy of a server's weights is given up
 after 100 s.
+
+compare_recovery.py runs other schedules, with steps of up to 90 minutes and without an operator, on two releases.
 
 The simulation does not cover the critic, resuming on fewer GPUs, the built-in trainer's loop, the frameworks' own code,
 or what ranks do with tensors, such as the checkpoint's record and the weights of padding.

@@ -10,4 +10,5 @@ with `recovery_rules` and `stall_rules`.
 `lasting` has named faults that last for twelve hours, and `planted` has bugs that the rules must notice.
 `timed` has a run with realistic times. `hangs` adds one hang to it, `slowness` drawn delays, `healthy` named ones, and
 `gains` a failure an hour.
+`user_plans` draws schedules with users' times, which `user_runs` runs without an operator, to compare two releases.
 """

@@ -159,8 +159,12 @@ def _slow_exit(world, state, worker, seconds):
 
 
 def _node_lost(world, state, worker, seconds):
-    if worker.node.is_up:
-        world.lose_node(worker.node)
+    _lose_node(world, worker.node, seconds)
+
+
+def _lose_node(world, node, seconds):
+    if node.is_up:
+        world.lose_node(node)
         kernel.current.later(seconds, world.cluster.add_node)
 
 
@@ -196,6 +200,17 @@ def _suspend(world, state, worker, seconds):
 
 def _server_killed(servers, fault):
     _server(servers, fault).killed = True
+
+
+def _server_node_lost(servers, fault):
+    _lose_node(servers.world, _server(servers, fault).node, fault.duration_s)
+
+
+def _server_node_cut(servers, fault):
+    """A server's node loses its NCCL network, but still answers Ray and HTTP requests."""
+    node = _server(servers, fault).node
+    node.faults["server_cut"] = kernel.now() + fault.duration_s
+    node.cut_from.update(other for other in servers.world.cluster.machines if other is not node)
 
 
 def _server_hangs(servers, fault):
@@ -250,6 +265,8 @@ def _router_loses_changes(servers, fault):
 _ON_SERVERS = {
     "server_killed": _server_killed,
     "all_servers_killed": _all_servers_killed,
+    "server_node_lost": _server_node_lost,
+    "server_node_cut": _server_node_cut,
     "server_hangs": _server_hangs,
     "server_stopped": _server_stopped,
     "server_goes_silent": _server_goes_silent,

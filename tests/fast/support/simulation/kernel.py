@@ -17,6 +17,8 @@ MAX_SWITCHES_PER_INSTANT = 200_000
 #: The threads that only poll the servers, and how rarely they do so while `Kernel.is_quiet()`.
 POLLING = "server-supervisor", "server-pool", "manager-watch"
 DOZE_S = 600.0
+#: The thread that polls the trainer cells. It dozes too while `Kernel.are_cells_quiet()`.
+CELL_WATCHER = "watch-trainer"
 
 #: The running kernel. The product's modules are patched once for many schedules.
 current = None
@@ -60,6 +62,9 @@ class Kernel:
         #: Returns whether the polls of the servers can find nothing new. Only a callback or `end_doze` may change that.
         self.is_quiet = lambda: False
         self._dozing = []
+        #: The same for the polls of the trainer cells.
+        self.are_cells_quiet = lambda: False
+        self._dozing_watchers = []
         self._ready = []
         self._timers = []
         self._order = itertools.count()
@@ -95,8 +100,11 @@ class Kernel:
 
     def poll(self, waiters, timeout_s):
         """Like `block`, but skip the polls that can find nothing."""
-        if self.task.local.get("polls") and self.is_quiet():
+        name = self.task.local.get("name")
+        if name in POLLING and self.is_quiet():
             self.block([waiters, self._dozing], DOZE_S)
+        elif name == CELL_WATCHER and self.are_cells_quiet():
+            self.block([waiters, self._dozing_watchers], DOZE_S)
         else:
             self.block([waiters], timeout_s)
 
@@ -104,6 +112,8 @@ class Kernel:
         """Let the threads that skip their polls go on, unless all is still quiet."""
         if self._dozing and not self.is_quiet():
             self.wake(self._dozing)
+        if self._dozing_watchers and not self.are_cells_quiet():
+            self.wake(self._dozing_watchers)
 
     def wake(self, waiters):
         for task, wakeups in waiters:
@@ -328,7 +338,7 @@ class Thread:
 
     def start(self):
         def work():
-            current.task.local.update(thread=self, polls=self._name in POLLING)
+            current.task.local.update(thread=self, name=self._name)
             self._work()
             self._ended.finish()
 

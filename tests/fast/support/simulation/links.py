@@ -99,6 +99,7 @@ class Link:
 def send_state(link, peer, state):
     rank = kernel.current.task.process.actor
     rank.work(2.0)
+    rank.transfer(rank.world.plan.heal_s, link.check)
     if rank.world.failing_heals:
         rank.world.failing_heals -= 1
         raise GroupError("the state could not be read")
@@ -107,5 +108,7 @@ def send_state(link, peer, state):
 
 
 def receive_state(link, peer, load, **_):
+    rank = kernel.current.task.process.actor
+    rank.transfer(rank.world.plan.heal_s, link.check)
     load(next(state for state in link.exchange(None, link._timeouts.transfer_stall_s) if state is not None))
     return 8

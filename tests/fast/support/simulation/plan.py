@@ -32,12 +32,12 @@ _MISLEADING = 0.15
 #: The faults that break a GPU for good.
 BROKEN_GPU = "cuda_error", "nan", "ecc_abort"
 #: The faults of a node that last until an operator repairs it.
-_OF_ONE_NODE = (
+OF_ONE_NODE = (
     *("link_stalls", "link_fails", "rendezvous_stalls", "heals_stall", "starts_hang", "starts_fail"),
     *("steps_hang", "steps_crash", "steps_slow", "server_pushes_fail"),
     *("server_starts_hang", "server_starts_fail", "server_rejects", "server_copies_hang"),
 )
-LASTING = *_OF_ONE_NODE, *CUTS
+LASTING = *OF_ONE_NODE, "steps_crash_late", *CUTS
 #: The shares of the schedules in which a server goes silent in a weight update, and in which two nodes are cut for good.
 _SILENT = 0.08
 _CUT = 0.03
@@ -117,6 +117,11 @@ class Plan:
     calm_s: float = 24 * 3600.0
     #: Whether the servers are polled only while there is something to find. The first poll then follows a fault at once.
     skips_polls: bool = False
+    #: How long a heal and a weight update take, beyond their few seconds of setup.
+    heal_s: float = 0.0
+    update_s: float = 0.0
+    #: The fraction by which a rank's work may be faster or slower.
+    jitter: float = 0.2
     _weights: list = field(default_factory=lambda: [INITIAL_WEIGHTS], init=False, repr=False)
 
     @property
@@ -129,8 +134,9 @@ class Plan:
 
     @property
     def cause(self):
-        """The fault that is watched with the default timeouts, or ""."""
-        return next((fault.kind for fault in self.faults if self.watched_s and fault.kind in _WITH_DEFAULTS), "")
+        """The one fault that is watched with the default timeouts, or ""."""
+        is_watched_alone = self.watched_s and len(self.faults) == 1
+        return self.faults[0].kind if is_watched_alone and self.faults[0].kind in _WITH_DEFAULTS else ""
 
     @property
     def margin_s(self):
@@ -233,7 +239,7 @@ def _draw(seed):
             duration_s = rng.uniform(1, rng.choice((10, 40, 40, 200)))
             faults.append(Fault(kind, phase, occurrence, delay_s, duration_s, rng.random()))
     lasting = Fault(
-        rng.choice([kind for kind in _OF_ONE_NODE if servers or "server" not in kind]),
+        rng.choice([kind for kind in OF_ONE_NODE if servers or "server" not in kind]),
         "train",
         1,
         0.0,

@@ -23,6 +23,7 @@ from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy
 INITIAL_WEIGHTS = 1
 #: The longest micro-batch, in seconds.
 _MICRO_BATCH_S = 15.0
+_BUCKET_S = 30.0
 _OCCUPIED = "CUDA out of memory. Tried to allocate 290.00 MiB. Process 4711 has 30.00 GiB memory in use."
 
 
@@ -113,7 +114,15 @@ class Rank(CellRank):
     def work(self, seconds):
         if self.hangs:
             kernel.sleep(None)
-        kernel.sleep(seconds * (0.8 + 0.4 * kernel.current.rng.random()))
+        jitter = self.world.plan.jitter
+        kernel.sleep(seconds * (1 - jitter + 2 * jitter * kernel.current.rng.random()))
+
+    def transfer(self, seconds, check=lambda: None):
+        """Spend time in buckets, each of which counts as progress. `check` raises if the transfer was aborted."""
+        for _ in range(int(seconds // _BUCKET_S)):
+            self.work(_BUCKET_S)
+            check()
+            self.moved()
 
     def in_cell(self, scope, value=0):
         """Sum over the cell's ranks. Like a collective of Megatron, it cannot be aborted."""
@@ -238,6 +247,9 @@ class Rank(CellRank):
             self.world.late_crashes[self.cell] -= 1
             self.crash()
             kernel.sleep(None)
+        if node.has("steps_crash_late"):
+            self.crash()
+            kernel.sleep(None)
         if self.happens("wrong_times"):
             self._compute_began += kernel.current.rng.choice((-1e4, 1e4))
 
@@ -301,6 +313,7 @@ class Rank(CellRank):
                 server.is_paused = True
             self.work(1.0)
             is_refused = bool(servers) and not (self._broadcast(servers) and all(s.accepts_weights for s in servers))
+            self.transfer(self.world.plan.update_s if servers and not is_refused else 0.0)
             if self.in_cell("refit", is_refused or bool(servers and self.worker.node.has("server_pushes_fail"))):
                 self._has_failed_to_send = True
                 # The broadcast fails, or the call to the server's actor. Ray then passes that actor's death on.

@@ -5,6 +5,7 @@ from collections import Counter
 from simulation import kernel
 from simulation.cluster import are_cut
 from simulation.links import LINK_FAULTS
+from simulation.stall_rules import is_last_resort
 from trainer_hooks.cells.train_group import NoCellCanGoOn
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver import run
@@ -183,7 +184,7 @@ class Rules:
     def check_loss(self, error):
         """Live cells cause a restart only if none can take the step, and lost servers only if none can be replaced."""
         world = self.world
-        if "--recovery-timeout" in str(error):
+        if is_last_resort(error):
             return  # `StallRules` judges the last resort.
         if isinstance(error, NoCellCanGoOn) and world.bad_row is None and world.bad_input is None:
             states = [cell.actors[0].actor.cell_state for cell in world.group.cells.members]

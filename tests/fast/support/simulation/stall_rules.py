@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from simulation import kernel
 from simulation.plan import LASTING
+from trainer_hooks.cells.supervision.health import first_line
 
 #: How long each driver may go without a commit, beyond the duration of the schedule's passing faults.
 STALL_S = 3600.0
@@ -15,6 +16,11 @@ STORAGE_OUTAGE_S = 4 * 3600.0
 #: The last resort allows three attempts after the first failure, and acts when the next one has failed too.
 ATTEMPTS = 5
 LAST_RESORTS = "last resorts"
+
+
+def is_last_resort(error):
+    """Return whether a recovery has used up its time or attempts. An emergency weight update reports that as text."""
+    return "RecoveryTimeout" in first_line(error)
 
 
 @dataclass

@@ -8,6 +8,8 @@ from pathlib import Path
 from simulation import kernel
 
 TRACKER = "latest_checkpointed_iteration.txt"
+#: The faults in which a write waits. With the last, only the workers' mounts hang, and the driver can write.
+_STALLS = "stalled", "absent", "mounts_stalled"
 
 
 class InjectedError(OSError):
@@ -23,7 +25,7 @@ class Storage:
         self.save_dir.mkdir()
         self._hidden_dir = Path(root, "unmounted")
         self.until = dict.fromkeys(
-            ("log_full", "log_unsynced", "save_full", "stalled", "slow", "absent", "outage"), 0.0
+            ("log_full", "log_unsynced", "save_full", "stalled", "slow", "absent", "outage", "mounts_stalled"), 0.0
         )
         #: The newest rollout whose checkpoint was ever complete.
         self.newest = None
@@ -86,7 +88,7 @@ class Storage:
         """Truncate a file, and then fill it. The thread can be killed in between."""
         path = self.save_dir / name
         for piece in range(pieces + 1):
-            while (stall_s := max(self.until["stalled"], self.until["absent"]) - kernel.now()) > 0:
+            while (stall_s := max(self.until[fault] for fault in _STALLS) - kernel.now()) > 0:
                 kernel.sleep(stall_s)
             if piece and self.has("save_full"):
                 raise InjectedError(errno.ENOSPC, "No space left on device")

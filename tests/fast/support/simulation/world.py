@@ -18,7 +18,7 @@ from simulation.patching import Restart
 from simulation.plan import BROKEN_GPU, LASTING, draw
 from simulation.recovery_rules import RecoveryRules
 from simulation.rules import Rules
-from simulation.stall_rules import StallRules
+from simulation.stall_rules import StallRules, is_last_resort
 from simulation.storage import InjectedError, Storage
 from trainer_hooks import log
 from trainer_hooks.audit import audit
@@ -174,9 +174,7 @@ class World:
                 if not restart.fatal_loss(error):
                     raise
                 self.rules.check_loss(error)
-                if "--recovery-timeout" in str(error):
-                    save_live_state(error)
-                    self.stalls.check_last_resort(error)
+                self._save_before_restart(error)
                 if all(state.lies_on(*LASTING) for state in self.cell_states.values()):  # No restart would help.
                     self._repair()
                 self._phase = "exit"
@@ -195,6 +193,11 @@ class World:
             self.finished = self._log_was_behind and "that its event log covers" in str(error)
             self.kill_driver()
         self.kernel.stopped = self.finished
+
+    def _save_before_restart(self, error):
+        if is_last_resort(error):
+            save_live_state(error)
+            self.stalls.check_last_resort(error)
 
     def _may_end_with(self, error):
         """Return whether the error may end the run.
@@ -364,18 +367,25 @@ class World:
         self.recovery.check_return()
         due = [fault for fault in self._unfired if (fault.phase, fault.occurrence) == (phase, self._phases[phase])]
         self._phases[phase] += 1
-        if due and self.plan.cause:
-            self.recovery.watch(due[0])
-        elif due and self.plan.watched_s:
-            self.rules.watch(due[0])
+        if due:
+            self._watch(due[0])
         for fault in due:
             self._unfired.remove(fault)
             self.counts[fault.kind] += 1
             end_s = fault.delay_s + (fault.duration_s if fault.duration_s < math.inf else 0.0)
             self.calm_at = max(self.calm_at, kernel.now() + max(end_s, self.plan.watched_s))
-            self.kernel.later(fault.delay_s, lambda fault=fault: faults.inject(self, fault))
+            self.kernel.later(fault.delay_s, lambda fault=fault: self._inject(fault))
             for _ in range(self._spares_after(fault)):
                 self.kernel.later(end_s, self.cluster.add_node)
+
+    def _watch(self, fault):
+        if self.plan.cause:
+            self.recovery.watch(fault)
+        elif self.plan.watched_s:
+            self.rules.watch(fault)
+
+    def _inject(self, fault):
+        faults.inject(self, fault)
 
     def _spares_after(self, fault):
         """Return how many nodes join after a fault. Unless it breaks hardware, the run must do with those it has."""

@@ -1,0 +1,43 @@
+"""tests/release/compare_recovery.py runs each checkout's own code, and says which schedules have become worse."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+sys.path.insert(0, str(ROOT / "tests/release"))
+
+import compare_recovery  # noqa: E402
+
+
+def results(*rollouts, violations=()):
+    return [
+        dict(seed=seed, rollouts=count, violation="broken" * (seed in violations), ending="", last_resorts=0)
+        for seed, count in enumerate(rollouts)
+    ]
+
+
+def test_a_regression_is_a_new_violation_or_a_clear_loss_of_rollouts():
+    new = results(11, 10, 18, 7, 6, 10, 10, violations=(5, 6))
+    old = results(10, 10, 20, 8, 8, 10, 10, violations=(6,))
+    summary = compare_recovery.summarize(new, {"v1": old})
+    assert (summary["more_rollouts_than_v1"], summary["fewer_rollouts_than_v1"]) == (1, 3)
+    assert summary["over_10_percent_fewer_than_v1"] == {"3": [7, 8], "4": [6, 8]}
+    assert summary["regressions_from_v1"] == [4, 5] and list(summary["failing_seeds"]) == ["5", "6"]
+
+
+@pytest.mark.slow
+def test_a_checkout_that_never_replaces_a_cell_trains_fewer_rollouts(tmp_path):
+    broken = tmp_path / "broken"
+    for source in compare_recovery.SOURCES:
+        shutil.copytree(ROOT / source, broken / source, ignore=shutil.ignore_patterns("__pycache__"))
+    with (broken / "trainer_hooks/cells/supervision/fleet.py").open("a") as fleet:
+        fleet.write("Fleet.launch_due = lambda self: None\n")
+    options = f"--baseline {ROOT} --candidate {broken} --schedules 6 --output {tmp_path}/result.json"
+    done = subprocess.run([sys.executable, compare_recovery.__file__, *options.split()], capture_output=True, text=True)
+    summary = json.loads((tmp_path / "result.json").read_text())
+    assert done.returncode == 1 and summary[f"regressions_from_{ROOT.name}"], done.stderr

@@ -1,0 +1,115 @@
+"""With users' times and no operator, a run outlives what another rule resolves, and every stall stays bounded."""
+
+import math
+
+import pytest
+from simulation import ranks
+from simulation.patching import simulated
+from simulation.plan import Fault
+from simulation.user_plans import HOUR, MINUTE, draw_user_plan, user_plan
+from simulation.user_runs import play
+
+from trainer_hooks.cells.recovery_deadline import RecoveryDeadline
+from trainer_hooks.cells.supervision.fleet import Fleet
+
+pytestmark = pytest.mark.e2e
+
+TIMES = dict(step_s=5 * MINUTE, generate_s=20 * MINUTE, start_s=5 * MINUTE)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def simulation():
+    with simulated():
+        yield
+
+
+def fault(kind, rollout, *, phase="train", delay_s=0.0, duration_s=math.inf, target=0.99):
+    return Fault(kind, phase, rollout, delay_s, duration_s, target)
+
+
+def run(*faults, **layout):
+    return play(0, user_plan(*faults, **TIMES | layout))
+
+
+def assert_outlives(result):
+    assert (result["violation"], result["ending"], result["restarts"]) == ("", "", 0)
+
+
+def test_no_rule_is_broken():
+    results = [play(seed, draw_user_plan(seed)) for seed in range(12)]
+    assert {result["seed"]: result["violation"] for result in results if result["violation"]} == {}
+
+
+def crash_late_in_every_step():
+    layout = dict(cells=4, spares=2, step_s=10 * MINUTE, on_cell_failure="wait")
+    return run(fault("steps_crash_late", 3), hours=10, **layout)
+
+
+def test_a_cell_that_crashes_late_in_every_step_moves_to_a_spare():
+    assert_outlives(result := crash_late_in_every_step())
+    assert result["deaths"] == {"exit": 6}
+
+
+def test_a_run_that_ends_beside_free_spares_breaks_a_rule(monkeypatch):
+    note_failure = RecoveryDeadline.note_failure
+    monkeypatch.setattr(RecoveryDeadline, "note_failure", lambda self, cause, has_death: note_failure(self, cause))
+    monkeypatch.setattr(RecoveryDeadline, "discount_attempt", lambda self: note_failure(self, "a cell has died"))
+    assert "the run ends although its nodes could carry it" in crash_late_in_every_step()["violation"]
+
+
+def test_a_wave_of_preemptions_before_the_first_save_loses_nothing():
+    wave = [
+        fault("node_lost", 1, delay_s=(7 + 4 * turn) * MINUTE, duration_s=10 * MINUTE, target=turn / 16)
+        for turn in range(9)
+    ]
+    assert_outlives(result := run(*wave, hours=3, cells=16, steps=4, save_interval=10))
+    assert result["deaths"] == {"node_lost": 9} and result["rollouts"] == 2
+
+
+def test_the_servers_of_a_node_that_loses_nccl_move_to_a_spare():
+    cut = fault("server_node_cut", 2, phase="generate")
+    assert_outlives(result := run(cut, hours=5, cells=2, size=4, servers=8, spares=2))
+    assert result["rollouts"] >= 7
+
+
+def test_a_batch_that_kills_one_cell_after_another_restarts_the_run(monkeypatch):
+    """Under the first driver, the oldest cell dies in every attempt at rollout 2, and is back for the next but one."""
+    compute = ranks.Rank._compute
+
+    def compute_and_crash(rank, rollout, rows):
+        compute(rank, rollout, rows)
+        world = rank.world
+        oldest = min(world.group.cells.members, key=lambda cell: cell.ready_at)
+        if (rollout, world.counts["drivers"], rank.cell) == (2, 1, oldest.index):
+            rank.crash()
+
+    monkeypatch.setattr(ranks.Rank, "_compute", compute_and_crash)
+    result = run(hours=6, cells=3, step_s=3 * MINUTE, start_s=10.0, max_cell_restarts=100, save_interval=100)
+    assert result["violation"] == "" and result["restarts"] == 1
+    assert "has lost a cell in 34 attempts" in result["losses"][0] and result["rollouts"] > 3
+
+
+@pytest.mark.parametrize(("outage_s", "ends"), [(3 * HOUR, False), (math.inf, True)])
+def test_a_stall_with_nothing_to_restart_from_goes_on_for_four_hours(monkeypatch, outage_s, ends):
+    """No cell is ever left out, and the stall begins in the second step of the first rollout."""
+    monkeypatch.setattr(Fleet, "mark_dead", lambda *_: None)
+    outage = fault("fabric_stalls", 0, delay_s=7 * MINUTE, duration_s=outage_s)
+    result = run(outage, hours=6, cells=2, steps=2)
+    assert result["restarts"] == 0 and result["last_resorts"] == ends
+    assert result["ending"].startswith("after 5.") if ends else result["rollouts"] > 3
+
+
+@pytest.mark.parametrize("cells", [1, 2, 4, 8])
+@pytest.mark.parametrize("kind", ["stalled", "mounts_stalled"])
+def test_a_storage_outage_of_three_hours_costs_no_restart(cells, kind):
+    result = run(fault(kind, 2, phase="save", duration_s=3 * HOUR), hours=6, cells=cells)
+    # The only cell is restarted after an hour if the driver can write, because its own process may be what hangs.
+    assert result["restarts"] == (cells == 1 and kind == "mounts_stalled") * 2 and not result["ending"]
+    assert result["rollouts"] >= 6
+
+
+@pytest.mark.parametrize("cells", [2, 4, 8, 16])
+def test_a_save_that_hangs_on_every_cell_restarts_the_run_after_one_allowance(cells):
+    result = run(fault("mounts_stalled", 2, phase="save"), hours=6.5, cells=cells)
+    assert result["restarts"] == 1 and result["deaths"] == {"stalled_save": cells}
+    assert 4 * HOUR < result["longest_gap_s"] < 5 * HOUR

@@ -1,0 +1,142 @@
+"""Schedules with users' times: steps and rollouts of up to 90 minutes, preemptions, and faults that nobody repairs."""
+
+import math
+import random
+
+from simulation.cluster import CUTS
+from simulation.plan import BROKEN_GPU, DEFAULT_TIMEOUTS, OF_ONE_NODE, Fault, Plan
+
+MINUTE = 60.0
+HOUR = 3600.0
+#: A run is watched for its start, one hour and this many rollouts without a fault.
+ROLLOUTS = 8
+#: The faults of a node that are never repaired, and their weights.
+_UNREPAIRED = dict.fromkeys((*OF_ONE_NODE, *CUTS, *BROKEN_GPU, "occupied"), 1)
+_UNREPAIRED |= dict(steps_crash_late=4, server_node_cut=3, node_partitioned=3)
+#: The faults that all nodes share for a while, and their longest durations.
+OUTAGES = dict(fabric_stalls=2 * HOUR, fabric_fails=2 * HOUR, storage_down=HOUR, storage_hangs=3.5 * HOUR)
+#: With these, a silent cell is found after the default 60 s.
+_HEARTBEATS = dict(heartbeat_interval=30.0, heartbeat_misses=2)
+
+
+def user_plan(*faults, hours, cells, step_s, generate_s, start_s, size=1, servers=0, spares=0, steps=1, **more):
+    """Return a plan in which each cell fills a node of `size` GPUs. `more` has other fields of `Plan`, and options."""
+    fields = {name: more.pop(name) for name in Plan.__dataclass_fields__ if name in more}
+    colocate = more.get("colocate", False)
+    options = dict(async_save=False, save_interval=1, max_cell_restarts=5, on_cell_failure="continue")
+    options |= dict(deterministic=False, colocate=colocate, offload_train=colocate, offload_rollout=colocate)
+    return Plan(
+        cells=cells,
+        dp=1,
+        cell_size=size,
+        servers=servers,
+        gpus_per_node=size,
+        spare_nodes=spares,
+        rollouts=1,
+        steps=steps,
+        samples_per_step=4 * cells,
+        start_s=start_s,
+        step_s=step_s,
+        generate_s=generate_s,
+        options=options | DEFAULT_TIMEOUTS | _HEARTBEATS | more,
+        faults=faults,
+        watched_s=hours * HOUR,
+        replaces_gpus=False,
+        skips_polls=True,
+        jitter=0.0,  # Two releases would otherwise differ by chance.
+        **dict(servers_copy=True, save_s=MINUTE) | fields,
+    )
+
+
+def _log_uniform(rng, low, high):
+    return math.exp(rng.uniform(math.log(low), math.log(high)))
+
+
+def draw_user_plan(seed):
+    """Return a seed's layout, times and one or two kinds of trouble, each of which begins in the first three rollouts."""
+    rng = random.Random(f"user {seed}")
+    (cells,) = rng.choices((2, 3, 4, 8, 16), (50, 22, 22, 5, 1))
+    (size,) = rng.choices((1, 2, 4), (82, 15, 3 if cells <= 4 else 0))
+    colocate = rng.random() < 0.25
+    layout = dict(
+        cells=cells,
+        size=size,
+        servers=rng.choice((0, 2, 2)) if colocate else rng.choice((0, 0, 1, 2, 2)) * size,
+        spares=rng.choice((0, 1, 2, 2, 4)),
+        steps=rng.choice((1, 1, 1, 2, 4)),
+        colocate=colocate,
+        overlaps=not colocate and rng.random() < 0.3,
+        independent_senders=colocate or rng.random() < 0.67,
+        servers_copy=rng.random() < 0.7,
+        async_save=rng.random() < 0.3,
+        save_interval=rng.choice((1, 2, 5, 10)),
+        on_cell_failure=rng.choice(("continue", "continue", "wait")),
+        deterministic=rng.random() < 0.2,
+    )
+    times = dict(
+        step_s=_log_uniform(rng, 5.0, 90 * MINUTE),
+        generate_s=_log_uniform(rng, 30.0, 90 * MINUTE),
+        start_s=_log_uniform(rng, MINUTE, 20 * MINUTE),
+        heal_s=_log_uniform(rng, 5.0, 5 * MINUTE),
+        update_s=_log_uniform(rng, 5.0, 5 * MINUTE),
+        save_s=_log_uniform(rng, 10.0, 5 * MINUTE),
+    )
+    train_s = layout["steps"] * times["step_s"]
+    period_s = times["generate_s"] + train_s + times["update_s"] + times["save_s"] / layout["save_interval"]
+    watched_s = times["start_s"] + HOUR + ROLLOUTS * period_s
+    faults = []
+    for trouble in rng.choices(list(_TROUBLES), list(_TROUBLES.values()), k=rng.choice((1, 1, 2))):
+        phase, phase_s = rng.choice((("generate", times["generate_s"]), ("train", train_s), ("train", train_s)))
+        occurrence = rng.randrange(3)
+        first_s = rng.uniform(0, phase_s)
+        for kind, delay_s, duration_s, target in trouble(rng, cells, layout["servers"], watched_s):
+            faults.append(Fault(kind, phase, occurrence, first_s + delay_s, duration_s, target))
+    return user_plan(*faults, hours=watched_s / HOUR, **layout, **times)
+
+
+# Each kind of trouble yields (kind of fault, delay, duration, target).
+
+
+def _nodes(cells, servers):
+    trainers = [("node_lost", (index + 0.5) / cells) for index in range(cells)]
+    return trainers + [("server_node_lost", (number + 0.5) / servers) for number in range(servers)]
+
+
+def _wave(rng, cells, servers, watched_s):
+    """Nodes are drained or preempted one after another, and each is replaced after a while."""
+    nodes = _nodes(cells, servers)
+    if len(nodes) > 2 and rng.random() < 0.7:  # Otherwise most small runs would lose all their cells.
+        del nodes[rng.randrange(cells)]
+    gap_s = _log_uniform(rng, MINUTE, 20 * MINUTE)
+    back_s = _log_uniform(rng, 2 * MINUTE, 30 * MINUTE)
+    for turn, (kind, target) in enumerate(rng.sample(nodes, rng.randint(2, len(nodes)))):
+        yield kind, turn * gap_s, back_s, target
+
+
+def _spot(rng, cells, servers, watched_s):
+    """Nodes are preempted at random times throughout the run."""
+    for _ in range(rng.randint(2, 12)):
+        kind, target = rng.choice(_nodes(cells, servers))
+        yield kind, rng.uniform(0, watched_s), _log_uniform(rng, 2 * MINUTE, 30 * MINUTE), target
+
+
+def _unrepaired(rng, cells, servers, watched_s):
+    kinds = {kind: weight for kind, weight in _UNREPAIRED.items() if servers or "server" not in kind}
+    (kind,) = rng.choices(list(kinds), list(kinds.values()))
+    yield kind, 0.0, math.inf, rng.random()
+
+
+def _following(rng, cells, servers, watched_s):
+    """One cell crashes or hangs again and again, on any GPUs."""
+    kind = rng.choice(("kill", "kill", "hang"))
+    target = rng.random()
+    for _ in range(rng.randint(2, 12)):
+        yield kind, rng.uniform(0, watched_s / 3), 0.0, target
+
+
+def _outage(rng, cells, servers, watched_s):
+    kind = rng.choice(list(OUTAGES))
+    yield kind, 0.0, _log_uniform(rng, 5 * MINUTE, min(OUTAGES[kind], watched_s / 2)), rng.random()
+
+
+_TROUBLES = {_wave: 4, _spot: 2, _unrepaired: 8, _following: 1, _outage: 2}

@@ -1,0 +1,195 @@
+"""Run a plan of `user_plans` for a fixed time, without an operator: nothing is repaired, and an ended run stays ended.
+
+    python -m simulation.user_runs < SCHEDULES
+
+That reads one JSON line with a seed and a plan per schedule, and prints one with its result.
+"""
+
+import contextlib
+import gc
+import json
+import math
+import random
+import sys
+import traceback
+from collections import Counter
+from dataclasses import asdict
+from itertools import pairwise
+from unittest import mock
+
+import ray
+
+from simulation import cluster, kernel, patching, ranks
+from simulation.plan import Fault, Plan
+from simulation.stall_rules import is_last_resort
+from simulation.timed import run_directory
+from simulation.world import World
+from trainer_hooks import log
+from trainer_hooks.audit import audit
+from trainer_hooks.cells.supervision.fleet import State
+from trainer_hooks.frameworks import actor_start
+from trainer_hooks.frameworks.checkpoints.restart import fatal_loss
+from trainer_hooks.frameworks.driver import pool
+from trainer_hooks.frameworks.driver.last_save import save_live_state
+from trainer_hooks.frameworks.servers import service
+
+#: The cells are polled as usual for this long after a fault or a change of the cluster.
+_UNQUIET_S = 300.0
+#: Servers and starting ranks are polled this rarely, since polls take most of a schedule's time.
+_POLL_S = 15.0
+#: A step has about this many micro-batches, unless they would then be shorter than a minute.
+_MICRO_BATCHES = 15
+
+
+class UserWorld(World):
+    """The run goes on after a broken rule, so that its rollouts can still be compared.
+
+    Attributes:
+        violation: The first broken rule, or "".
+        ending: Why the run has ended, or "".
+        losses: Why it was restarted or has ended, each time.
+    """
+
+    def __init__(self, seed, root, plan):
+        super().__init__(seed, root, plan)
+        self.violation = ""
+        self.ending = ""
+        self.losses = []
+        self.calm_at = math.inf  # The script never finishes.
+        self.kernel.are_cells_quiet = self._cells_are_quiet
+        self.stalls.end_stall = lambda: (
+            None
+        )  # Its limits are for short steps. The earlier release is the reference here.
+        self._disturbed_at = 0.0
+        self._node_count = 0
+
+    def violate_if(self, broken, text):
+        if broken and not self.violation:
+            self.violation = text
+
+    def _cells_are_quiet(self):
+        now = kernel.now()
+        if self._node_count != len(self.cluster.machines):
+            self._node_count = len(self.cluster.machines)
+            self._disturbed_at = now
+        if self.group is None or self.phase not in ("generate", "train") or now < self._disturbed_at + _UNQUIET_S:
+            return False
+        return all(map(self._is_quiet, self.group.cells.cells.values()))
+
+    def _is_quiet(self, cell):
+        """Return whether a cell is healthy, or has been out for a while and is not retried before the next poll."""
+        now = kernel.now()
+        if cell.state is State.GIVEN_UP:
+            return cell.died_at + _UNQUIET_S < now < cell.retry_at - kernel.DOZE_S
+        state = self.cell_states.get(cell.index)
+        if not cell.alive or state.harmed:
+            return False
+        has_failed = cell.down_since < math.inf or any(worker.node.has(*worker.node.faults) for worker in state.workers)
+        return not (has_failed and self.phase == "train")
+
+    def _watch(self, fault):
+        pass
+
+    def _inject(self, fault):
+        """Inject a fault with random choices of its own, so that it is the same in every release."""
+        self._disturbed_at = kernel.now()
+        with mock.patch.object(self.kernel, "rng", random.Random(fault.target)):
+            super()._inject(fault)
+
+    def _repair(self):
+        return True
+
+    def _save_before_restart(self, error):
+        self.losses.append(fatal_loss(error))
+        self.counts["last resorts"] += is_last_resort(error)
+        save_live_state(error)
+
+    def _may_end_with(self, error):
+        self.ending = f"after {kernel.now() / 3600:.1f} h: {error}"
+        self.violate_if(not self._excuses_end(), f"the run ends although its nodes could carry it, {self.ending}")
+        self.kernel.error = _Ended()
+        return True
+
+    def _excuses_end(self):
+        """Return whether the state was lost before the first checkpoint, or too few nodes are free of faults.
+
+        A fault that all nodes share would follow the run to any GPUs.
+        """
+        holders = [state for state in self.cell_states.values() if state.holds_state]
+        if self.storage.newest is None and not holders:
+            return True
+        nodes = [node for node in self.cluster.machines if node.is_up]
+        sound = [node for node in nodes if not (node.faulty or node.has(*node.faults))]
+        return any(map(self.storage.has, self.storage.until)) or sum(node.gpus for node in sound) < self.plan.gpus
+
+
+class _RayWithRarePolls:
+    def get(self, references, timeout):
+        return cluster.get(references, max(timeout, _POLL_S))
+
+    def __getattr__(self, name):
+        return getattr(ray, name)
+
+
+class _Ended(Exception):
+    """Stops the kernel, because nobody starts the run again."""
+
+
+def play(seed, plan, show=None):
+    """Run `plan`, and return its figures as a dictionary for JSON. `show` gets each event."""
+    with run_directory() as root, contextlib.ExitStack() as stack:
+        stack.enter_context(mock.patch.object(ranks, "_MICRO_BATCH_S", max(60.0, plan.step_s / _MICRO_BATCHES)))
+        stack.enter_context(mock.patch.object(actor_start, "ray", _RayWithRarePolls()))
+        stack.enter_context(mock.patch.object(service, "_ROUND_S", _POLL_S))
+        stack.enter_context(mock.patch.object(pool, "_POLL_S", _POLL_S))
+        patching.world = world = UserWorld(seed, root, plan)
+        try:
+            world.launch()
+            world.kernel.run(plan.watched_s)
+            error = world.kernel.error
+            events = log.read_events(world.storage.output_dir / "events.jsonl")
+            world.rules.check_checkpoint()
+            violation = world.violation
+        finally:
+            world.kernel.close()
+            world.storage.close_all()
+    if isinstance(error, KeyboardInterrupt):  # The kernel has caught it in one of its threads.
+        raise error
+    if error is not None and not isinstance(error, _Ended):
+        violation = "".join(traceback.format_exception(error))
+    for event in events if show else ():
+        show(event)
+    commits = [event for event in events if event.kind == "committed"]
+    trained = [event["rollout_id"] for event in commits if event["step_index"] == plan.steps - 1]
+    times = [event.time for event in commits]
+    return {
+        "seed": seed,
+        "rollouts": trained[-1] + 1 if trained else 0,
+        "violation": violation or "; ".join(audit(events, unfinished=True).problems),
+        "ending": world.ending,
+        "losses": world.losses,
+        "restarts": world.counts["restarts"],
+        "last_resorts": world.counts["last resorts"],
+        "deaths": Counter(event["cause"] for event in events if event.kind == "cell_dead" and "detail" in event.fields),
+        "longest_gap_s": round(max((later - earlier for earlier, later in pairwise(times)), default=0.0)),
+    }
+
+
+def to_json(seed, plan):
+    fields = {name: value for name, value in asdict(plan).items() if not name.startswith("_")}
+    return json.dumps({"seed": seed, "plan": fields})
+
+
+def main():
+    gc.freeze()  # Collections would otherwise scan all of torch.
+    gc.set_threshold(50_000)
+    with patching.simulated():
+        for line in sys.stdin:
+            schedule = json.loads(line)
+            faults = tuple(Fault(**fault) for fault in schedule["plan"]["faults"])
+            result = play(schedule["seed"], Plan(**schedule["plan"] | {"faults": faults}))
+            print(json.dumps({"schedule": line.strip(), **result}), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,187 @@
+"""Run the same simulated schedules on this checkout and on an earlier release, and compare the rollouts that they train.
+
+The schedules have users' times: steps and rollouts from seconds to 90 minutes, waves of preemptions, outages, and faults
+of a node that nobody repairs. Each runs for an hour and eight rollouts' time, and a run that ends stays ended. That end
+is a violation, unless all cells died before the first checkpoint, or too few nodes are free of faults. The rules of
+simulate.py for weights, checkpoints, kills and exclusions hold too, but not its limits on stalls and throughput.
+
+The command fails if this checkout breaks a rule in a schedule in which the baseline does not, or trains over 10 % fewer
+rollouts and more than one fewer. It lists all violations, and all schedules with over 10 % fewer rollouts.
+
+Each release runs in its own simulation, or in this checkout's if its own cannot run these schedules yet.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.result_file import update_json
+
+ROOT = Path(__file__).parents[2]
+SIMULATION = Path("tests/fast/support/simulation")
+sys.path.insert(0, str(ROOT / SIMULATION.parent))
+
+#: The directories whose code decides a schedule's result.
+SOURCES = "trainer_hooks", "plugins", str(SIMULATION)
+#: A schedule is listed if it trains less than this fraction of the baseline's rollouts.
+LEAST_FRACTION = 0.9
+#: A schedule takes about half a second. This many seconds for each, and ten more for the imports, mean that one hangs.
+TIMEOUT_S = 30
+
+type Result = dict[str, Any]
+
+
+def git(*words: str) -> bytes:
+    done = subprocess.run(["git", *words], cwd=ROOT, capture_output=True)
+    if done.returncode:
+        sys.exit(f"error: git {words[0]} failed: {done.stderr.decode().strip()}. Name a checkout with --baseline.")
+    return done.stdout
+
+
+def previous_release() -> str:
+    """Return the commit of the newest release whose interfaces tests/fast/compat records."""
+    commits = [path.stem.removeprefix("api_") for path in (ROOT / "tests/fast/compat").glob("api_*.json")]
+    known = git("rev-list", "--no-walk=sorted", "--ignore-missing", "--abbrev=8", "--abbrev-commit", *commits).split()
+    if not known:
+        sys.exit("error: git has none of the recorded releases. Fetch the whole history, or name one with --baseline.")
+    return known[0].decode()
+
+
+def checkout_of(source: str, scratch: Path) -> Path:
+    """Return the directory `source`, or extract the revision of that name into `scratch`."""
+    if Path(source).is_dir():
+        return Path(source).resolve()
+    directory = Path(tempfile.mkdtemp(dir=scratch))
+    subprocess.run(["tar", "-x", "-C", directory], input=git("archive", source, *SOURCES), check=True)
+    if not (directory / SIMULATION / "user_runs.py").exists():
+        shutil.copytree(ROOT / SIMULATION, directory / SIMULATION, dirs_exist_ok=True)
+    return directory
+
+
+def digest_of(checkout: Path) -> str:
+    files = sorted(path for source in SOURCES for path in (checkout / source).rglob("*.py"))
+    return hashlib.blake2b(b"".join(path.read_bytes() for path in files), digest_size=8).hexdigest()
+
+
+def results_of(checkout: Path, schedules: Sequence[str], cache: Path) -> list[Result]:
+    """Return the result of each schedule on a checkout, and run only those that `cache` lacks for that code."""
+    stored = cache / f"{digest_of(checkout)}.jsonl"
+    stored.touch()
+
+    def read() -> dict[str, Result]:
+        return {result["schedule"]: result for result in map(json.loads, stored.read_text().splitlines())}
+
+    known = read()
+    if missing := [schedule for schedule in schedules if schedule not in known]:
+        paths = os.pathsep.join(str(checkout / path) for path in (".", "plugins", SIMULATION.parent))
+        with stored.open("a") as output:
+            subprocess.run(
+                [sys.executable, "-m", "simulation.user_runs"],
+                input="\n".join(missing).encode(),
+                stdout=output,
+                cwd=checkout,
+                env=os.environ | {"PYTHONPATH": paths},
+                timeout=TIMEOUT_S * (len(missing) + 10),
+                check=True,
+            )
+        known = read()
+    return [known[schedule] for schedule in schedules]
+
+
+def compare(candidate: Sequence[Result], baseline: Sequence[Result]) -> dict[str, Any]:
+    """Summarize how two checkouts' results on the same schedules differ."""
+    pairs = list(zip(candidate, baseline, strict=True))
+    far_fewer = {}
+    regressions = []
+    for new, old in pairs:
+        has_far_fewer = new["rollouts"] < LEAST_FRACTION * old["rollouts"]
+        if has_far_fewer:
+            far_fewer[str(new["seed"])] = [new["rollouts"], old["rollouts"]]
+        # One rollout more or less can depend on a few seconds at the end of the watched time.
+        if (has_far_fewer and old["rollouts"] - new["rollouts"] > 1) or (new["violation"] and not old["violation"]):
+            regressions.append(new["seed"])
+    return {
+        "more_rollouts_than": sum(new["rollouts"] > old["rollouts"] for new, old in pairs),
+        "fewer_rollouts_than": sum(new["rollouts"] < old["rollouts"] for new, old in pairs),
+        "over_10_percent_fewer_than": far_fewer,
+        "regressions_from": regressions,
+        **{f"{name}_of": figure for name, figure in totals(baseline).items()},
+    }
+
+
+def totals(results: Sequence[Result]) -> dict[str, int]:
+    return {
+        "rollouts": sum(result["rollouts"] for result in results),
+        "ended_runs": sum(bool(result["ending"]) for result in results),
+        "last_resorts": sum(result["last_resorts"] for result in results),
+        "violations": sum(bool(result["violation"]) for result in results),
+    }
+
+
+def summarize(candidate: Sequence[Result], baselines: Mapping[str, Sequence[Result]]) -> dict[str, Any]:
+    summary: dict[str, Any] = {"schedules": len(candidate), "first_seed": candidate[0]["seed"], **totals(candidate)}
+    for name, baseline in baselines.items():
+        summary |= {f"{key}_{name}": figure for key, figure in compare(candidate, baseline).items()}
+    summary["failing_seeds"] = {str(result["seed"]): result["violation"] for result in candidate if result["violation"]}
+    return summary
+
+
+def replay(seed: int) -> int:
+    from simulation.patching import simulated
+    from simulation.user_plans import draw_user_plan
+    from simulation.user_runs import play
+
+    print(plan := draw_user_plan(seed))
+    with simulated(verbose=True):
+        result = play(seed, plan, lambda event: print(repr(event)))
+    print(json.dumps(result, indent=1))
+    return int(bool(result["violation"]))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument(
+        "--baseline", nargs="+", metavar="SOURCE", help="Revisions or checkouts (default: last release)"
+    )
+    parser.add_argument("--candidate", default=str(ROOT), metavar="SOURCE", help="The same (default: this checkout)")
+    parser.add_argument("--schedules", type=int, default=1000)
+    parser.add_argument("--first-seed", type=int, default=0)
+    parser.add_argument("--cache", type=Path, help="A directory that keeps each result, by the code and the schedule")
+    parser.add_argument("--output", type=Path, help="A JSON file to update")
+    parser.add_argument("--replay", type=int, metavar="SEED", help="Print one schedule's plan, warnings and events")
+    args = parser.parse_args()
+    if args.replay is not None:
+        return replay(args.replay)
+    if args.schedules < 1:
+        parser.error(f"--schedules is {args.schedules}, but must be at least 1")
+    from simulation.user_plans import draw_user_plan
+    from simulation.user_runs import to_json
+
+    seeds = range(args.first_seed, args.first_seed + args.schedules)
+    schedules = [to_json(seed, draw_user_plan(seed)) for seed in seeds]
+    with tempfile.TemporaryDirectory() as scratch:
+        cache = args.cache or Path(scratch)
+        cache.mkdir(parents=True, exist_ok=True)
+        sources = args.baseline or [previous_release()]
+        checkouts = {Path(source).name: checkout_of(source, Path(scratch)) for source in sources}
+        candidate = checkout_of(args.candidate, Path(scratch))
+        baselines = {name: results_of(checkout, schedules, cache) for name, checkout in checkouts.items()}
+        summary = summarize(results_of(candidate, schedules, cache), baselines)
+    if args.output is not None:
+        update_json(args.output, summary)
+    print(json.dumps(summary, indent=1))
+    return int(any(summary[f"regressions_from_{name}"] for name in baselines))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
