@@ -223,11 +223,7 @@ class EngineConfig:
         exact=True,
     )
     defer_state_writes: bool = option(
-        False,
-        None,
-        "--rollout-defer-state-writes",
-        "Write recurrent states once per 8 tokens, and verify draft tokens in one pass. It has not run on a GPU.",
-        exact=True,
+        False, None, "--rollout-defer-state-writes", "Ignored. Recurrent layers always defer their writes.", exact=True
     )
     draft_defaults: tuple[str, ...] = option((), None, exact=True)
 
@@ -316,7 +312,7 @@ class EngineConfig:
         """Return the default settings for a device.
 
         Args:
-            kind: "cuda" or "cpu". The CPU defaults are float32, a small KV cache and deferred state writes.
+            kind: "cuda" or "cpu". The CPU defaults are float32 and a small KV cache.
             **overrides: Fields that replace the defaults. Those that are None are ignored.
 
         Raises:
@@ -329,7 +325,6 @@ class EngineConfig:
             block_size_tokens=INVARIANT_TILE if overrides.get("true_on_policy") else 16,
             buffer_size_gb=0.25,
             dtype="float32",
-            defer_state_writes=True,
         )
         chosen = {name: value for name, value in overrides.items() if value is not None}
         return cls(**(cpu if kind == "cpu" else {}) | chosen)

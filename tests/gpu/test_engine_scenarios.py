@@ -87,12 +87,14 @@ def test_chunked_and_recurrent_gated_deltanet_agree(make_rank):
     plan = dict(
         state_requests=requests, request_count=[4], token_rows=np.arange(4).repeat(requests[:, 1]), after_chunks=rest
     )
+    plan |= dict(decode_count=[0], ring_rows=[[slot, 0, 0, 0, 0] for slot in range(4)])
     plan = {name: torch.tensor(array).int().cuda().flatten() for name, array in plan.items()}
     x, results = torch.randn(6200, len(layer.in_proj.weight)).bfloat16().cuda(), []
     for parts in (chunked, ()):
         torch.manual_seed(0)
         history, states = (torch.randn_like(tensor[:7]) for tensor in cache)
-        results.append([gated_delta(layer, x, history, states, plan, 4, parts).float(), *states])
+        out = gated_delta(layer, x, history, states, plan, 4, parts, ring=rank.engine.runner.cache.rings[0])
+        results.append([out.float(), *states])
     assert len(chunked) == 3
     for found, expected in zip(*results, strict=True):
         assert (found - expected).norm() < 0.02 * expected.norm()

@@ -12,15 +12,17 @@ from megatron_ranks import build_rank, drain
 from sizes import sized
 from tiny_models import load_reference, logprobs, make_model, random_prompts
 
+from megatron_rollout.engine.cache.state_ring import StateRing
+from megatron_rollout.engine.cache.state_writes import RingSize
 from megatron_rollout.model.recurrent_config import Mamba2Config
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 LONG = sized(2100, 200)
-#: Token count, source, target and snapshot slots, and the count at which the snapshot is due. Three requests decode: one
-#: saves a snapshot, one verifies drafts, and one keeps fewer tokens than its snapshot needs. Then come the prefills.
-DECODES = [(1, 0, 0, 8, 1), (4, 1, -1, 9, 2), (3, 2, 2, 10, 4)]
+#: Token count, source, target and snapshot slots, and the count at which the snapshot is due. Three requests decode, and
+#: leave their stored states unchanged. Then come the prefills. test_recurrent_rings.py covers the decode steps that follow.
+DECODES = [(1, 0, 0, 0, 0), (4, 1, 1, 0, 0), (3, 2, 2, 0, 0)]
 PREFILLS = [(LONG, -1, 3, 11, 77), (1, 12, 4, 0, 0), (64, 5, 5, 13, 64), (130, 12, 6, 14, 1), (2, -1, 7, 0, 0)]
-SLOTS, PADDING = 16, 5
+SLOTS, PADDING, POSITION = 16, 5, 3
 #: Heads, their size, groups and state size: Nano 30B, Nano 4B, one rank of Ultra, sizes that fill no tile, and a
 #: large state, which gets shorter chunks.
 SIZES = sized([(64, 64, 8, 128), (96, 80, 8, 128), (32, 64, 1, 128)], [(4, 64, 2, 128), (3, 80, 1, 128)])
@@ -75,21 +77,25 @@ def test_the_kernels_equal_the_recurrence(sizes, dtype, tolerance):
     states = torch.randn(SLOTS, *layer.mamba.state_shape(1))
     plan = dict(state_requests=requests, request_count=[len(requests)], decode_count=[len(DECODES)])
     plan["token_rows"] = [*np.arange(len(requests)).repeat(counts), *[-1] * PADDING]
+    plan["ring_rows"] = [[ring, *[POSITION] * 2, 0, POSITION] for ring in range(len(requests))]
     plan = {name: torch.tensor(array).int().cuda().flatten() for name, array in plan.items()}
     on_gpu = SimpleNamespace(**{name: v.cuda() if torch.is_tensor(v) else v for name, v in vars(layer).items()})
     stored = history.cuda(), states.cuda()
-    out = mamba2(on_gpu, x.cuda(), *stored, plan, len(requests) + 2, prefills=True).cpu()
+    shapes = StateRing.shapes(layer.mamba, RingSize.for_drafts(layer.mamba, len(requests), 3), 1, dtype)
+    ring = StateRing(*(torch.full(shape, torch.nan, dtype=kind).cuda() for shape, kind in shapes))
+    ring.inputs[: len(DECODES), :POSITION] = stored[0][: len(DECODES)]
+    out = mamba2(on_gpu, x.cuda(), *stored, plan, len(requests) + 2, prefills=True, ring=ring).cpu()
 
     # At real sizes, a CPU would need minutes for the float64 recurrence.
     layer, where = sized((on_gpu, "cuda"), (layer, "cpu"))
     x, history, states = (tensor.to(where) for tensor in (x, history, states))
     expected, outputs = (history.double(), states.double()), []
-    for first, count, source, target, snapshot, after in requests.tolist():
+    for row, (first, count, source, target, snapshot, after) in enumerate(requests.tolist()):
         before = (tensor[source].double() * (source >= 0) for tensor in (history, states))
         for done, (output, *carried) in enumerate(_recurrence(layer, x[first : first + count], *before), 1):
             outputs.append(output)
             for slot, due in ((snapshot, after), (target, count)):
-                if done == due and target >= 0:
+                if done == due and row >= len(DECODES):
                     expected[0][slot], expected[1][slot] = carried
     outputs, expected = torch.stack(outputs).cpu(), [tensor.cpu() for tensor in expected]
     assert ((out[:-PADDING] - outputs).norm(dim=1) <= tolerance * outputs.norm(dim=1)).all()

@@ -1,4 +1,4 @@
-"""Deferred writes of recurrent states on a GPU: the kernels alone, and whole engines under a random load."""
+"""The rings of recurrent layers on a GPU: the kernels alone, and whole engines under a random load."""
 
 import random
 from types import SimpleNamespace
@@ -7,12 +7,11 @@ import numpy as np
 import pytest
 import torch
 from gpu_ranks import rank_pool
-from recurrent_load import compare_with_transformers, run_load, write_model
+from recurrent_load import WINDOW, compare_with_transformers, run_load, write_model
 from sizes import sized
 
-from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.cache.state_ring import StateRing
-from megatron_rollout.engine.cache.state_writes import WINDOW, RingSize, StateWrites
+from megatron_rollout.engine.cache.state_writes import RingSize, StateWrites
 from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, Mamba2Config
 
 #: Those of Qwen3.5-4B and Nemotron 3 Nano, and sizes that fill no tile.
@@ -24,7 +23,7 @@ LAYERS = {
 }
 #: The prompts' lengths. The first is shorter than the convolution's window.
 PROMPTS = np.array([1, 6, 11])
-TOKENS, SNAPSHOT_AT, TURNS = 48, 32, 80
+TOKENS, SNAPSHOT_AT, TURNS = 48, 28, 80
 
 
 def _weights(sizes, dtype):
@@ -42,52 +41,72 @@ def _weights(sizes, dtype):
     return SimpleNamespace(delta=sizes, mamba=sizes, config=SimpleNamespace(layernorm_epsilon=1e-5), **on_gpu)
 
 
-def _generate(layer, text, most_drafts, *, deferred):
-    """Run `text` [requests, tokens, width] with random draft tokens. Return its outputs, and the snapshots' two parts."""
-    from megatron_rollout.kernels.gated_delta import gated_delta
-    from megatron_rollout.kernels.mamba2 import mamba2
+class _Layer:
+    """A layer's kernels, with one state slot and one snapshot slot for each of `requests`."""
 
-    sizes, rng, count = layer.delta, random.Random(most_drafts), len(text)
-    drafting = dict(speculative_algorithm="ngram", speculative_num_steps=most_drafts) if most_drafts else {}
-    shapes = StateRing.shapes(sizes, RingSize.of(sizes, EngineConfig(max_requests=count, **drafting)), 1, text.dtype)
-    # What a kernel has not written must never be used.
-    ring = (
-        StateRing(*(torch.full(shape, torch.nan, dtype=dtype).cuda() for shape, dtype in shapes)) if deferred else None
-    )
-    history = torch.full((2 * count, sizes.window - 1, sizes.channels), torch.nan, dtype=text.dtype).cuda()
-    states = torch.full((2 * count, *sizes.state_shape(1)), torch.nan).cuda()
-    slots, writes, outputs = np.arange(count), StateWrites(count), [[] for _ in text]
-    positions, unknown = np.zeros((2, count), int)
+    def __init__(self, weights, dtype, requests, most_drafts):
+        self.weights, sizes = weights, weights.delta
+        shapes = StateRing.shapes(sizes, RingSize.for_drafts(sizes, requests, most_drafts), 1, dtype)
+        # What a kernel has not written must never be used.
+        self.ring = StateRing(*(torch.full(shape, torch.nan, dtype=kind).cuda() for shape, kind in shapes))
+        self.history = torch.full((2 * requests, sizes.window - 1, sizes.channels), torch.nan, dtype=dtype).cuda()
+        self.states = torch.full((2 * requests, *sizes.state_shape(1)), torch.nan).cuda()
+
+    def step(self, x, rows, counts, ring_rows, *, decodes, snapshot_after=0):
+        """Return the outputs for the tokens `x`. The requests of `rows` all decode, or all begin with a prefill."""
+        from megatron_rollout.kernels.gated_delta import gated_delta
+        from megatron_rollout.kernels.mamba2 import mamba2
+
+        sources = rows if decodes else np.full_like(rows, -1)
+        snapshots = rows + len(self.states) // 2, np.full_like(rows, snapshot_after)
+        plan = dict(
+            state_requests=np.column_stack((counts.cumsum() - counts, counts, sources, rows, *snapshots)),
+            ring_rows=np.column_stack((rows, *ring_rows)),
+            token_rows=np.arange(len(rows)).repeat(counts),
+            request_count=[len(rows)],
+            decode_count=[len(rows) * decodes],
+        )
+        plan = {name: torch.tensor(array).int().cuda().flatten() for name, array in plan.items()}
+        run = mamba2 if isinstance(self.weights.delta, Mamba2Config) else gated_delta
+        side_by_side = 2  # A program loops over two requests.
+        arguments = self.weights, x.cuda(), self.history, self.states, plan, side_by_side
+        return run(*arguments, prefills=not decodes, ring=self.ring).cpu()
+
+    def snapshots(self):
+        return [tensor[len(tensor) // 2 :].cpu() for tensor in (self.history, self.states)]
+
+
+def _prefill(weights, text):
+    """Run `text` [requests, tokens, width] in one prefill. Return its outputs, and the snapshots' two parts."""
+    layer, rows = _Layer(weights, text.dtype, len(text), 0), np.arange(len(text))
+    counts, ring_rows = np.full_like(rows, TOKENS), np.zeros((4, len(rows)), int)
+    out = layer.step(text.flatten(0, 1), rows, counts, ring_rows, decodes=False, snapshot_after=SNAPSHOT_AT)
+    return out.unflatten(0, text.shape[:2]), *layer.snapshots()
+
+
+def _decode(weights, text, most_drafts, interval):
+    """Return the same as `_prefill`, but decode what follows PROMPTS, with random draft tokens."""
+    layer, rng = _Layer(weights, text.dtype, len(text), most_drafts), random.Random(most_drafts)
+    writes, outputs = StateWrites(len(text), interval), [[] for _ in text]
+    positions, unknown, known_before = np.zeros((3, len(text)), int)
     while len(rows := np.flatnonzero(positions < TOKENS)):
-        decoding = len(rows) * bool(positions.any())
-        counts = np.full(decoding, 1 + rng.randint(0, most_drafts)) if decoding else PROMPTS
-        kept = np.array([rng.choice((rng.randint(1, most), most)) for most in counts]) if decoding else counts
+        decodes = bool(positions.any())
+        counts = np.full(len(rows), 1 + rng.randint(0, most_drafts)) if decodes else PROMPTS
+        kept = np.array([rng.choice((rng.randint(1, most), most)) for most in counts]) if decodes else counts
         kept = np.minimum(kept, TOKENS - positions[rows])
         chains = []
         for row, tokens, accepted in zip(rows, counts, kept, strict=True):
-            rejected = torch.randn(tokens - accepted, sizes.width).to(text.dtype)
+            rejected = torch.randn(tokens - accepted, text.shape[2]).to(text.dtype)
             chains += [text[row, positions[row] : positions[row] + accepted], rejected]
-        firsts, after = counts.cumsum() - counts, (SNAPSHOT_AT - positions[rows]).clip(min=0) * bool(decoding)
-        stored = writes.plan(rows, (positions - unknown)[rows], counts, decoding)
-        sources = slots[rows] if decoding else slots * 0 - 1
-        plan = dict(
-            state_requests=np.column_stack((firsts, counts, sources, rows, rows + count, after)),
-            ring_rows=np.column_stack((rows, stored, positions[rows])),
-            token_rows=np.arange(len(rows)).repeat(counts),
-            request_count=[len(rows)],
-            decode_count=[decoding],
-        )
-        plan = {name: torch.tensor(array).int().cuda().flatten() for name, array in plan.items()}
-        arguments = layer, torch.cat(chains).cuda(), history, states, plan, 2  # A program loops over two requests.
-        if isinstance(sizes, Mamba2Config):
-            out = mamba2(*arguments, prefills=not decoding, ring=ring).cpu()
-        else:
-            out = gated_delta(*arguments, ring=ring).cpu()
-        for row, first, accepted in zip(rows, firsts, kept, strict=True):
-            outputs[row].append(out[first : first + accepted])
+        known = (positions - unknown)[rows]  # The host does not know yet what the previous step has accepted.
+        stored = writes.plan(rows, known, counts, len(rows) * decodes).T
+        snapshot_at = SNAPSHOT_AT * ((known_before[rows] < SNAPSHOT_AT) & (known >= SNAPSHOT_AT))
+        out = layer.step(torch.cat(chains), rows, counts, (*stored, snapshot_at, positions[rows]), decodes=decodes)
+        for row, chain, accepted in zip(rows, out.split(counts.tolist()), kept, strict=True):
+            outputs[row].append(chain[:accepted])
         positions[rows] += kept
-        unknown[rows] = (kept - 1) * bool(decoding)
-    return torch.stack([torch.cat(parts) for parts in outputs]), history[count:].cpu(), states[count:].cpu()
+        known_before[rows], unknown[rows] = known, (kept - 1) * decodes
+    return torch.stack([torch.cat(parts) for parts in outputs]), *layer.snapshots()
 
 
 @pytest.mark.parametrize(
@@ -98,12 +117,34 @@ def _generate(layer, text, most_drafts, *, deferred):
 def test_draft_tokens_and_the_times_of_writes_change_no_bit(name, dtype):
     torch.manual_seed(0)
     layer, text = _weights(LAYERS[name], dtype), torch.randn(len(PROMPTS), TOKENS, LAYERS[name].width).to(dtype)
-    immediate, plain = (_generate(layer, text, 0, deferred=deferred) for deferred in (False, True))
-    for result, expected in zip(plain, immediate, strict=True):  # Their tilings differ, and so may their rounding.
-        torch.testing.assert_close(result, expected)
-    for most_drafts in (3, 8):
-        for result, expected in zip(_generate(layer, text, most_drafts, deferred=True), plain, strict=True):
+    interval = LAYERS[name].write_interval
+    plain = _decode(layer, text, 0, interval)
+    for result, expected in zip(plain, _prefill(layer, text), strict=True):  # The two kernels round differently.
+        error = (result.float() - expected.float()).norm() / expected.float().norm()
+        assert error <= (2e-5 if dtype == torch.float32 else 1e-2)
+    for most_drafts, writes_every in ((0, 1), (3, interval), (8, interval)):
+        for result, expected in zip(_decode(layer, text, most_drafts, writes_every), plain, strict=True):
             assert torch.equal(result, expected)
+
+
+def test_without_a_ring_gated_delta_writes_the_states_as_in_earlier_releases():
+    from megatron_rollout.kernels.gated_delta import gated_delta
+
+    torch.manual_seed(0)
+    sizes = LAYERS["delta-odd"]
+    weights, text = _weights(sizes, torch.float32), torch.randn(1, TOKENS, sizes.width)
+    layer = _Layer(weights, text.dtype, 1, 0)
+
+    def step(tokens, source, target, after=0):
+        plan = dict(state_requests=[0, len(tokens), source, target, 1, after], request_count=[1])
+        plan["token_rows"] = [0] * len(tokens)
+        plan = {name: torch.tensor(array).int().cuda() for name, array in plan.items()}
+        return gated_delta(weights, tokens.cuda(), layer.history, layer.states, plan, 1).cpu()
+
+    outputs = [step(text[0, :5], -1, 0)]
+    step(torch.randn(3, sizes.width), 0, -1)  # A step that verifies draft tokens has no target.
+    outputs.append(step(text[0, 5:], 0, 0, after=SNAPSHOT_AT - 5))
+    torch.testing.assert_close((torch.cat(outputs)[None], *layer.snapshots()), _prefill(weights, text))
 
 
 def _load(directory, ranks, family, algorithm, options, fault=None):
@@ -127,8 +168,6 @@ def on_two_gpus(*values):
         (1, "qwen3_5_text", None, {}),
         (1, "qwen3_next", "ngram", {}),
         (1, "nemotron_h-dense", "ngram", {}),
-        (1, "qwen3_5_text", "ngram", dict(defer_state_writes=False)),
-        (1, "nemotron_h-dense", "ngram", dict(defer_state_writes=False)),
         on_two_gpus("qwen3_5_text", "ngram", {}),
         on_two_gpus("nemotron_h-dense", "ngram", {}),
         on_two_gpus("qwen3_next", "mtp", dict(attention_dp=2)),

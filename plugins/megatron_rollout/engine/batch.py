@@ -29,7 +29,7 @@ class Batch:
         positions: [tokens], each token's position in its sequence.
         places: [tokens], each token's KV cache slot, block * block size + offset.
         states: [requests, 4], for recurrent layers: the slot to read (-1 for an empty state), the slot to write, the slot of
-            a snapshot, and the token count after which the snapshot is taken (0 for none).
+            a snapshot, and the count of a prefill's tokens after which the snapshot is taken (0 for none).
         ids: [requests], the scheduler's request ids. By default they are -1, which stands for an unknown request.
         block_counts: [requests], the number of blocks in each row of `table`.
         position_offsets: [decoding], the mRoPE offsets. Like `images`, it is empty until the engine has had an image.
@@ -40,8 +40,8 @@ class Batch:
         next_token: The token that follows an incomplete prefill.
         page_of: [KV blocks], each block's page in the cache of the windowed layers, if they have their own.
         to_score: The prefills that ask for prompt logprobs, by row.
-        stored: [requests, 2], if the writes of recurrent states are deferred: the tokens that each stored state includes
-            before this step and after it. None means that no state lags behind `cached`.
+        stored: [requests, 3], for recurrent layers: the tokens that each stored state includes before this step and after
+            it, and those in the snapshot that a decoding request saves (0 for none).
     """
 
     decoding: int
@@ -127,4 +127,5 @@ class Batch:
             positions=zero.repeat(tokens),
             places=zero.repeat(tokens) + block * block_size,
             states=np.array([[-1, slot if state_slot is None else state_slot, 0, 0]], np.int32),
+            stored=np.zeros((1, 3), np.int32),
         )

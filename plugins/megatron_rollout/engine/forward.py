@@ -16,6 +16,7 @@ from megatron.core.tensor_parallel import gather_from_tensor_model_parallel_regi
 from megatron.core.transformer.identity_op import IdentityOp
 from torch import Tensor
 
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device
 from megatron_rollout.engine.attention.base import Attention, Context, Rope
@@ -48,6 +49,7 @@ def output_logits(model: Any, hidden: Tensor) -> Tensor:
         head.sequence_parallel = sharded
 
 
+@old_members("recurrent:_ForwardMembers", "commit_states")
 class Forward:
     """Runs this rank's layers on the batch that was loaded last.
 
@@ -215,11 +217,6 @@ class Forward:
         # The layer of an MTP head is not part of the model.
         attention = self.attention_layers.get(layer.layer_number - 1) or self._add_attention(layer, self.rope)
         attention.cache_keys(layer.input_layernorm(residual))
-
-    def commit_states(self, size: int) -> None:
-        """Advance the recurrent states over the accepted draft tokens. The input `state_requests` must be up to date."""
-        for attention in self.attention_layers.values():
-            attention.commit(size)
 
     def __call__(self, residual: Tensor, images: ImageTokens | None = None) -> Tensor:
         """Run this pipeline stage, overwriting its input. The last stage includes the final norm."""

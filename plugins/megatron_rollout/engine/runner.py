@@ -103,8 +103,6 @@ class ModelRunner:
         self._sizes: dict[bool, list[int]] = {False: [], True: []}
         self._max_tokens = self._padded_size(config.max_tokens or 0, prefill=True)
         layers = [layer.layer_number - 1 for layer in model.decoder.layers]
-        recurrent = architecture.recurrent
-        ring_size = RingSize.of(recurrent, config) if recurrent and config.defer_state_writes else None
         self.cache = KVCache(
             architecture,
             layers + [architecture.num_layers] * (config.speculative_algorithm == "mtp"),
@@ -113,10 +111,9 @@ class ModelRunner:
             slots=self._spare_state + 1,
             tp=groups.tp.size(),
             dtype=self._dtype,
-            unverified=0 if ring_size else config.max_verified_tokens,
             window_pages=size.window_pages and size.window_pages + 1,
             fp8=config.kv_cache_dtype == "fp8_e4m3",
-            ring_size=ring_size,
+            ring_size=RingSize.of(architecture.recurrent, config) if architecture.recurrent else None,
         )
         kind = choose_forward(config, architecture)
         self.forward = kind(model, architecture, self.cache, config, blocks=size.blocks, max_tokens=self._max_tokens)

@@ -1,16 +1,17 @@
 """Gated DeltaNet in a generation step: the short convolution, the recurrence and the gated RMSNorm.
 
 The kernels read the step's requests from device memory, so CUDA graphs can capture steps that mix prefill and decode. A
-state is read once per step, and a snapshot for the prefix cache can be saved at any token. The state is written once per
-step too, unless its request decodes with a ring of LENGTH updates (see `state_ring.py`). LENGTH is 0 without rings.
+state is read once per step. A decoding request appends its tokens to a ring of LENGTH updates (see `state_ring.py`). A
+prefill writes its state after its last token, and can save a snapshot for the prefix cache at any token.
 
 Long prefills, which run outside the graphs, can go through the chunked kernels of flash-linear-attention instead.
 
-`RecurrentAttention` describes the rows of REQUESTS.
+`RecurrentAttention` describes the rows of REQUESTS, of which the first DECODING are not prefills.
 """
 
 from __future__ import annotations
 
+import functools
 import importlib.metadata
 from collections.abc import Sequence
 
@@ -20,13 +21,17 @@ import triton.language as tl
 from packaging.version import Version
 from torch import Tensor
 
+from megatron_rollout.compat._adapters import adapted
+from megatron_rollout.compat._adapters.recurrent import call_without_ring
 from megatron_rollout.kernels.convolution import convolve
-from megatron_rollout.kernels.state_ring import append, catch_up, ring_arguments, ring_row
+from megatron_rollout.kernels.state_ring import append, catch_up, is_row, request_row, ring_arguments, ring_row
 
-#: For the recurrence: the values per program, its warps, and the most requests that run side by side.
-_RECURRENCE = 4, 1, 64
-#: The same with rings. More values per program share the work of loading each replayed key.
-_WITH_RINGS = 8, 1, 64
+#: For decoding: the values per program, and the most registers per thread. A program has one warp.
+_DECODE = 8, 72
+#: For prefills: the values per program, and the most requests that run side by side. A program has one warp.
+_PREFILL = 4, 16
+#: A multiprocessor has four schedulers, each with this many registers per thread for its warps.
+_SCHEDULER_REGISTERS = 512
 
 
 @triton.jit
@@ -59,64 +64,86 @@ def _token_inputs(CONV, SCALARS, dims, values, real_values, K: tl.constexpr):
 
 
 @triton.jit
-def _recur(
-    CONV, SCALARS, STATES, OUT, REQUESTS, COUNT, KEYS, VALUES, DECAYS, RING_ROWS, DECODING,
-    MIXED: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr, K: tl.constexpr, K_PAD: tl.constexpr, V: tl.constexpr,
+def _decode(
+    CONV, SCALARS, STATES, OUT, REQUESTS, DECODING, KEYS, VALUES, DECAYS, RING_ROWS,
+    HEADS: tl.constexpr, GROUP: tl.constexpr, K: tl.constexpr, K_PAD: tl.constexpr, V: tl.constexpr,
     COLUMNS: tl.constexpr, LENGTH: tl.constexpr,
 ):  # fmt: skip
-    head, column, dims = tl.program_id(1), tl.program_id(0) * COLUMNS + tl.arange(0, COLUMNS), tl.arange(0, K_PAD)
-    real = (column < V)[:, None] & (dims < K)[None]
-    states = STATES + (head * V + column)[:, None] * K + dims[None]
+    """Run the decoding requests. The programs loop over all blocks of COLUMNS values, of all heads and requests."""
+    MIXED: tl.constexpr = 2 * K + GROUP * V
     VALUE_HEADS: tl.constexpr = HEADS * GROUP
-    SLOT: tl.constexpr = VALUE_HEADS * V * K
-    values = 2 * K + head % GROUP * V + column
-    requests = tl.load(COUNT)
-    for index in range(tl.program_id(2), requests, tl.num_programs(2)):
-        row = requests - 1 - index  # Start with the prefills, which come last in the batch and take longest.
+    BLOCKS: tl.constexpr = (V + COLUMNS - 1) // COLUMNS
+    dims = tl.arange(0, K_PAD)
+    for item in range(tl.program_id(0), tl.load(DECODING) * (VALUE_HEADS * BLOCKS), tl.num_programs(0)):
+        row, head, block = item // (VALUE_HEADS * BLOCKS), item // BLOCKS % VALUE_HEADS, item % BLOCKS
         request = REQUESTS + row * 6
-        first, count, source = tl.load(request).to(tl.int64), tl.load(request + 1), tl.load(request + 2).to(tl.int64)
-        target, snapshot, after = (
-            tl.load(request + 3).to(tl.int64),
-            tl.load(request + 4).to(tl.int64),
-            tl.load(request + 5),
-        )
-        state = tl.load(states + source * SLOT, mask=real & (source >= 0), other=0.0)
+        first, count = tl.load(request), tl.load(request + 1)
+        slot, snapshot = tl.load(request + 3).to(tl.int64), tl.load(request + 4)
+        ring, stored, written, snapshot_at, position = ring_row(RING_ROWS, row)
+        column = block * COLUMNS + tl.arange(0, COLUMNS)
+        real_values = is_row(column, V)
+        states = STATES + (slot * VALUE_HEADS + head) * (V * K) + (column[:, None] * K + dims[None])
+        keys = KEYS + (ring * HEADS + head // GROUP) * (LENGTH * K)
+        updates = VALUES + (ring * VALUE_HEADS + head) * (LENGTH * V)
+        decays = DECAYS + (ring * VALUE_HEADS + head) * LENGTH
         conv, scalars = CONV + (first * HEADS + head // GROUP) * MIXED, SCALARS + (first * VALUE_HEADS + head) * 4
-        upcoming = _token_inputs(conv, scalars, dims, values, column < V, K)
-        deferred = row < tl.load(DECODING) if LENGTH else False
-        if LENGTH:
-            ring, stored, written, position = ring_row(RING_ROWS, row)
-            ring_keys = KEYS + (ring * LENGTH * HEADS + head // GROUP) * K + dims
-            ring_values = VALUES + (ring * LENGTH * VALUE_HEADS + head) * V + column
-            ring_decays = DECAYS + ring * LENGTH * VALUE_HEADS + head
-            if deferred:
-                state = catch_up(
-                    state, states + target * SLOT, ring_keys, ring_values, ring_decays, dims < K, column < V,
-                    stored, written, position, LENGTH, HEADS * K, VALUE_HEADS * V, VALUE_HEADS,
-                )  # fmt: skip
+        values = 2 * K + head % GROUP * V + column
+        state = tl.load(states, mask=real_values[:, None] & (dims < K)[None], other=0.0)
+        upcoming = _token_inputs(conv, scalars, dims, values, real_values, K)
+        state = catch_up(
+            state, states, (snapshot - slot) * (VALUE_HEADS * V * K), keys, updates, decays, column, dims,
+            stored, written, snapshot_at, position, LENGTH, K, V,
+        )  # fmt: skip
         for i in range(count):
             q, k, v, q_scale, k_scale, decay, beta = upcoming
-            ahead = tl.minimum(i + 1, count - 1).to(tl.int64)  # Prefetch the next token while this one is computed.
+            ahead = tl.minimum(i + 1, count - 1)  # Prefetch the next token while this one is computed.
             upcoming = _token_inputs(
-                conv + ahead * (HEADS * MIXED), scalars + ahead * (VALUE_HEADS * 4), dims, values, column < V, K
+                conv + ahead * (HEADS * MIXED), scalars + ahead * (VALUE_HEADS * 4), dims, values, real_values, K
             )
             key = k.to(tl.float32)[None]  # The ring holds it in the activations' type, so `update` takes its scale.
             state *= decay
             update = (v.to(tl.float32) - tl.sum(state * key, 1) * k_scale) * (beta * k_scale)
             state = tl.fma(update[:, None], key, state)
             out = tl.sum(state * q.to(tl.float32)[None], 1) * q_scale
+            tl.store(OUT + (((first + i) * VALUE_HEADS + head) * V + column), out, mask=real_values)
+            append(
+                k, update, decay, keys, updates, decays, column, dims, block == 0, head % GROUP == 0,
+                stored, position + i, LENGTH, K, V,
+            )  # fmt: skip
+
+
+@triton.jit
+def _prefill(
+    CONV, SCALARS, STATES, OUT, REQUESTS, DECODING, COUNT,
+    HEADS: tl.constexpr, GROUP: tl.constexpr, K: tl.constexpr, K_PAD: tl.constexpr, V: tl.constexpr, COLUMNS: tl.constexpr,
+):  # fmt: skip
+    """Run the prefills token by token. Few values per program keep the latency of a single prompt low."""
+    MIXED: tl.constexpr = 2 * K + GROUP * V
+    VALUE_HEADS: tl.constexpr = HEADS * GROUP
+    SLOT: tl.constexpr = VALUE_HEADS * V * K
+    head, column, dims = tl.program_id(1), tl.program_id(0) * COLUMNS + tl.arange(0, COLUMNS), tl.arange(0, K_PAD)
+    real = (column < V)[:, None] & (dims < K)[None]
+    states = STATES + (head * V + column)[:, None] * K + dims[None]
+    values = 2 * K + head % GROUP * V + column
+    for row in range(tl.load(DECODING) + tl.program_id(2), tl.load(COUNT), tl.num_programs(2)):
+        first, count, source, target, snapshot, after = request_row(REQUESTS, row)
+        state = tl.load(states + source * SLOT, mask=real & (source >= 0), other=0.0)
+        conv, scalars = CONV + (first * HEADS + head // GROUP) * MIXED, SCALARS + (first * VALUE_HEADS + head) * 4
+        upcoming = _token_inputs(conv, scalars, dims, values, column < V, K)
+        for i in range(count):
+            q, k, v, q_scale, k_scale, decay, beta = upcoming
+            ahead = tl.minimum(i + 1, count - 1).to(tl.int64)  # Prefetch the next token while this one is computed.
+            upcoming = _token_inputs(
+                conv + ahead * (HEADS * MIXED), scalars + ahead * (VALUE_HEADS * 4), dims, values, column < V, K
+            )
+            key = k.to(tl.float32)[None] * k_scale
+            state *= decay
+            state += ((v.to(tl.float32) - tl.sum(state * key, 1)) * beta)[:, None] * key
+            out = tl.sum(state * q.to(tl.float32)[None], 1) * q_scale
             tl.store(OUT + ((first + i) * VALUE_HEADS + head) * V + column, out, mask=column < V)
-            if LENGTH and deferred:
-                leads = tl.program_id(0) == 0
-                append(
-                    k, update, decay, ring_keys, ring_values, ring_decays,
-                    leads & (head % GROUP == 0) & (dims < K), column < V, leads,
-                    position + i, LENGTH, HEADS * K, VALUE_HEADS * V, VALUE_HEADS,
-                )  # fmt: skip
             if i + 1 == after:
                 tl.store(states + snapshot * SLOT, state, mask=real & (target >= 0))
-        if not deferred:
-            tl.store(states + target * SLOT, state, mask=real & (target >= 0))
+        tl.store(states + target * SLOT, state, mask=real & (target >= 0))
 
 
 @triton.jit
@@ -161,6 +188,14 @@ def _chunked(conv: Tensor, scalars: Tensor, state: Tensor, heads: int) -> tuple[
     return out[0].flatten(1), final[0]
 
 
+@functools.cache
+def _resident_programs(device: torch.device, registers: int) -> int:
+    """Return how many programs of one warp with so many `registers` per thread a GPU runs at the same time."""
+    multiprocessors = torch.cuda.get_device_properties(device).multi_processor_count if device.type == "cuda" else 1
+    return multiprocessors * 4 * (_SCHEDULER_REGISTERS // registers)
+
+
+@adapted(call_without_ring)
 def gated_delta(
     layer: torch.nn.Module,
     x: Tensor,
@@ -170,7 +205,8 @@ def gated_delta(
     rows: int,
     chunked: Sequence[Sequence[int]] = (),
     *,
-    ring: Sequence[Tensor] | None = None,
+    prefills: bool = True,
+    ring: Sequence[Tensor] = (),
 ) -> Tensor:
     """Run a `GatedDelta` layer between its two projections, and update its states in place.
 
@@ -179,11 +215,11 @@ def gated_delta(
         x: The contiguous output of its input projection, [tokens, width].
         history: The last inputs of the convolution, [slots, window - 1, channels].
         states: The recurrent states in float32, [slots, value heads, value, key].
-        plan: The step's `state_requests`, `request_count` and `token_rows`, and with a ring its `decode_count` and
-            `ring_rows`.
+        plan: The step's `state_requests`, `ring_rows`, `request_count`, `decode_count` and `token_rows`.
         rows: For how many requests programs are started. They loop over any others.
         chunked: The beginnings of long prefills, as rows of REQUESTS. The plan's `after_chunks` removes them.
-        ring: The layer's `StateRing`, if state writes are deferred.
+        prefills: Whether the step may have prefills.
+        ring: The layer's `StateRing`.
 
     Returns:
         The input of the output projection, [tokens, value heads * value]. Padding tokens get zeros.
@@ -205,12 +241,18 @@ def gated_delta(
         read[span], states[target] = _chunked(conv[span], scalars[span], state, heads)
         if after == length:
             states[snapshot] = states[target]
-    columns, warps, side_by_side = _WITH_RINGS if ring else _RECURRENCE
-    _recur[(triton.cdiv(value, columns), value_heads, min(rows, side_by_side))](
-        conv, scalars, states, read, requests, count,
-        **ring_arguments(ring, plan), DECODING=plan["decode_count"] if ring else None,
-        MIXED=channels // heads, HEADS=heads, GROUP=group, K=key, K_PAD=pad(key), V=value, COLUMNS=columns, num_warps=warps,
-    )  # fmt: skip
+    inputs = conv, scalars, states, read, requests, plan["decode_count"]
+    head_sizes = dict(HEADS=heads, GROUP=group, K=key, K_PAD=pad(key), V=value)
+    columns, registers = _DECODE
+    programs = min(tokens * value_heads * triton.cdiv(value, columns), _resident_programs(x.device, registers))
+    _decode[(programs,)](
+        *inputs, **ring_arguments(ring, plan), **head_sizes, COLUMNS=columns, num_warps=1, maxnreg=registers
+    )
+    if prefills:
+        columns, side_by_side = _PREFILL
+        _prefill[(triton.cdiv(value, columns), value_heads, min(rows, side_by_side))](
+            *inputs, count, **head_sizes, COLUMNS=columns, num_warps=1
+        )
     _gated_norm[(tokens,)](
         read, x, layer.norm, out, plan["token_rows"], layer.config.layernorm_epsilon,
         **sizes, GROUP=group, V=value, V_PAD=pad(value), PAD=pad(value_heads), num_warps=8,

@@ -11,7 +11,7 @@ program keeps some rows of one head in registers while it goes through a prefill
 The kernels read the step from device memory, so CUDA graphs can hold them. `RecurrentAttention` describes REQUESTS, of
 which the first DECODING are not prefills. PROJECTED has, for each token and group, the gate, x, B, C and the time steps.
 CONV has x, B and C after the convolution. There are GROUPS groups of HEADS heads, each with a state of P rows by N.
-With deferred state writes, a decoding request has a ring of LENGTH updates (see `state_ring.py`), and otherwise LENGTH is 0.
+A decoding request has a ring of LENGTH updates (see `state_ring.py`).
 """
 
 from __future__ import annotations
@@ -24,25 +24,17 @@ import triton.language as tl
 from torch import Tensor
 
 from megatron_rollout.kernels.convolution import convolve
-from megatron_rollout.kernels.state_ring import append, catch_up, ring_arguments, ring_row
+from megatron_rollout.kernels.state_ring import append, catch_up, request_row, ring_arguments, ring_row
 
 #: The tokens in a chunk, and the most bytes of its B. A larger chunk would exceed the shared memory of Ada GPUs.
 _CHUNK, _CHUNK_BYTES = 64, 16384
-#: For decoding: the rows of a state per program, its warps, and the most requests that run side by side.
-_RECURRENCE = 16, 4, 64
-#: The same with rings. A single warp needs no shared memory to spread each replayed B over its rows.
-_WITH_RINGS = 8, 1, 64
+#: For decoding: the rows of a state per program, and the most requests that run side by side. A program has one warp,
+#: which needs no shared memory to spread each replayed B over its rows.
+_DECODE = 8, 64
 #: For prefills: the rows of a state per program, and the most requests that run side by side.
 _PREFILL_ROWS, _PREFILLS = 32, 16
 #: The narrowest operand of a matrix product.
 _LEAST_TILE = 16
-
-
-@triton.jit
-def _request(REQUESTS, index):
-    row = REQUESTS + index * 6
-    first, count, source = tl.load(row).to(tl.int64), tl.load(row + 1), tl.load(row + 2).to(tl.int64)
-    return first, count, source, tl.load(row + 3).to(tl.int64), tl.load(row + 4).to(tl.int64), tl.load(row + 5)
 
 
 @triton.jit
@@ -66,17 +58,16 @@ def _decode(
     states = STATES + (head * P + rows)[:, None] * N + dims[None]
     rate, skip, bias = -tl.exp(tl.load(A_LOG + head)), tl.load(D + head), tl.load(DT_BIAS + head)
     for index in range(tl.program_id(2), tl.load(DECODING), tl.num_programs(2)):
-        first, count, source, target, snapshot, after = _request(REQUESTS, index)
-        state = tl.load(states + source * SLOT, mask=real & (source >= 0), other=0.0)
-        if LENGTH:
-            ring, stored, written, position = ring_row(RING_ROWS, index)
-            ring_keys = KEYS + (ring * LENGTH * GROUPS + head // HEADS) * N + dims
-            ring_values = VALUES + (ring * LENGTH * GROUPS * HEADS + head) * P + rows
-            ring_decays = DECAYS + ring * LENGTH * GROUPS * HEADS + head
-            state = catch_up(
-                state, states + target * SLOT, ring_keys, ring_values, ring_decays, dims < N, rows < P,
-                stored, written, position, LENGTH, GROUPS * N, GROUPS * HEADS * P, GROUPS * HEADS,
-            )  # fmt: skip
+        first, count, _, slot, snapshot, _ = request_row(REQUESTS, index)
+        ring, stored, written, snapshot_at, position = ring_row(RING_ROWS, index)
+        keys = KEYS + (ring * GROUPS + head // HEADS) * (LENGTH * N)
+        updates = VALUES + (ring * GROUPS * HEADS + head) * (LENGTH * P)
+        decays = DECAYS + (ring * GROUPS * HEADS + head) * LENGTH
+        state = tl.load(states + slot * SLOT, mask=real, other=0.0)
+        state = catch_up(
+            state, states + slot * SLOT, (snapshot - slot) * SLOT, keys, updates, decays, rows, dims,
+            stored, written, snapshot_at, position, LENGTH, N, P,
+        )  # fmt: skip
         for i in range(count):  # Only a request with draft tokens has several tokens.
             group = (first + i) * GROUPS + head // HEADS
             dt = _softplus(tl.load(PROJECTED + (group + 1) * WIDTH - HEADS + head % HEADS).to(tl.float32) + bias)
@@ -87,17 +78,10 @@ def _decode(
             state = tl.fma(update[:, None], b[None], state * decay)
             out = tl.sum(state * c[None], 1) + skip * x
             tl.store(OUT + ((first + i) * GROUPS * HEADS + head) * P + rows, out, mask=rows < P)
-            if LENGTH:
-                leads = tl.program_id(0) == 0
-                append(
-                    b, update, decay, ring_keys, ring_values, ring_decays,
-                    leads & (head % HEADS == 0) & (dims < N), rows < P, leads,
-                    position + i, LENGTH, GROUPS * N, GROUPS * HEADS * P, GROUPS * HEADS,
-                )  # fmt: skip
-            if i + 1 == after:
-                tl.store(states + snapshot * SLOT, state, mask=real & (target >= 0))
-        if not LENGTH:
-            tl.store(states + target * SLOT, state, mask=real & (target >= 0))
+            append(
+                b, update, decay, keys, updates, decays, rows, dims, tl.program_id(0) == 0, head % HEADS == 0,
+                stored, position + i, LENGTH, N, P,
+            )  # fmt: skip
 
 
 @triton.jit
@@ -135,7 +119,7 @@ def _prefill(
     states = STATES + (head * P + rows)[:, None] * N + dims[None]
     rate, skip, bias = -tl.exp(tl.load(A_LOG + head)), tl.load(D + head), tl.load(DT_BIAS + head)
     for index in range(tl.load(DECODING) + tl.program_id(2), tl.load(COUNT), tl.num_programs(2)):
-        first, count, source, target, snapshot, after = _request(REQUESTS, index)
+        first, count, source, target, snapshot, after = request_row(REQUESTS, index)
         state = tl.load(states + source * SLOT, mask=real & (source >= 0), other=0.0)
         for part in range(2):  # The first part ends at the snapshot, and is empty without one.
             end = tl.where(part == 0, after, count)
@@ -178,7 +162,7 @@ def mamba2(
     rows: int,
     *,
     prefills: bool,
-    ring: Sequence[Tensor] | None = None,
+    ring: Sequence[Tensor],
 ) -> Tensor:
     """Run a `Mamba2` layer between its two projections, and update its states in place.
 
@@ -187,10 +171,10 @@ def mamba2(
         x: The contiguous output of its input projection, [tokens, width].
         history: The last inputs of the convolution, [slots, window - 1, channels].
         states: The recurrent states in float32, [slots, heads, head size, state size].
-        plan: The step's `state_requests`, `request_count`, `decode_count` and `token_rows`, and with a ring `ring_rows`.
+        plan: The step's `state_requests`, `ring_rows`, `request_count`, `decode_count` and `token_rows`.
         rows: For how many requests programs are started. They loop over any others.
         prefills: Whether the step may have prefills.
-        ring: The layer's `StateRing`, if state writes are deferred.
+        ring: The layer's `StateRing`.
 
     Returns:
         The input of the output projection, [tokens, heads * head size]. Padding tokens get zeros.
@@ -203,9 +187,9 @@ def mamba2(
     inputs = x, conv, layer.A_log, layer.D, layer.dt_bias, states, read, plan["state_requests"], plan["decode_count"]
     padded = max(_LEAST_TILE, triton.next_power_of_2(state_size))
     sizes = dict(GROUPS=groups, HEADS=heads_per_group, P=head_dim, N=state_size, N_PAD=padded)
-    state_rows, warps, side_by_side = _WITH_RINGS if ring else _RECURRENCE
+    state_rows, side_by_side = _DECODE
     _decode[(triton.cdiv(head_dim, state_rows), heads, min(rows, side_by_side))](
-        *inputs, **ring_arguments(ring, plan), **sizes, ROWS=state_rows, num_warps=warps
+        *inputs, **ring_arguments(ring, plan), **sizes, ROWS=state_rows, num_warps=1
     )
     if prefills:
         chunk = max(_LEAST_TILE, min(_CHUNK, _CHUNK_BYTES // (padded * x.itemsize)))

@@ -1,8 +1,8 @@
-"""The parts of the recurrent kernels that use a request's ring of state updates.
+"""The parts that the recurrent kernels share: reading a step's requests, and using their rings of state updates.
 
-`engine/cache/state_ring.py` has the layout of KEYS, VALUES and DECAYS, and `RecurrentAttention` that of RING_ROWS. Here
-those three point to a program's part of the first token in its request's ring. A ring has LENGTH tokens, and a token has
-KEY_SIZE key entries, VALUE_SIZE value entries and HEADS decays.
+`RecurrentAttention` has the layout of REQUESTS and RING_ROWS, and `engine/cache/state_ring.py` that of KEYS, VALUES and
+DECAYS. Here those three point to the start of one head's ring. A ring has LENGTH tokens, and a token has a key of K entries,
+V values and one decay. A program has the `rows` of a head's state [V, K], and `dims` counts its columns. Both may be padded.
 """
 
 from __future__ import annotations
@@ -17,69 +17,96 @@ from torch import Tensor
 _UNROLL = tl.constexpr(2)
 
 
-def ring_arguments(ring: Sequence[Tensor] | None, plan: Mapping[str, Tensor]) -> dict[str, object]:
-    """Return a kernel's arguments for a layer's `StateRing` and a step's inputs. LENGTH is 0 if there is no ring."""
-    if ring is None:
-        return dict(KEYS=None, VALUES=None, DECAYS=None, RING_ROWS=None, LENGTH=0)
+def ring_arguments(ring: Sequence[Tensor], plan: Mapping[str, Tensor]) -> dict[str, object]:
+    """Return a kernel's arguments for a layer's `StateRing` and a step's inputs."""
     _, keys, values, decays = ring
-    return dict(KEYS=keys, VALUES=values, DECAYS=decays, RING_ROWS=plan["ring_rows"], LENGTH=keys.shape[1])
+    return dict(KEYS=keys, VALUES=values, DECAYS=decays, RING_ROWS=plan["ring_rows"], LENGTH=keys.shape[2])
+
+
+@triton.jit
+def request_row(REQUESTS, index):
+    """Load a request's row of REQUESTS: first token, token count, source, target and snapshot slots, and snapshot count."""
+    row = REQUESTS + index * 6
+    first, count, source = tl.load(row).to(tl.int64), tl.load(row + 1), tl.load(row + 2).to(tl.int64)
+    return first, count, source, tl.load(row + 3).to(tl.int64), tl.load(row + 4).to(tl.int64), tl.load(row + 5)
 
 
 @triton.jit
 def ring_row(RING_ROWS, index):
     """Load a request's row of RING_ROWS.
 
-    Return the index of its ring, the token counts of its stored state before and after the step, and the position of its
-    first token in the step.
+    Return the index of its ring, the token counts of its stored state before and after the step and of the snapshot that
+    is due (0 for none), and the position of its first token in the step.
     """
-    row = RING_ROWS + index * 4
-    return tl.load(row).to(tl.int64), tl.load(row + 1), tl.load(row + 2), tl.load(row + 3)
+    row = RING_ROWS + index * 5
+    return tl.load(row).to(tl.int64), tl.load(row + 1), tl.load(row + 2), tl.load(row + 3), tl.load(row + 4)
+
+
+@triton.jit
+def is_row(rows, V: tl.constexpr):
+    """Return which `rows` are not padding. The second term lets the compiler drop the masks where none can be."""
+    return (rows < V) | (V % rows.shape[0] == 0)
+
+
+@triton.jit
+def _ring_index(stored, ahead, LENGTH: tl.constexpr):
+    """Return the index of the token that lies `ahead` of the `stored` ones. The division stays outside the loops."""
+    index = stored % LENGTH + ahead
+    return tl.where(index >= LENGTH, index - LENGTH, index)
 
 
 @triton.jit
 def _replay(
-    state, KEYS, VALUES, DECAYS, real_keys, real_values, begin, end,
-    LENGTH: tl.constexpr, KEY_SIZE: tl.constexpr, VALUE_SIZE: tl.constexpr, HEADS: tl.constexpr,
+    state, KEYS, VALUES, DECAYS, rows, dims, stored, begin, end, LENGTH: tl.constexpr, K: tl.constexpr, V: tl.constexpr
 ):  # fmt: skip
     """Return the recurrent `state` after applying the ring's updates at the positions from `begin` to `end`.
 
     It uses the same operations as the steps that made the updates, so the bits do not depend on when a state was stored.
     """
-    for first in range(begin, end, _UNROLL):
+    keys, values = KEYS + dims, VALUES + rows
+    for ahead in range(begin - stored, end - stored, _UNROLL):
         for i in tl.static_range(_UNROLL):
-            at, wanted = (first + i) % LENGTH, first + i < end
-            key = tl.load(KEYS + at * KEY_SIZE, mask=real_keys & wanted, other=0.0).to(tl.float32)
-            value = tl.load(VALUES + at * VALUE_SIZE, mask=real_values & wanted, other=0.0)
-            state = tl.fma(value[:, None], key[None], state * tl.load(DECAYS + at * HEADS, mask=wanted, other=1.0))
+            at, wanted = _ring_index(stored, ahead + i, LENGTH), ahead + i < end - stored
+            key = tl.load(keys + at * K, mask=(dims < K) & wanted, other=0.0).to(tl.float32)
+            value = tl.load(values + at * V, mask=is_row(rows, V) & wanted, other=0.0)
+            state = tl.fma(value[:, None], key[None], state * tl.load(DECAYS + at, mask=wanted, other=1.0))
     return state
 
 
 @triton.jit
 def catch_up(
-    state, TARGET, KEYS, VALUES, DECAYS, real_keys, real_values, stored, written, position,
-    LENGTH: tl.constexpr, KEY_SIZE: tl.constexpr, VALUE_SIZE: tl.constexpr, HEADS: tl.constexpr,
+    state, STATE, to_snapshot, KEYS, VALUES, DECAYS, rows, dims, stored, written, snapshot_at, position,
+    LENGTH: tl.constexpr, K: tl.constexpr, V: tl.constexpr,
 ):  # fmt: skip
     """Replay the ring's updates to advance a recurrent `state` from `stored` tokens to `position` tokens, and return it.
 
-    If `written` exceeds `stored`, also store the state after `written` tokens in TARGET.
+    STATE points to each element of `state` in its slot. If `written` exceeds `stored`, the state after `written` tokens is
+    stored there. Before that, the state after `snapshot_at` tokens (0 for none) is stored `to_snapshot` elements further.
     """
+    real, done = is_row(rows, V)[:, None] & (dims < K)[None], stored
+    if snapshot_at > 0:
+        state = _replay(state, KEYS, VALUES, DECAYS, rows, dims, stored, done, snapshot_at, LENGTH, K, V)
+        tl.store(STATE + to_snapshot, state, mask=real)
+        done = snapshot_at
     if written > stored:
-        state = _replay(
-            state, KEYS, VALUES, DECAYS, real_keys, real_values, stored, written, LENGTH, KEY_SIZE, VALUE_SIZE, HEADS
-        )
-        tl.store(TARGET, state, mask=real_values[:, None] & real_keys[None])
-    return _replay(
-        state, KEYS, VALUES, DECAYS, real_keys, real_values, written, position, LENGTH, KEY_SIZE, VALUE_SIZE, HEADS
-    )
+        state = _replay(state, KEYS, VALUES, DECAYS, rows, dims, stored, done, written, LENGTH, K, V)
+        tl.store(STATE, state, mask=real)
+        done = written
+    return _replay(state, KEYS, VALUES, DECAYS, rows, dims, stored, done, position, LENGTH, K, V)
 
 
 @triton.jit
 def append(
-    key, value, decay, KEYS, VALUES, DECAYS, writes_keys, writes_values, writes_decay, position,
-    LENGTH: tl.constexpr, KEY_SIZE: tl.constexpr, VALUE_SIZE: tl.constexpr, HEADS: tl.constexpr,
+    key, value, decay, KEYS, VALUES, DECAYS, rows, dims, writes_decay, writes_key, stored, position,
+    LENGTH: tl.constexpr, K: tl.constexpr, V: tl.constexpr,
 ):  # fmt: skip
-    """Store a token's update. Several programs share a key and a decay, so the masks choose one to write each."""
-    at = position % LENGTH
-    tl.store(KEYS + at * KEY_SIZE, key.to(KEYS.dtype.element_ty), mask=writes_keys)
-    tl.store(VALUES + at * VALUE_SIZE, value, mask=writes_values)
-    tl.store(DECAYS + at * HEADS, decay, mask=writes_decay)
+    """Store the update of the token at `position`.
+
+    The programs of a head share the decay, so only one `writes_decay`. It also `writes_key` for all heads that share that.
+    """
+    at = _ring_index(stored, position - stored, LENGTH)
+    # The offsets are summed first, because pointers per thread would occupy registers throughout the caller's loop.
+    tl.store(VALUES + (at * V + rows), value, mask=is_row(rows, V))
+    if writes_decay:
+        tl.store(DECAYS + at, decay)
+        tl.store(KEYS + (at * K + dims), key.to(KEYS.dtype.element_ty), mask=writes_key & (dims < K))

@@ -17,12 +17,14 @@ class RecurrentConfig(ABC):
     Attributes:
         name: What messages call these layers.
         implementation: Their key in the engine's table of attention classes.
+        write_interval: Without draft tokens, a decoding request's state is written once per this many tokens.
         layers: The indices of the layers that have this instead of attention.
         window: The kernel size of the convolution.
     """
 
     name: ClassVar[str]
     implementation: ClassVar[str]
+    write_interval: ClassVar[int]
     layers: frozenset[int]
     window: int
 
@@ -61,6 +63,7 @@ class GatedDeltaNetConfig(RecurrentConfig):
 
     name: ClassVar[str] = "Gated DeltaNet"
     implementation: ClassVar[str] = "gated_delta"
+    write_interval: ClassVar[int] = 4
 
     layers: frozenset[int]
     key_heads: int
@@ -112,6 +115,7 @@ class Mamba2Config(RecurrentConfig):
 
     name: ClassVar[str] = "Mamba-2"
     implementation: ClassVar[str] = "mamba2"
+    write_interval: ClassVar[int] = 8
 
     layers: frozenset[int]
     heads: int

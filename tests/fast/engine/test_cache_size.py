@@ -7,6 +7,7 @@ import pytest
 import torch
 from published_models import NEMOTRON
 
+from benchmarks.shapes import SHAPES
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.engine.cache.cache_size import (
     cache_size,
@@ -110,17 +111,26 @@ def test_states_and_blocks_fit_the_memory_and_run_out_together():
     assert balanced > 100
 
 
-def test_the_capacity_counts_the_rings_of_deferred_state_writes():
+def test_the_capacity_counts_the_rings():
     a = architecture_from_config(NEMOTRON["Nano-30B-A3B"])
-    immediate = EngineConfig(buffer_size_gb=40, max_sequence_length=32768, speculative_algorithm="ngram")
-    deferred = replace(immediate, defer_state_writes=True)
-    # Each of 23 layers has 15 updates of 8 keys, 64 values and 64 decays, and 7 inputs of its convolution.
-    ring = 23 * (15 * (8 * 128 * 2 + 64 * 64 * 4 + 64 * 4) + 7 * 6144 * 2)
-    assert (ring_bytes(a, immediate), ring_bytes(a, deferred), ring_bytes(a, deferred, tp=2)) == (0, ring, ring // 2)
-    assert default_max_requests(a, deferred) < 0.9 * default_max_requests(a, immediate)
-    size, block = cache_size(a, deferred), 64 * kv_bytes_per_token(a)
+    plain = EngineConfig(buffer_size_gb=40, max_sequence_length=32768)
+    drafting = replace(plain, speculative_algorithm="ngram")
+    # Each of 23 layers has 15 updates of 8 keys, 64 values and 64 decays, and 13 inputs of its convolution.
+    ring = 23 * (15 * (8 * 128 * 2 + 64 * 64 * 4 + 64 * 4) + 13 * 6144 * 2)
+    assert (ring_bytes(a, drafting), ring_bytes(a, drafting, tp=2)) == (ring, ring // 2)
+    assert default_max_requests(a, drafting) < 0.95 * default_max_requests(a, plain)
+    size, block = cache_size(a, drafting), 64 * kv_bytes_per_token(a)
     used = 257 * ring + (257 + size.snapshots) * state_bytes(a) + (size.blocks + 1) * block
     assert 0 <= 40 * 2**30 - used <= block
+
+
+def test_rings_lower_only_the_default_batch():
+    """The states of 512 requests take just under half of this cache, which is the limit for an explicit batch."""
+    a = architecture_from_config(SHAPES["qwen3.5-4b"])
+    config = EngineConfig(buffer_size_gb=50, max_sequence_length=32768, speculative_algorithm="ngram")
+    assert default_max_requests(a, config) >= 260
+    largest = replace(config, max_requests=512, speculative_num_steps=8)
+    assert cache_size(a, largest).full_samples(largest) >= 10
 
 
 def _allocated(rank, world, checkpoint):

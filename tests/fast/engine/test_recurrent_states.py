@@ -4,15 +4,19 @@ import random
 
 import numpy as np
 import pytest
-from published_models import NEMOTRON
-from recurrent_load import compare_with_transformers, run_load, write_model
+import transformers
+from engine_scenarios import gpu_like_engine, run_alone
+from megatron_ranks import drain
+from recurrent_load import BLOCK, VOCABULARY, WINDOW, compare_with_transformers, run_load, write_model
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.engine.cache.state_writes import WINDOW, RingSize, StateWrites
-from megatron_rollout.model.hf_config import architecture_from_config
+from megatron_rollout.engine.cache.state_writes import RingSize, StateWrites
+from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, Mamba2Config
+from megatron_rollout.types import GenerationRequest, SamplingParams
 
 EVENTS = {"sleep", "update", "abort", "preemption"}
 TURNS = 80
+LAYERS = [GatedDeltaNetConfig(frozenset({0}), 2, 4, 8, 8, 4), Mamba2Config(frozenset({0}), 4, 8, 2, 8, 4, True)]
 
 
 def slow(*values):
@@ -40,8 +44,6 @@ def _check(ranks, directory, family, algorithm, options):
         slow("qwen3_next", "mtp", dict(speculative_num_steps=8)),
         slow("qwen3_5_text", None, {}),
         slow("nemotron_h", None, {}),
-        slow("qwen3_5_text", "ngram", dict(defer_state_writes=False)),
-        slow("nemotron_h", "ngram", dict(defer_state_writes=False)),
     ],
 )
 def test_a_random_load_equals_transformers(one_rank, tmp_path, family, algorithm, options):
@@ -81,12 +83,42 @@ def test_the_random_load_notices_a_planted_fault(one_rank, tmp_path, fault):
     assert max(errors.values(), default=0) > 1e-2
 
 
+def _add_tokenizer(checkpoint):
+    """Give the model one token for each of the first letters, and an EOS token."""
+    backend = Tokenizer(models.BPE({chr(ord("a") + token): token for token in range(VOCABULARY - 1)}, []))
+    backend.pre_tokenizer, backend.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
+    backend.add_special_tokens(["<|end|>"])
+    transformers.PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<|end|>").save_pretrained(checkpoint)
+
+
+def _turn_after_a_dead_end(rank, world, checkpoint):
+    """No token spells z, so the response fails while the step that fills its third block is in flight."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(checkpoint)
+    engine = gpu_like_engine(
+        checkpoint, 12, tokenizer=tokenizer, block_size_tokens=BLOCK, max_sequence_length=128, sampling_noise="gumbel"
+    )
+    prompt = (1, 2, 3)
+    grammar = SamplingParams(regex=f"[a-h]{{{3 * BLOCK - 1 - len(prompt)}}}z", max_new_tokens=100, seed=1)
+    engine.check(request := GenerationRequest("failed", prompt, grammar))
+    failed = run_alone(engine, request)
+    engine.add(turn := GenerationRequest("turn", prompt + failed.output_ids, SamplingParams(max_new_tokens=4, seed=2)))
+    return failed.finish_reason, turn, drain(engine)["turn"]
+
+
+def test_a_failed_response_leaves_the_snapshot_of_its_last_full_block(one_rank, tmp_path):
+    checkpoint = write_model("qwen3_5_text", None, tmp_path)
+    _add_tokenizer(checkpoint)
+    ((reason, turn, output),) = one_rank.run(_turn_after_a_dead_end, checkpoint)
+    assert (reason, len(turn.prompt_ids), output.cached_tokens) == ("error", 3 * BLOCK - 1, 2 * BLOCK)
+    assert not compare_with_transformers(checkpoint, [(turn, output)])
+
+
 @pytest.mark.parametrize("most_drafts", range(9))
-def test_a_ring_holds_all_unwritten_tokens_and_no_unverified_token_is_written(most_drafts):
+@pytest.mark.parametrize("recurrent", LAYERS, ids=lambda layer: layer.implementation)
+def test_a_ring_holds_all_unwritten_tokens_and_no_unverified_token_is_written(recurrent, most_drafts):
     """The host plans a step before it learns how many draft tokens the previous step has accepted."""
-    drafting = dict(speculative_algorithm="ngram", speculative_num_steps=most_drafts) if most_drafts else {}
-    recurrent = architecture_from_config(next(iter(NEMOTRON.values()))).recurrent
-    size, writes, rng = RingSize.of(recurrent, EngineConfig(**drafting)), StateWrites(1), random.Random(0)
+    size, interval = RingSize.for_drafts(recurrent, 1, most_drafts), recurrent.write_interval
+    writes, rng = StateWrites(1, interval), random.Random(0)
 
     def plan(cached, count, decoding):
         return writes.plan(np.array([0]), np.array([cached]), np.array([count]), decoding)[0]
@@ -100,4 +132,4 @@ def test_a_ring_holds_all_unwritten_tokens_and_no_unverified_token_is_written(mo
         unknown = rng.choice((rng.randint(0, drafts), drafts))
         position += unknown + 1
     assert fullest == size.updates
-    assert most_drafts or written_steps == 4000 // WINDOW - 1
+    assert most_drafts or written_steps == 4000 // interval - 1

@@ -94,23 +94,24 @@ def test_a_request_may_fill_the_cache_and_each_token_has_the_version_of_its_step
 
 def _next_turns(rank, world, checkpoint):
     reference, engine = build_rank(checkpoint).engine, build_rank(checkpoint, **NGRAM).engine
-    script, hits = Script(engine, 0.8), []
+    script, hits = Script(engine, 0.8), {}
     first = GenerationRequest("a", tuple(range(13)), SamplingParams(max_new_tokens=30))
     script.answers["a"] = run_alone(reference, first)
-    for length in range(2, 23):
+    for length in range(2, 26):
         answer = run_alone(engine, replace(first, sampling=SamplingParams(max_new_tokens=length)))
         turn = GenerationRequest("b", (*first.prompt_ids, *answer.output_ids, 7), SamplingParams(max_new_tokens=1))
         engine.add(turn)
         found = drain(engine)["b"]
         assert found.logprobs == pytest.approx(run_alone(reference, turn).logprobs, abs=1e-4)
-        hits.append(found.cached_tokens)
+        hits[len(first.prompt_ids) + length] = found.cached_tokens
     return hits
 
 
 @pytest.mark.e2e
 def test_a_next_turn_resumes_from_the_right_recurrent_state(one_rank, checkpoints):
     (hits,) = one_rank.run(_next_turns, str(checkpoints["qwen3_5_text"]))
-    assert hits[2:12] == [16] * 10 and hits[-1] == 32
+    # The last step adds up to four tokens. A block that they complete has no snapshot, but the block before it keeps one.
+    assert all((tokens - 5) // 16 <= hit // 16 <= (tokens - 1) // 16 for tokens, hit in hits.items()), hits
 
 
 def _repeats(rank, world, checkpoint):

@@ -13,7 +13,7 @@ from megatron_rollout.config import EngineConfig
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 BLOCK = EngineConfig().block_size_tokens
-_DRAFT_SIZES = {"speculative_algorithm", "speculative_num_steps", "max_requests", "max_tokens", "defer_state_writes"}
+_DRAFT_SIZES = {"speculative_algorithm", "speculative_num_steps", "max_requests", "max_tokens"}
 
 
 def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, snapshots=3, **options):
@@ -37,10 +37,6 @@ def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, snapshots=3, **options):
     )
     sizes = EngineConfig.for_device("cpu", **{key: options[key] for key in options.keys() & _DRAFT_SIZES})
     size += (options["max_requests"] + 1) * ring_bytes(architecture, sizes, tp=layout["tp"], pp=pp)
-    if architecture.mamba and not sizes.defer_state_writes:  # Unverified inputs would take most of the blocks.
-        size += (
-            4 * sizes.max_verified_tokens * architecture.mamba.width * len(architecture.mamba.layers) // layout["tp"]
-        )
     snapshots *= options.get("enable_prefix_caching", not options.get("deterministic"))
     size += (options["max_requests"] + 1 + snapshots) * state_bytes(architecture, **layout)
     if architecture.indexer:
@@ -171,9 +167,11 @@ def watch_states(engine):
 
     def checked_batch():
         batch = take_batch()
-        rows = [(source, {source if target < 0 else target}) for source, target, *_ in batch.states.tolist()]
-        for (_, written), (*_, snapshot, after) in zip(rows, batch.states.tolist(), strict=True):
-            written.update([snapshot] * bool(after))
+        rows = [(source, {target}) for source, target, *_ in batch.states.tolist()]
+        for row in np.flatnonzero(
+            batch.states[:, 3] | batch.stored[:, 2]
+        ):  # These prefills and responses save snapshots.
+            rows[row][1].add(int(batch.states[row, 2]))
         for (source, written), (_, others) in itertools.permutations(rows, 2):
             assert not {source, *written} & others, batch.states
         return batch

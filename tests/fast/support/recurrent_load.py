@@ -17,10 +17,11 @@ from engine_scenarios import gpu_like_engine
 from safetensors.torch import load_file, save_file
 from tiny_models import load_reference, make_model
 
-from megatron_rollout.engine.cache.state_writes import WINDOW
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 BLOCK, CONTEXT, CONVERSATIONS = 16, 128, 5
+#: The write interval of every kind of recurrent layer divides this number.
+WINDOW = 8
 #: A small vocabulary and high temperatures with Gumbel noise make the draft tokens of a random model often right.
 VOCABULARY = 12
 TEMPERATURES = 1.0, 2.0, 6.0
@@ -46,17 +47,22 @@ def _head_scale(version):
 
 def _planted(fault):
     """Return a context in which the engine has a fault, or none."""
+    from megatron_rollout.engine.cache.context import PagedContext
     from megatron_rollout.engine.cache.state_writes import RingSize
-    from megatron_rollout.engine.speculation.context import SpeculativeContext
 
-    size_of = RingSize.of
-    if fault == "snapshot":  # A snapshot is kept although rejected draft tokens may have written it.
-        ignores_drafts = property(lambda _: 0, lambda *_: None)
-        return mock.patch.object(SpeculativeContext, "_most_drafts", ignores_drafts, create=True)
+    size_of, add_states = RingSize.of, PagedContext._add_states
+
+    def with_late_snapshots(context, snapshots, batch):
+        add_states(context, snapshots, batch)
+        boundaries = batch.stored[:, 2]
+        boundaries[:] = np.where(boundaries > 0, batch.cached, 0)
+
+    if fault == "snapshot":  # A snapshot includes the draft tokens that were accepted beyond its block boundary.
+        return mock.patch.object(PagedContext, "_add_states", with_late_snapshots)
     if fault == "ring":  # The ring lacks room for the draft tokens of the step in flight.
-        return mock.patch.object(RingSize, "of", lambda *args: size_of(*args)._replace(updates=WINDOW))
-    if fault == "convolution":  # Rejected draft tokens overwrite inputs that the next step needs.
-        return mock.patch.object(RingSize, "of", lambda *args: size_of(*args)._replace(inputs=4))
+        return mock.patch.object(RingSize, "of", lambda *args: size_of(*args)._replace(updates=8))
+    if fault == "convolution":  # Later draft tokens overwrite inputs that a snapshot needs.
+        return mock.patch.object(RingSize, "of", lambda *args: size_of(*args)._replace(inputs=7))
     assert fault is None
     return contextlib.nullcontext()
 

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.block_table import WindowTable
@@ -57,6 +58,7 @@ class Context:
         return self._shared[key]
 
 
+@old_members("recurrent:_AttentionMembers", "commit")
 class Attention(ABC):
     """The attention of one layer, or its recurrent mixer. It is built once, and owns the layer's part of the cache.
 
@@ -101,9 +103,3 @@ class Attention(ABC):
     def cache_keys(self, x: Tensor) -> None:
         """Write the step's keys and values into the KV cache without attending. The layer of an MTP head needs this."""
         raise NotImplementedError(f"{type(self).__name__} cannot be the layer of an MTP head")
-
-    def commit(self, size: int) -> None:  # noqa: B027
-        """Advance a recurrent state over the accepted draft tokens of a step of `size` tokens.
-
-        A paged KV cache already holds them, so this does nothing by default.
-        """

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 from torch import Tensor
 
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.device import on_gpu
 from megatron_rollout.engine.attention.plan import plan_chunked
 from megatron_rollout.engine.attention.recurrent import RecurrentAttention, side_by_side
@@ -17,6 +18,7 @@ from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
 GatedDeltaAttention = RecurrentAttention  # The name in earlier releases.
 
 
+@old_members("recurrent:_FusedGatedDeltaMembers", "advance")
 class FusedGatedDeltaAttention(RecurrentAttention):
     """Gated DeltaNet with Triton kernels.
 
@@ -48,11 +50,18 @@ class FusedGatedDeltaAttention(RecurrentAttention):
         return arrays
 
     def mix(self, x: Tensor) -> Tensor:
-        return self.advance(x, self._chunked)
-
-    def advance(self, x: Tensor, chunked: Sequence[Sequence[int]] = ()) -> Tensor:
         from megatron_rollout.kernels.gated_delta import gated_delta
 
-        inputs = self.context.inputs
-        requests = side_by_side(self.context.config, len(x), prefill=self.context.batch.has_prefill)
-        return gated_delta(self.module, x, self.history, self.states, inputs, requests, chunked, ring=self.ring)
+        inputs, prefills = self.context.inputs, self.context.batch.has_prefill
+        requests = side_by_side(self.context.config, len(x), prefill=prefills)
+        return gated_delta(
+            self.module,
+            x,
+            self.history,
+            self.states,
+            inputs,
+            requests,
+            self._chunked,
+            prefills=prefills,
+            ring=self.ring,
+        )

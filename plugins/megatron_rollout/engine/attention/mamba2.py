@@ -12,11 +12,6 @@ class FusedMamba2(RecurrentAttention):
     """Mamba-2 with one Triton kernel for decoding and a chunked one for prefills. CUDA graphs can capture both."""
 
     def mix(self, x: Tensor) -> Tensor:
-        return self._run(x, prefills=self.context.batch.has_prefill)
-
-    def advance(self, x: Tensor) -> Tensor:
-        return self._run(x, prefills=False)
-
-    def _run(self, x: Tensor, *, prefills: bool) -> Tensor:
+        prefills = self.context.batch.has_prefill
         inputs, requests = self.context.inputs, side_by_side(self.context.config, len(x), prefill=prefills)
         return mamba2(self.module, x, self.history, self.states, inputs, requests, prefills=prefills, ring=self.ring)

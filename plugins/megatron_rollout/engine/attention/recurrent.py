@@ -8,16 +8,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from megatron_rollout.compat._adapters import adapted, old_members
+from megatron_rollout.compat._adapters.recurrent import load_without_plan
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.attention.base import Attention, Context, Rope
 from megatron_rollout.engine.batch import Batch
-from megatron_rollout.engine.cache.state_ring import StateRing
 from megatron_rollout.engine.step_inputs import padded
 
 #: The programs of this many requests occupy a whole GPU.
 _FILL_THE_GPU = 8
 #: The columns of the step input `ring_rows`. The Triton function `kernels.state_ring.ring_row` hard-codes the same number.
-RING_ROW_WIDTH = 4
+RING_ROW_WIDTH = 5
 
 
 def side_by_side(config: EngineConfig, tokens: int, *, prefill: bool) -> int:
@@ -30,133 +31,101 @@ def side_by_side(config: EngineConfig, tokens: int, *, prefill: bool) -> int:
     return min(tokens, config.max_requests, max(-(-tokens // width), _FILL_THE_GPU))
 
 
+@old_members("recurrent:_RecurrentMembers", "advance")
 class RecurrentAttention(Attention):
     """Runs a `RecurrentLayer` in a generation step, in plain torch.
 
-    With `defer_state_writes`, decoding requests append to their rings, as `cache/state_writes.py` explains. Otherwise a
-    step with draft tokens leaves the states unchanged until `commit`.
+    Decoding requests append to their rings, as `cache/state_writes.py` explains.
 
-    A subclass with kernels overrides `mix` and `advance`. They read the step from these inputs on the device:
+    A subclass with kernels overrides `mix`. They read the step from these inputs on the device:
 
     - `state_requests` has a row for each of `request_count` requests: first token, token count, source slot (-1 for an
-      empty state), target slot, snapshot slot, and the token count after which the snapshot is taken (0 for none). With
-      a target of -1, nothing is written, which is how drafts are verified.
+      empty state), target slot, snapshot slot, and the count of a prefill's tokens after which the snapshot is taken (0 for
+      none).
+    - `ring_rows` has a row for each request: its ring, the tokens that its stored state includes before the step and after
+      it, the tokens in the snapshot that a decoding request saves (0 for none), and the position of its first token.
     - `token_rows` has each token's row, or -1 for padding.
     - `decode_count` is the number of decoding requests, which come first.
-    - With rings, `ring_rows` has a row for each request: its ring, the tokens that its stored state includes before the
-      step and after it, and the position of its first token.
 
     Attributes:
         history, states: The layer's part of `KVCache.recurrent`.
-        ring: Its part of `KVCache.rings`, or None.
+        ring: Its part of `KVCache.rings`.
     """
 
     def __init__(self, context: Context, layer: Any, rope: Rope) -> None:
         super().__init__(context, layer, rope)
         self.history, self.states = context.cache.recurrent[self.number]
-        self.ring = context.cache.rings.get(self.number)
-        self._unverified = context.cache.unverified[self.number]
+        self.ring = context.cache.rings[self.number]
 
     def capacities(self, tokens: int) -> dict[str, int]:
         requests = self.context.config.max_requests
-        sizes = {"state_requests": 6 * requests, "request_count": 1, "decode_count": 1, "token_rows": tokens}
-        return sizes | {"ring_rows": RING_ROW_WIDTH * requests} if self.ring else sizes
+        sizes = {"state_requests": 6 * requests, "ring_rows": RING_ROW_WIDTH * requests}
+        return sizes | {"request_count": 1, "decode_count": 1, "token_rows": tokens}
 
+    @adapted(load_without_plan)
     def arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
-        arrays = {
+        assert batch.stored is not None
+        return {
             "state_requests": np.column_stack((batch.bounds[:-1], batch.counts, batch.states)),
+            "ring_rows": np.column_stack((batch.slots, batch.stored, batch.cached)),
             "request_count": np.array([len(batch.slots)]),
             "decode_count": np.array([batch.decoding]),
             "token_rows": padded(np.arange(len(batch.slots)).repeat(batch.counts), size, -1),
         }
-        if self.ring:
-            stored = (batch.cached, batch.cached) if batch.stored is None else batch.stored.T
-            arrays["ring_rows"] = np.column_stack((batch.slots, *stored, batch.cached))
-        return arrays
 
     def __call__(self, x: Tensor) -> Tensor:
         projected = self.module.in_proj(x)[0][:, 0]
-        if len(self._unverified):
-            self._unverified[: len(projected)] = projected[: len(self._unverified)]
         return self.module.out_proj(self.mix(projected)[:, None])[0]
-
-    def commit(self, size: int) -> None:
-        if self.ring is None:
-            self.advance(self._unverified[:size])
-
-    def advance(self, x: Tensor) -> Tensor:
-        """Run the recurrent layer over the decode tokens of a speculative step, and return its outputs.
-
-        It works on copies of the states, and stores only the states and snapshots that the input `state_requests` asks for.
-        """
-        n = self.context.batch.decoding
-        width = self.context.batch.width
-        _, count, source, target, snapshot, after = self._rows("state_requests", 6, 0, n)
-        history = self.history[source]
-        states = self.states.mT[source]
-        rows = torch.arange(n, device=x.device)
-        outputs = []
-        for done, tokens in enumerate(x[: n * width].unflatten(0, (n, width)).unbind(1), 1):
-            outputs.append(self.module.decode(tokens, rows, history, states))
-            for slots, due in ((target, count), (snapshot, after)):
-                now = rows[(due == done) & (done <= count) & (target >= 0)]
-                self._save(slots[now], history[now], states[now])
-        return torch.stack(outputs, 1).flatten(0, 1)
 
     def mix(self, x: Tensor) -> Tensor:
         """Return [tokens, heads · outputs per head] for the projected inputs [tokens, width], and advance the states."""
         batch = self.context.batch
-        n = batch.decoding
-        history = self.history
-        states = self.states.mT
-        out = x.new_zeros(len(x), states.shape[1] * states.shape[3])
-        if self.ring and n:
-            out[: batch.decode_tokens] = self._decode_with_ring(x, self.ring)
-        elif batch.speculative:
-            out[: batch.decode_tokens] = self.advance(x)
-        elif n:
-            slots = self.context.inputs["state_requests"].view(-1, 6)[:n, 3].long()  # A dummy has no source.
-            out[:n] = self.module.decode(x[:n], slots, history, states)
-            for _, target, snapshot, _ in batch.states[:n][batch.states[:n, 3] > 0].tolist():
-                self._save(snapshot, history[target], states[target])
+        out = x.new_zeros(len(x), self.states.shape[1] * self.states.shape[2])
+        if batch.decoding:
+            out[: batch.decode_tokens] = self._decode(x)
+        if batch.has_prefill:
+            self._prefill(x, out)
+            # Decode steps read the convolution's last inputs from the ring.
+            _, counts, _, targets, _, _ = self._rows("state_requests", 6, batch.decoding, len(batch.slots))
+            rings, *_, positions = self._rows("ring_rows", RING_ROW_WIDTH, batch.decoding, len(batch.slots))
+            self.ring.write_inputs(rings, positions + counts, self.history[targets])
+        return out
+
+    def _prefill(self, x: Tensor, out: Tensor) -> None:
+        """Write the outputs of the prefills' tokens to `out`, and store their states and snapshots."""
+        batch = self.context.batch
         bounds = batch.bounds.tolist()
-        for row, (source, target, snapshot, after) in enumerate(batch.states[n:].tolist(), n):
+        for row in range(batch.decoding, len(batch.slots)):
+            source, target, snapshot, after = batch.states[row].tolist()
             start = bounds[row]
-            carried = (history[source], states[source]) if source >= 0 else None
+            carried = (self.history[source], self.states[source].mT) if source >= 0 else None
             for end, slot in [(start + after, snapshot)] * bool(after) + [(bounds[row + 1], target)]:
                 if end > start:
                     out[start:end], carried = self.module.extend(x[start:end], carried)
                 assert carried is not None
                 self._save(slot, *carried)
                 start = end
-        if self.ring and batch.has_prefill:  # Decode steps read the convolution's last inputs from the ring.
-            _, counts, _, targets, _, _ = self._rows("state_requests", 6, n, len(batch.slots))
-            rings, _, _, positions = self._rows("ring_rows", RING_ROW_WIDTH, n, len(batch.slots))
-            self.ring.write_inputs(rings, positions + counts, history[targets])
-        return out
 
-    def _decode_with_ring(self, x: Tensor, ring: StateRing) -> Tensor:
+    def _decode(self, x: Tensor) -> Tensor:
         """Return the outputs of the decode tokens, and append their state updates to their requests' rings."""
-        batch = self.context.batch
-        _, _, _, slots, snapshots, snapshot_after = self._rows("state_requests", 6, 0, batch.decoding)
-        rings, stored, written, positions = self._rows("ring_rows", RING_ROW_WIDTH, 0, batch.decoding)
+        batch, ring, back = self.context.batch, self.ring, self.history.shape[1]
+        _, _, _, slots, snapshots, _ = self._rows("state_requests", 6, 0, batch.decoding)
+        rings, stored, written, snapshot_at, positions = self._rows("ring_rows", RING_ROW_WIDTH, 0, batch.decoding)
         states = self.states.mT[slots]
+        if (due := snapshot_at > 0).any():
+            history = ring.read_inputs(rings[due], snapshot_at[due], back)
+            self._save(snapshots[due], history, ring.replay(states[due], rings[due], stored[due], snapshot_at[due]))
         if (due := written > stored).any():
             states[due] = ring.replay(states[due], rings[due], stored[due], written[due])
             self.states[slots[due]] = states[due].mT
-        carried = (
-            ring.read_inputs(rings, positions, self.history.shape[1]),
-            ring.replay(states, rings, written, positions),
-        )
+        carried = ring.read_inputs(rings, positions, back), ring.replay(states, rings, written, positions)
         outputs = []
         for index, tokens in enumerate(x[: batch.decode_tokens].unflatten(0, (-1, batch.width)).unbind(1)):
             output, carried, update = self.module.step(tokens, carried)
-            history, states = carried
+            history, _ = carried
             outputs.append(output)
             ring.append(rings, positions + index, update)
             ring.write_inputs(rings, positions + index + 1, history[:, -1:])
-            if (due := snapshot_after == index + 1).any():
-                self._save(snapshots[due], history[due], states[due])
         return torch.stack(outputs, 1).flatten(0, 1)
 
     def _rows(self, name: str, columns: int, begin: int, end: int) -> Tensor:

@@ -111,12 +111,9 @@ def state_bytes(architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: 
 
 
 def ring_bytes(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> int:
-    """Return the bytes of one request's rings of deferred state updates, on a rank of the fullest pipeline stage.
-
-    This is 0 without `defer_state_writes`.
-    """
+    """Return the bytes of one request's rings of state updates, on a rank of the fullest pipeline stage."""
     recurrent = architecture.recurrent
-    if recurrent is None or not config.defer_state_writes:
+    if recurrent is None:
         return 0
     size, item = RingSize.of(recurrent, config), _ITEM_BYTES[config.dtype]
     heads, value, key = recurrent.state_shape(1)
@@ -141,9 +138,6 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
     total, state = int(config.buffer_size_gb * 2**30), state_bytes(architecture, tp=tp, pp=pp, dtype=config.dtype)
     per_request = state + ring_bytes(architecture, config, tp=tp, pp=pp)
     left = total - (config.max_requests + 1) * per_request - _selection_bytes(architecture, config)
-    if recurrent is not None and not config.defer_state_writes:  # The layers keep their inputs for a second pass.
-        inputs = config.max_verified_tokens * recurrent.width // tp * _ITEM_BYTES[config.dtype]
-        left -= _recurrent_layers(architecture, pp) * inputs
     mtp = config.speculative_algorithm == "mtp"
     block = config.block_size_tokens * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.cache_dtype, mtp=mtp)
     snapshots = _snapshots(left - block, state, block, config) if state and config.prefix_caching else 0

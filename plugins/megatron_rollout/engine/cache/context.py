@@ -19,6 +19,7 @@ from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cache.prefix_cache import BlockAllocator, StateSnapshots
 from megatron_rollout.engine.cache.state_writes import StateWrites
 from megatron_rollout.engine.cache.window_pages import WindowPages
+from megatron_rollout.model.recurrent_config import RecurrentConfig
 from megatron_rollout.patches.megatron_versions import INFERENCE_OPTIONS, ContextWithoutCache
 
 
@@ -49,7 +50,7 @@ class PagedContext(ContextWithoutCache):
         size: CacheSize,
         groups: ProcessGroupCollection,
         *,
-        recurrent: bool,
+        recurrent: RecurrentConfig | bool | None,
     ) -> None:
         lru = PrefixCachingEvictionPolicy.LRU
         tokens = config.max_tokens or 0
@@ -84,7 +85,10 @@ class PagedContext(ContextWithoutCache):
             self.snapshots = StateSnapshots(range(pool))  # The cache has one more slot, for dummy steps.
             # A conversation that runs has its state beside the two that it leaves.
             self.max_ends = max(size.snapshots, 2 * pool // 3, 1)
-        self._state_writes = StateWrites(config.max_requests) if recurrent and config.defer_state_writes else None
+        interval = recurrent.write_interval if isinstance(recurrent, RecurrentConfig) else 1
+        self._state_writes = StateWrites(config.max_requests, interval)
+        #: For each slot, the tokens in its request's latest snapshot.
+        self._snapshot_at = np.zeros(config.max_requests, np.int32)
         self.windows = WindowPages(size, config) if size.window_pages else None
         if size.window_pages:
             pages = size.window_pages - tokens // config.block_size_tokens  # A prefill takes these for one step.
@@ -227,6 +231,7 @@ class PagedContext(ContextWithoutCache):
             source, slot = -1, snapshots.take()
         self._row_states[row] = self.state_slots[req.request_id] = slot
         boundary = (len(req.prompt_tokens) - 1) // block  # The last token is always computed, for its logits.
+        self._snapshot_at[self.slots[req.request_id]] = boundary * block
         after = boundary * block - start
         snapshot = snapshots.write(hashes[boundary - 1]) if hashes and 0 < after <= count else None
         self._prefill_states.append((source, slot, 0, 0) if snapshot is None else (source, slot, snapshot, after))
@@ -252,20 +257,12 @@ class PagedContext(ContextWithoutCache):
         slots = self._row_slots[:rows]
         table = self.request_to_kv_block_ids.numpy()[:rows]
         positions = self.token_to_pos_ids.numpy()[:tokens]
-        states = np.zeros((rows, 4), np.int32)
-        if self.snapshots is not None:
-            states[:decoding, :2] = self._row_states[:decoding, None]
-            states[decoding:] = np.reshape(self._prefill_states, (-1, 4))
-            if self.enable_prefix_caching:
-                lengths = self.request_kv_length_offsets.numpy()[:decoding] + 1
-                self._snapshot_responses(self.snapshots, lengths, states)
-            self.snapshots.end_step()
         if self.windows is not None:
             self.windows.slide(slots, self._computed())
         if chunked:
             self._chunked_blocks = torch.from_numpy(table[-1][table[-1] >= 0])
             self.total_request_count -= 1
-        self.num_prefill_requests, self._prefill_states = 0, []
+        self.num_prefill_requests = 0
         batch = Batch(
             decoding=decoding,
             sampling=rows - chunked,
@@ -278,27 +275,38 @@ class PagedContext(ContextWithoutCache):
             positions=positions,
             places=self.token_to_block_idx.numpy()[:tokens] * self.block_size_tokens
             + positions % self.block_size_tokens,
-            states=states,
+            states=np.zeros((rows, 4), np.int32),
             next_token=int(self.chunked_prefill_next_prompt_token),
             ids=self.request_ids.numpy()[:rows],
             block_counts=self.request_kv_block_counts.numpy()[:rows],
             page_of=None if self.windows is None else self.windows.page_of,
         )
         self._add_draft_tokens(batch)
-        if self._state_writes is not None:
-            batch.stored = self._state_writes.plan(slots, batch.cached, batch.counts, decoding)
+        if self.snapshots is not None:
+            self._add_states(self.snapshots, batch)
         return batch
 
     def _add_draft_tokens(self, batch: Batch) -> None:
         """Add the draft tokens to the decoding requests of `batch`. This is a hook for `SpeculativeContext`."""
 
-    def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
-        """Snapshot the recurrent state of each decoding request that fills a KV block, replacing its previous snapshot."""
-        for row in np.flatnonzero(lengths % self.block_size_tokens == 0):
-            key = ~int(self.request_ids[row])  # A negative key cannot collide with a hash.
-            snapshots.discard(key)
-            if (slot := snapshots.write(key)) is not None:
-                states[row, 2:] = slot, 1
+    def _add_states(self, snapshots: StateSnapshots, batch: Batch) -> None:
+        """Add to `batch` which recurrent states and snapshots its requests read and write."""
+        decoding = batch.decoding
+        batch.states[:decoding, :2] = self._row_states[:decoding, None]
+        batch.states[decoding:] = np.reshape(self._prefill_states, (-1, 4))
+        self._prefill_states = []
+        batch.stored = np.zeros((len(batch.slots), 3), np.int32)
+        batch.stored[:, :2] = self._state_writes.plan(batch.slots, batch.cached, batch.counts, decoding)
+        if self.enable_prefix_caching:
+            # A response's snapshot moves to each block boundary that its accepted tokens have reached.
+            boundaries = batch.cached[:decoding] // self.block_size_tokens * self.block_size_tokens
+            for row in np.flatnonzero(boundaries > self._snapshot_at[batch.slots[:decoding]]):
+                self._snapshot_at[batch.slots[row]] = boundaries[row]
+                key = ~int(batch.ids[row])  # A negative key cannot collide with a hash.
+                snapshots.discard(key)
+                if (slot := snapshots.write(key)) is not None:
+                    batch.states[row, 2], batch.stored[row, 2] = slot, boundaries[row]
+        snapshots.end_step()
 
     def cache_response(self, request_id: int, hashes: list[int]) -> None:
         """Enter the full blocks of a running request into the prefix cache. `hashes` cover all its tokens."""
@@ -309,8 +317,9 @@ class PagedContext(ContextWithoutCache):
         if self.windows is not None:
             first = self.windows.first_column(self.slots[request_id])
             self.kv_block_allocator.supersede(blocks[first:], hashes[first:count])
-        if self.snapshots is not None and count:
-            self.snapshots.rename(~request_id, hashes[count - 1])
+        snapshot_blocks = self._snapshot_at[self.slots[request_id]] // self.block_size_tokens
+        if self.snapshots is not None and 0 < snapshot_blocks <= count:
+            self.snapshots.rename(~request_id, hashes[snapshot_blocks - 1])
 
     def _count_shared(self, row: int) -> int:
         """Record and return the length, in blocks, of the prefix that a row shares with any other request."""

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from megatron_rollout.compat._adapters import old_arguments, old_members
+from megatron_rollout.config import MAX_DRAFT_TOKENS
 from megatron_rollout.device import device, on_gpu, synchronize
 from megatron_rollout.engine.cache.fp8 import FP8
 from megatron_rollout.engine.cache.memory import StaticMemory, free_pinned_memory
@@ -19,6 +21,8 @@ from megatron_rollout.model.architecture import Architecture
 _ALIGNMENT = 1024
 
 
+@old_arguments(consumed=["unverified"])
+@old_members("recurrent:_CacheMembers", "unverified")
 class KVCache:
     """The cache of one rank. On a GPU it keeps its address when it is released, so CUDA graphs stay valid.
 
@@ -30,10 +34,9 @@ class KVCache:
         slots: The number of recurrent states.
         tp: The tensor-parallel size.
         dtype: The type of the activations.
-        unverified: The most decode tokens in a step with drafts, unless there are rings.
         fp8: Whether keys and values are in FP8 instead of `dtype`.
         window_pages: The number of blocks in the layers with a sliding window, or 0 if they have `blocks` too.
-        ring_size: The size of the recurrent layers' rings, if the writes of their states are deferred.
+        ring_size: The size of the recurrent layers' rings. By default, each slot has one that suits any engine.
 
     Attributes:
         attention: For each attention layer, keys and values, [blocks, block size, KV heads, width]. With MLA both are
@@ -42,8 +45,7 @@ class KVCache:
         index_keys: For each layer with an indexer, its keys [blocks, block size, width].
         recurrent: For each recurrent layer, the convolution's last inputs [slots, window - 1, channels] and the
             float32 states [slots, heads, outputs per head, key dimensions].
-        unverified: For each recurrent layer, its inputs [tokens, width], kept until the drafts have been verified.
-        rings: For each recurrent layer, its rings, if `ring_size` is given.
+        rings: For each recurrent layer, its rings.
     """
 
     def __init__(
@@ -56,7 +58,6 @@ class KVCache:
         slots: int,
         tp: int,
         dtype: torch.dtype,
-        unverified: int = 0,
         fp8: bool = False,
         window_pages: int = 0,
         ring_size: RingSize | None = None,
@@ -82,9 +83,8 @@ class KVCache:
         if a.recurrent:
             shapes.append(((len(recurrent), slots, a.recurrent.window - 1, a.recurrent.channels // tp), dtype))
             shapes.append(((len(recurrent), slots, *a.recurrent.state_shape(tp)), torch.float32))
-            shapes.append(((len(recurrent), unverified, a.recurrent.width // tp), dtype))
-            if ring_size:
-                shapes += StateRing.shapes(a.recurrent, ring_size, tp, dtype) * len(recurrent)
+            ring_size = ring_size or RingSize.for_drafts(a.recurrent, slots, MAX_DRAFT_TOKENS)
+            shapes += StateRing.shapes(a.recurrent, ring_size, tp, dtype) * len(recurrent)
         indexers = {layer: indexer for layer in layers if (indexer := a.indexer_of(layer))}
         shapes += [
             ((blocks, block_size, layer_indexer.head_dim), torch.bfloat16 if fp8 else dtype)
@@ -101,13 +101,12 @@ class KVCache:
                 pairs[layer] = pair[0].transpose(1, 2), pair[-1].transpose(1, 2)
                 # With deterministic algorithms, an indexed write copies all of a target that is not contiguous.
                 (self._by_page if layer in windowed else self._by_block).extend(pair)
-        states = list(itertools.islice(tensors, 3 if a.recurrent else 0))
-        self.rings = {layer: StateRing(*itertools.islice(tensors, 4)) for layer in recurrent if ring_size}
+        states = list(itertools.islice(tensors, 2 if a.recurrent else 0))
+        self.rings = {layer: StateRing(*itertools.islice(tensors, 4)) for layer in recurrent}
         self.index_keys = dict(zip(indexers, tensors, strict=True))
         self._by_block += self.index_keys.values()
         self.recurrent = {layer: (states[0][i], states[1][i]) for i, layer in enumerate(recurrent)}
-        self.unverified = {layer: states[2][i] for i, layer in enumerate(recurrent)}
-        self._by_slot = [layer for kind in states[:2] for layer in kind]
+        self._by_slot = [layer for kind in states for layer in kind]
         self._offloaded: list[tuple[Tensor, Tensor, Tensor]] = []
         self.resident = True
 

@@ -13,11 +13,12 @@ from megatron_rollout.model.recurrent_config import RecurrentConfig
 
 
 class StateRing(NamedTuple):
-    """One layer's rings, one per request slot. The token at position p has the index p modulo a tensor's second size.
+    """One layer's rings, one per request slot. The token at position p has the index p modulo a tensor's `tokens`.
 
     Attributes:
         inputs: [rings, tokens, channels], the convolution's inputs.
-        keys, values, decays: [rings, tokens, ...], the fields of each token's `StateUpdate`.
+        keys, values, decays: [rings, heads, tokens, ...], the fields of each token's `StateUpdate`. A kernel's program
+            works on one head, so a head's tokens are adjacent.
     """
 
     inputs: Tensor
@@ -33,9 +34,9 @@ class StateRing(NamedTuple):
         heads, value, key = recurrent.state_shape(tp)
         return [
             ((size.rings, size.inputs, recurrent.channels // tp), dtype),
-            ((size.rings, size.updates, recurrent.num_keys // tp, key), dtype),
-            ((size.rings, size.updates, heads, value), torch.float32),
-            ((size.rings, size.updates, heads), torch.float32),
+            ((size.rings, recurrent.num_keys // tp, size.updates, key), dtype),
+            ((size.rings, heads, size.updates, value), torch.float32),
+            ((size.rings, heads, size.updates), torch.float32),
         ]
 
     def read_inputs(self, slots: Tensor, ends: Tensor, count: int) -> Tensor:
@@ -52,16 +53,21 @@ class StateRing(NamedTuple):
 
     def append(self, slots: Tensor, positions: Tensor, update: StateUpdate) -> None:
         """Store the update of one token per request."""
-        index = slots, positions % self.keys.shape[1]
+        index = slots, slice(None), positions % self.keys.shape[2]
         self.keys[index], self.values[index], self.decays[index] = update
 
     def replay(self, states: Tensor, slots: Tensor, begins: Tensor, ends: Tensor) -> Tensor:
         """Return `states` [requests, heads, key, value] after the updates at the positions from `begins` to `ends`."""
         newest_first = ends[:, None] - 1 - torch.arange(int((ends - begins).max()), device=ends.device)
-        index, wanted = (slots[:, None], newest_first % self.keys.shape[1]), newest_first >= begins[:, None]
+        index = (
+            slots[:, None],
+            slice(None),
+            newest_first % self.keys.shape[2],
+        )  # It gives [requests, tokens, heads, ...].
+        wanted = newest_first >= begins[:, None]
         decays = self.decays[index].where(wanted[..., None], 1)
         # An update has faded by the decays of all later tokens, and the state by those of all tokens.
         faded = torch.cat((decays.new_ones(len(slots), 1, decays.shape[2]), decays), 1).cumprod(1)[..., None]
         values = (self.values[index] * faded[:, :-1]).where(wanted[..., None, None], 0)
-        keys = self.keys[index].float().repeat_interleave(values.shape[2] // self.keys.shape[2], 2)
+        keys = self.keys[index].float().repeat_interleave(values.shape[2] // self.keys.shape[1], 2)
         return states * faded[:, -1, ..., None] + keys.permute(0, 2, 3, 1) @ values.transpose(1, 2)

@@ -60,18 +60,10 @@ class SpeculativeRunner(ModelRunner):
         #: For each request of a step: its accepted drafts, its new tokens, and the row of the last of those.
         self._accepted, self._gained, self._last = zeros(3, requests).unbind()
 
-    @property
-    def _commits_states(self) -> bool:
-        """Whether recurrent layers must run again over the accepted tokens, which is so without `defer_state_writes`."""
-        return bool(self.cache.recurrent) and not self.cache.rings
-
     def _capture(self) -> None:
         super()._capture()
         dummy = self._dummy(prefill=False)
         self._capture_drafting(dummy)
-        for size in reversed(self._sizes[False] if self._commits_states else ()):
-            self.forward.load(dummy, size)
-            self.graphs.capture(("commit", size), functools.partial(self.forward.commit_states, size))
         logits = self._logits(self._decoder(dummy, self._padded_size(1, prefill=False)), dummy)
         self.sampler.warm_up(logits, self.config.max_requests, Chains(self._newest, *_layout(1, 1, 1)[:2]))
         if self.fused and isinstance(self.drafter, NgramDrafter):
@@ -116,10 +108,8 @@ class SpeculativeRunner(ModelRunner):
         self._describe(n, batch.lag > 0)
         self.graphs.run("locate", batch.width, lambda width: self._locate(width, n))
         locations = self._locations[:, :n, : batch.width + 1]
-        if self.cache.recurrent:  # A snapshot is due after the token that fills the block.
-            inputs["state_requests"].view(-1, 6)[:n, 5] *= -locations[2, :, 1] % self.config.block_size_tokens + 1
         if self.cache.rings:
-            inputs["ring_rows"].view(-1, RING_ROW_WIDTH)[:n, 3] = locations[2, :, 0]
+            inputs["ring_rows"].view(-1, RING_ROW_WIDTH)[:n, -1] = locations[2, :, 0]
         if batch.width > 1:
             chain = inputs["tokens"][: batch.decode_tokens].view(n, -1)
             self.drafter.propose(batch, inputs["slots"][:n], locations, chain)
@@ -227,22 +217,11 @@ class SpeculativeRunner(ModelRunner):
             self._newest[slots[n:]] = tokens[batch.decode_tokens :]
         self.sampler.penalize_kept(tokens, chains, self._counts)
         self.drafter.observe(Verified(batch, step.samples, slots, hidden, tokens, last, counts, logits))
-        if self._commits_states:
-            self._commit_states(batch, counts[:n])
         return tokens
 
     def matches(self, sampled: Tensor, drafts: Tensor) -> Tensor:
         """Return which draft tokens [requests, drafts] equal the sampled tokens."""
         return sampled == drafts
-
-    def _commit_states(self, batch: Batch, counts: Tensor) -> None:
-        """Run the recurrent layers again over the accepted tokens, which avoids storing a state per draft token."""
-        inputs, size = self.forward.inputs, self._padded_size(batch.decode_tokens, prefill=False)
-        requests = inputs["state_requests"].view(-1, 6)[: batch.decoding]
-        requests[:, 1], requests[:, 3] = counts, requests[:, 2]
-        inputs["request_count"].fill_(batch.decoding)
-        inputs["token_rows"][batch.decode_tokens : size].fill_(-1)
-        self.graphs.run("commit", size, self.forward.commit_states)
 
 
 @functools.lru_cache(maxsize=16)
