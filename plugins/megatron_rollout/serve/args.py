@@ -323,7 +323,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         speculative_num_steps=drafting.speculative_num_steps,
     )
     engine = EngineConfig.for_device("cuda" if device.on_gpu() else "cpu", **settings)
-    engine = with_draft_defaults(engine, args, architecture)
+    engine = with_draft_defaults(engine, args)
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
     if cap := attention_dp.requests_per_group(getattr(args, "max_running_requests_cap", None), groups):

@@ -1,4 +1,4 @@
-"""Translate SGLang's `--speculative-*` flags, and decide which servers use speculative decoding by default.
+"""Translate SGLang's `--speculative-*` flags, and apply the frameworks' default for speculative decoding.
 
 An unsupported setting only gets a warning, since speculative decoding cannot change the distribution of samples.
 """
@@ -13,7 +13,6 @@ from typing import Any
 
 from megatron_rollout.config import ENGINE_FLAGS, MAX_DRAFT_TOKENS, EngineConfig
 from megatron_rollout.flags import field_values, option_group
-from megatron_rollout.model.architecture import Architecture
 
 logger = logging.getLogger(__name__)
 
@@ -35,11 +34,7 @@ def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
     add("--speculative-num-draft-tokens", int, "Maximum verified tokens per step: the draft tokens plus one.")
     add("--speculative-eagle-topk", int, "Ignored. Draft tokens form one chain instead of a tree.", 1)
     add("--speculative-draft-model-path --speculative-draft-model", str, "Ignored. Only the model's MTP head drafts.")
-    add(
-        BY_DEFAULT,
-        None,
-        "Default to n-gram speculative decoding with Gumbel noise, as in slime and Miles, unless layers are recurrent.",
-    )
+    add(BY_DEFAULT, None, "Default to n-gram speculative decoding with Gumbel noise, as in slime and Miles.")
 
 
 def speculation_settings(args: argparse.Namespace) -> dict[str, Any]:
@@ -68,22 +63,14 @@ def _most_drafts(args: argparse.Namespace) -> int | None:
     return min(*limits, MAX_DRAFT_TOKENS) if limits else None
 
 
-def drafts_by_default(architecture: Architecture) -> bool:
-    """Return whether n-gram speculative decoding is a model's default.
-
-    It is not with Gated DeltaNet or Mamba-2 layers, where verifying the drafts takes most of the time that they save.
-    """
-    return architecture.recurrent is None
-
-
-def with_draft_defaults(engine: EngineConfig, args: argparse.Namespace, architecture: Architecture) -> EngineConfig:
+def with_draft_defaults(engine: EngineConfig, args: argparse.Namespace) -> EngineConfig:
     """Apply --speculative-by-default: turn on n-gram speculative decoding and Gumbel noise, unless flags say otherwise."""
     if not getattr(args, "speculative_by_default", False) or args.no_rollout_drafts or engine.deterministic:
         return engine
     defaults: dict[str, Any] = {}
     if not engine.speculative_algorithm:
         max_drafts = _most_drafts(args)
-        if not drafts_by_default(architecture) or (max_drafts is not None and max_drafts < 1):
+        if max_drafts is not None and max_drafts < 1:
             return engine
         defaults = {
             "speculative_algorithm": "ngram",

@@ -1,4 +1,4 @@
-"""Servers of slime and Miles draft unasked where that pays, and their samples have the same distribution."""
+"""Servers of slime and Miles draft unasked, and their samples have the same distribution."""
 
 import argparse
 from collections import Counter
@@ -50,8 +50,8 @@ def with_head(tmp_path_factory):
         ("qwen3", "--rollout-drafts --no-rollout-drafts", PLAIN),
         ("qwen3_moe", "", NGRAM),
         ("qwen3_moe", "--no-rollout-drafts", PLAIN),
-        ("qwen3_5_text", "", PLAIN),
-        ("qwen3_5_text", "--rollout-drafts", NGRAM),
+        ("qwen3_5_text", "", NGRAM),
+        ("qwen3_5_text", "--no-rollout-drafts", PLAIN),
     ],
 )
 def test_the_default_applies_in_silence_and_the_framework_logs_what_drafts(

@@ -5,8 +5,6 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
-from megatron_rollout.model.hf_config import read_architecture
-from megatron_rollout.serve.speculation_flags import drafts_by_default
 from trainer_hooks.frameworks.settings import option
 
 #: A placeholder algorithm name. The frameworks log acceptance metrics whenever an algorithm is set. It is not passed on
@@ -15,21 +13,13 @@ OUR_DRAFTS = "MEGATRON_NGRAM"
 
 
 def makes_ngram_drafts(args: Namespace) -> bool:
-    """Return whether our servers use n-gram speculative decoding for --hf-checkpoint without any SGLang option.
-
-    The result is False if the checkpoint's configuration cannot be read.
-    """
+    """Return whether our servers use n-gram speculative decoding without any SGLang option."""
     get_option = vars(args).get  # A program may have built `args` itself, without the newer options.
-    if (
+    return not (
         get_option("no_rollout_drafts")
         or get_option("deterministic")
         or option(args, "sglang_enable_deterministic_inference")
-    ):
-        return False
-    try:
-        return get_option("rollout_drafts") or drafts_by_default(read_architecture(get_option("hf_checkpoint") or ""))
-    except (ValueError, OSError):
-        return False
+    )
 
 
 def announce_speculation(args: Namespace) -> None:
