@@ -38,6 +38,7 @@ from megatron_rollout.serve.rank_process import START_S
 from megatron_rollout.serve.sglang_variables import Variables, read_variables
 from megatron_rollout.serve.slowdowns import Server, slowdowns
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings, with_draft_defaults
+from megatron_rollout.serve.spelling import spelling_warnings, with_dashes
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
@@ -52,6 +53,10 @@ WATCHDOG_S = 330.0
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> None:  # type: ignore[override]
         raise ConfigError([message])
+
+    def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:
+        words = [with_dashes(word, self._option_string_actions) for word in (sys.argv[1:] if args is None else args)]
+        return super().parse_known_args(words, namespace)
 
 
 def tokens(text: str) -> int:
@@ -141,7 +146,10 @@ def parser() -> argparse.ArgumentParser:
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the command line. Raise ConfigError listing all unsupported flags and model features."""
-    args, rest = parser().parse_known_args(argv)
+    arg_parser = parser()
+    args, rest = arg_parser.parse_known_args(argv)
+    for warning in spelling_warnings(argv, arg_parser._option_string_actions):
+        logger.warning(warning)
     names = [word.partition("=")[0].removeprefix("--").replace("_", "-") for word in rest if word.startswith("--")]
     names += [name for name in PARSED if getattr(args, name.replace("-", "_"))]
     options = dict.fromkeys(names) | {"chat-template": args.chat_template}

@@ -121,6 +121,32 @@ def test_a_misspelled_flag_or_one_of_vllm_gets_a_suggestion(flag, remedy):
     assert problem.endswith(remedy)
 
 
+def test_a_flag_with_underscores_takes_effect(checkpoints, caplog):
+    flags = "--tp_size 2 --true_on_policy --no_rollout_drafts --served_model_name=a_b --api-key c_d --log_level info"
+    args = parse(["--model_path", str(checkpoints["qwen3"]), *flags.split()])
+    assert (args.tp_size, args.true_on_policy, args.no_rollout_drafts) == (2, True, True)
+    assert (args.served_model_name, args.api_key) == ("a_b", "c_d")
+    assert "--tp_size is read as --tp-size" in caplog.text and "log-level has no effect" in caplog.text
+    with pytest.raises(ValueError, match="did you mean --context-length"):
+        parse(["--model-path", str(checkpoints["qwen3"]), "--max_model_len", "64"])
+
+
+@pytest.mark.parametrize(
+    ("flags", "ignored"),
+    [
+        ("no-rollout-drafts", ["'no-rollout-drafts' has no effect; did you mean --no-rollout-drafts?"]),
+        ("--enable-metrics true_on_policy", ["'true_on_policy' has no effect; did you mean --true-on-policy?"]),
+        ("--seed=1 -tp", ["'-tp' has no effect; did you mean --tp?"]),
+        ("--disable-radix-cache false", ["'false' has no effect; leave it out"]),
+        ("--port 0 1", ["'1' has no effect; leave it out"]),
+        ("--cuda-graph-bs 1 2 4 --chunked-prefill-size -1 --served-model-name model", []),
+    ],
+)
+def test_a_word_that_belongs_to_no_flag_gets_a_warning(checkpoints, caplog, flags, ignored):
+    parse(["--model-path", str(checkpoints["qwen3"]), *flags.split()])
+    assert [line.removeprefix("the word ") for line in caplog.messages if line.startswith("the word ")] == ignored
+
+
 def _tokenizer_in_use(rank, world, argv):
     from megatron_ranks import use_layout
 
