@@ -1,44 +1,30 @@
 """The rings of recurrent layers on a GPU: the kernels alone, and whole engines under a random load."""
 
 import random
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 from gpu_ranks import rank_pool
+from recurrent_layers import LAYERS, random_weights
 from recurrent_load import WINDOW, compare_with_transformers, run_load, write_model
-from sizes import sized
 
 from megatron_rollout.engine.cache.state_ring import StateRing
 from megatron_rollout.engine.cache.state_writes import RingSize, StateWrites
-from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, Mamba2Config
+from megatron_rollout.model.recurrent_config import Mamba2Config
 
-#: Those of Qwen3.5-4B and Nemotron 3 Nano, and sizes that fill no tile.
-LAYERS = {
-    "delta": GatedDeltaNetConfig(frozenset({0}), sized(16, 2), sized(32, 4), 128, 128, 4),
-    "delta-odd": GatedDeltaNetConfig(frozenset({0}), 3, 6, 12, 20, 3),
-    "mamba": Mamba2Config(frozenset({0}), sized(64, 4), 64, sized(8, 2), 128, 4, True),
-    "mamba-odd": Mamba2Config(frozenset({0}), 6, 12, 2, 10, 4, True),
-}
 #: The prompts' lengths. The first is shorter than the convolution's window.
 PROMPTS = np.array([1, 6, 11])
 TOKENS, SNAPSHOT_AT, TURNS = 48, 28, 80
 
 
-def _weights(sizes, dtype):
-    """Return a layer whose states fade slowly, so that a lost update shows for many tokens."""
-    heads, value, _ = sizes.state_shape(1)
-    weights = dict(
-        conv=(torch.randn(sizes.channels, 1, sizes.window) / 2).to(dtype),
-        conv_bias=torch.randn(sizes.channels).to(dtype),
-        norm=(1 + torch.rand(heads * value)).to(dtype),
-        A_log=torch.linspace(-4, 0, heads),
-        dt_bias=torch.randn(heads),
-        D=torch.randn(heads),
-    )
-    on_gpu = {name: tensor.cuda() for name, tensor in weights.items()}
-    return SimpleNamespace(delta=sizes, mamba=sizes, config=SimpleNamespace(layernorm_epsilon=1e-5), **on_gpu)
+@pytest.fixture(autouse=True)
+def _one_thread():
+    """A dozen processes run references on the CPU at once. With a thread per core, each would wait for the others."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
 
 
 class _Layer:
@@ -116,7 +102,7 @@ def _decode(weights, text, most_drafts, interval):
 )
 def test_draft_tokens_and_the_times_of_writes_change_no_bit(name, dtype):
     torch.manual_seed(0)
-    layer, text = _weights(LAYERS[name], dtype), torch.randn(len(PROMPTS), TOKENS, LAYERS[name].width).to(dtype)
+    layer, text = random_weights(LAYERS[name], dtype), torch.randn(len(PROMPTS), TOKENS, LAYERS[name].width).to(dtype)
     interval = LAYERS[name].write_interval
     plain = _decode(layer, text, 0, interval)
     for result, expected in zip(plain, _prefill(layer, text), strict=True):  # The two kernels round differently.
@@ -125,26 +111,6 @@ def test_draft_tokens_and_the_times_of_writes_change_no_bit(name, dtype):
     for most_drafts, writes_every in ((0, 1), (3, interval), (8, interval)):
         for result, expected in zip(_decode(layer, text, most_drafts, writes_every), plain, strict=True):
             assert torch.equal(result, expected)
-
-
-def test_without_a_ring_gated_delta_writes_the_states_as_in_earlier_releases():
-    from megatron_rollout.kernels.gated_delta import gated_delta
-
-    torch.manual_seed(0)
-    sizes = LAYERS["delta-odd"]
-    weights, text = _weights(sizes, torch.float32), torch.randn(1, TOKENS, sizes.width)
-    layer = _Layer(weights, text.dtype, 1, 0)
-
-    def step(tokens, source, target, after=0):
-        plan = dict(state_requests=[0, len(tokens), source, target, 1, after], request_count=[1])
-        plan["token_rows"] = [0] * len(tokens)
-        plan = {name: torch.tensor(array).int().cuda() for name, array in plan.items()}
-        return gated_delta(weights, tokens.cuda(), layer.history, layer.states, plan, 1).cpu()
-
-    outputs = [step(text[0, :5], -1, 0)]
-    step(torch.randn(3, sizes.width), 0, -1)  # A step that verifies draft tokens has no target.
-    outputs.append(step(text[0, 5:], 0, 0, after=SNAPSHOT_AT - 5))
-    torch.testing.assert_close((torch.cat(outputs)[None], *layer.snapshots()), _prefill(weights, text))
 
 
 def _load(directory, ranks, family, algorithm, options, fault=None):

@@ -16,8 +16,7 @@ def _drive(rank, world, checkpoint):
 
     model, architecture, config = rollout.model, rollout.architecture, rollout.spec.engine
     sizes = dict(blocks=3, block_size=config.block_size_tokens, slots=2, tp=1, dtype=torch.float32)
-    with pytest.warns(DeprecationWarning, match="unverified"):
-        cache = KVCache(architecture, range(architecture.num_layers), **sizes, unverified=2)
+    cache = KVCache(architecture, range(architecture.num_layers), **sizes, unverified=2)
     forward = Forward(model, architecture, cache, config, blocks=2, max_tokens=32)
 
     @torch.inference_mode()

@@ -102,6 +102,7 @@ def test_states_and_blocks_fit_the_memory_and_run_out_together():
         config = replace(config, max_requests=rng.choice((1, default_max_requests(a, config))))
         size, state, block = cache_size(a, config), state_bytes(a), 64 * kv_bytes_per_token(a)
         used = (config.max_requests + 1 + size.snapshots) * state + (size.blocks + 1) * block
+        used += (config.max_requests + 1) * ring_bytes(a, config)
         assert 0 <= config.buffer_size_gb * 2**30 - used < block + 1
         assert size.blocks * 64 >= context or size.snapshots <= 2
         if size.blocks * 64 > 2 * context + 64 * state / block:

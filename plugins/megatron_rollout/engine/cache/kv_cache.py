@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from megatron_rollout.compat._adapters import old_arguments, old_members
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.config import MAX_DRAFT_TOKENS
 from megatron_rollout.device import device, on_gpu, synchronize
 from megatron_rollout.engine.cache.fp8 import FP8
@@ -21,7 +21,6 @@ from megatron_rollout.model.architecture import Architecture
 _ALIGNMENT = 1024
 
 
-@old_arguments(consumed=["unverified"])
 @old_members("recurrent:_CacheMembers", "unverified")
 class KVCache:
     """The cache of one rank. On a GPU it keeps its address when it is released, so CUDA graphs stay valid.
@@ -34,6 +33,7 @@ class KVCache:
         slots: The number of recurrent states.
         tp: The tensor-parallel size.
         dtype: The type of the activations.
+        unverified: Ignored. Earlier releases kept so many inputs for a second pass.
         fp8: Whether keys and values are in FP8 instead of `dtype`.
         window_pages: The number of blocks in the layers with a sliding window, or 0 if they have `blocks` too.
         ring_size: The size of the recurrent layers' rings. By default, each slot has one that suits any engine.
@@ -58,6 +58,7 @@ class KVCache:
         slots: int,
         tp: int,
         dtype: torch.dtype,
+        unverified: int = 0,
         fp8: bool = False,
         window_pages: int = 0,
         ring_size: RingSize | None = None,
