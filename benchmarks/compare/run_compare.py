@@ -60,7 +60,7 @@ def main() -> int:
     args, options = parser.parse_known_args()
     if args.quick:
         options += ["--no-sglang", "--variant", "megatron --no-rollout-drafts", "--repeats", "1"]
-        options += QUICK_FLAGS.split()
+        options += QUICK_FLAGS.replace("--", "--sglang-").split()
     with tempfile.TemporaryDirectory(prefix="run-compare-") as directory:
         # Drawing the weights takes GPU memory, so it has a process of its own.
         subprocess.run([sys.executable, "-m", "benchmarks.shapes", args.shape, directory], check=True)

@@ -70,7 +70,7 @@ LIMITS = {
     ("ppo", "41f1f28b"): "It did not finish in 270 s, as at `348bd976`.",
     ("draft-kernels", "41f1f28b"): "The check did not yet cover top-k and top-p.",
     ("recurrent-rings", "41f1f28b"): "14 of 17 tests finished, and passed. Gated DeltaNet has another kernel since.",
-    ("first-broadcast", "41f1f28b"): "Each abandoned update kept one CPU core busy.",
+    ("first-broadcast", "41f1f28b"): "Each abandoned update kept one CPU core busy. The fix has not run.",
     ("drafts-qwen3.5-4b", "41f1f28b"): "Its simulated acceptance tripped the start check, which it no longer does.",
     ("real-text", "348bd976"): "An earlier form of the script ran.",
 }
