@@ -3,9 +3,12 @@
 torch creates the NCCL communicator inside that broadcast, where no abort reaches it.
 """
 
+import contextlib
 import os
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -93,6 +96,24 @@ def _use_own_world(rank, world):
     return gradient.sum().item()
 
 
+def _seconds_at_normal_priority():
+    """Return the CPU time of each thread of this process that does not have the lowest priority."""
+    seconds = {}
+    for task in Path("/proc/self/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended.
+            user, system = (task / "stat").read_text().rpartition(")")[2].split()[11:13]
+            if os.getpriority(os.PRIO_PROCESS, int(task.name)) < 19:
+                seconds[task.name] = (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+    return seconds
+
+
+def _busy_cores(rank, world):
+    """Return how many cores this idle process takes from others."""
+    before = _seconds_at_normal_priority()
+    time.sleep(2)
+    return sum(seconds - before.get(thread, 0) for thread, seconds in _seconds_at_normal_priority().items()) / 2
+
+
 def at_once(*calls):
     """Run (pool, function, arguments...) in parallel, and return the results."""
     with ThreadPoolExecutor(len(calls)) as threads:
@@ -122,6 +143,8 @@ def test_the_trainer_survives_a_server_that_never_joins_the_first_broadcast(shar
             form_group(trainer, absent)
             assert at_once((trainer, _send, SHORT_S)) == ["TimeoutError"]
         assert at_once((trainer, _use_own_world)) == [4.0]
+        # NCCL keeps polling for the absent server, which takes a whole core.
+        assert max(at_once((trainer, _busy_cores), (healthy, _busy_cores))) < 0.5
         os.kill(absent.pids[0], signal.SIGKILL)  # The driver drops this server, and repeats the update without it.
         form_group(trainer, healthy)
         assert at_once((trainer, _send, LONG_S), (healthy, _receive, LONG_S)) == [None, [7.0, 8.0]]

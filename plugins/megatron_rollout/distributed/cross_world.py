@@ -320,21 +320,41 @@ def start_abandonable[T](start: Callable[[], T], check: Callable[[], None], abor
     """Call `start`, which posts an NCCL operation, in a way that can be abandoned if a peer hangs. Return its result.
 
     torch creates a communicator in a group's first operation, and that call blocks until every peer has made it too. No
-    abort reaches it. So `start` runs on another thread, which is abandoned if a peer never arrives.
+    abort reaches it. So `start` runs on another thread, which is abandoned if a peer never arrives. NCCL keeps polling
+    on that thread, so it then gets the lowest priority. It cannot begin with that priority, because the threads that NCCL
+    creates for a working communicator would inherit it.
 
     Args:
         check: Called while this waits. It raises a RuntimeError to abandon the operation.
         abort: Aborts the group. It is called if an abandoned operation starts after all, which would block the GPU.
     """
     has_started = threading.Event()
-    started = Background(has_started.set)(_with_caller_state(start))
+    thread_id: Future[int] = Future()
+
+    def run() -> T:
+        thread_id.set_result(threading.get_native_id())
+        return start()
+
+    def abort_once_started() -> None:
+        has_started.wait()
+        abort()
+
+    started = Background(has_started.set)(_with_caller_state(run))
     try:
         while not has_started.wait(_SUPERVISE_S):
             check()
     except RuntimeError:
-        started.add_done_callback(lambda _: abort())
+        in_daemon_thread(abort_once_started)  # The abort needs a thread with the normal priority.
+        thread_id.add_done_callback(lambda known: _give_lowest_priority(known.result()))
         raise
     return started.result()
+
+
+def _give_lowest_priority(thread_id: int) -> None:
+    """Let a thread of this process run only on cores that would otherwise be idle."""
+    with contextlib.suppress(OSError):  # The thread has ended, or a sandbox forbids a call.
+        os.setpriority(os.PRIO_PROCESS, thread_id, 19)  # Some sandboxes allow this, but no other scheduling policy.
+        os.sched_setscheduler(thread_id, os.SCHED_IDLE, os.sched_param(0))
 
 
 def _with_caller_state[T](work: Callable[[], T]) -> Callable[[], T]:

@@ -1,6 +1,7 @@
 """Nothing goes on waiting for a peer whose node has gone without a word, and no limit learns from such a wait."""
 
 import asyncio
+import os
 import threading
 from argparse import Namespace
 from importlib.util import find_spec
@@ -110,6 +111,28 @@ def test_a_sender_abandons_a_first_broadcast_that_no_abort_ends(monkeypatch, cau
     assert isinstance(guard.error, ray.exceptions.RayError if cause == "error reply" else TimeoutError)
     peer_arrives.set()
     wait_for(lambda: aborted == ["weights"])
+
+
+def test_only_an_abandoned_start_gets_the_lowest_priority():
+    thread_ids, priorities_of_aborts, peer_arrives = [], [], threading.Event()
+
+    def start():
+        thread_ids.append(threading.get_native_id())
+        peer_arrives.wait(60)
+        return os.sched_getscheduler(0)
+
+    def give_up():
+        if thread_ids:
+            raise TransferTimeout("no peer")
+
+    def abort():
+        priorities_of_aborts.append(os.sched_getscheduler(0))
+
+    with pytest.raises(TransferTimeout):
+        cross_world.start_abandonable(start, give_up, abort)
+    assert (os.sched_getscheduler(thread_ids[0]), os.sched_getscheduler(0)) == (os.SCHED_IDLE, os.SCHED_OTHER)
+    assert cross_world.start_abandonable(start, peer_arrives.set, abort) == os.SCHED_OTHER
+    wait_for(lambda: priorities_of_aborts == [os.SCHED_OTHER])
 
 
 @pytest.mark.parametrize(("fails", "limit_s"), [("", 3 * 100 + 120), ("early", 3 * 2 + 120), ("late", 3 * 2 + 120)])
