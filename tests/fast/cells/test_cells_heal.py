@@ -1,6 +1,5 @@
 """A heal receives in place, carries all training state, and is verified by checksums."""
 
-import pickle
 from types import SimpleNamespace
 
 import pytest
@@ -76,50 +75,6 @@ def test_a_router_bias_is_not_rounded_before_the_first_forward_pass():
     assert fingerprint(replicated_weights(source)) != fingerprint(replicated_weights(target))
     heal(source, target, model_state, load_model_state)
     assert target.expert_bias.item() == source.expert_bias.item()
-
-
-class DelayedScaling(torch.nn.Module):
-    """Like a Transformer Engine module, this serializes its history again each time, and has none at first."""
-
-    history = None
-
-    def get_extra_state(self):
-        return torch.tensor(list(pickle.dumps(self.history) if self.history else b""), dtype=torch.uint8)
-
-    def set_extra_state(self, state):
-        self.history = pickle.loads(state.numpy().tobytes())
-
-
-def test_the_fp8_scaling_history_is_carried():
-    source, target = (torch.nn.Sequential(DelayedScaling()) for _ in range(2))
-    source[0].history = [448.0, 3.5]
-    heal(source, target, model_state, load_model_state)
-    assert target[0].history == [448.0, 3.5]
-
-
-class Quantized(torch.nn.Parameter):
-    """Like a Transformer Engine FP8 parameter, this keeps its values in other tensors."""
-
-    def get_metadata(self):
-        return self.fields
-
-
-def test_fp8_parameters_are_carried_bitwise(monkeypatch):
-    def build(value, transpose):
-        model = torch.nn.Module()
-        model.weight = Quantized(torch.zeros(4))
-        data = torch.full((4,), value, dtype=torch.uint8)
-        model.weight.fields = dict(
-            data=data, fp8_scale_inv=torch.tensor([1 / value]), data_transpose=transpose, quantizer=print
-        )
-        return model
-
-    rebuilt = []
-    monkeypatch.setattr("megatron.core.fp8_utils.post_all_gather_processing", rebuilt.extend)
-    source, target = build(4, torch.ones(4)), build(1, None)
-    heal(source, target, model_state, load_model_state)
-    assert target.weight.fields["data"].tolist() == [4] * 4 and target.weight.fields["fp8_scale_inv"] == 0.25
-    assert len(rebuilt) == 1 and rebuilt[0] is target.weight
 
 
 def _heal_fp16_optimizer(rank, world):

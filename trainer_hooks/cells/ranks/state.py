@@ -13,24 +13,46 @@ from torch import Tensor
 
 #: A plain tensor, or the data and scales of a Transformer Engine quantized tensor by name.
 type Raw = Tensor | dict[str, Tensor]
+#: The prefixes of the names of a quantized tensor's columnwise copy, which the backward pass reads.
+_COLUMNWISE = ("data_transpose", "columnwise")
 
 
 def raw_tensor(tensor: Any) -> Raw:
     """Return the memory behind `tensor` without copying it and without megatron-core's attributes."""
     if not _is_quantized(tensor):
         return tensor.detach()
-    # Transposed data is a cache that only some ranks hold, except in MXFP8, which quantizes it separately.
-    caches = () if "MXFP8" in type(tensor).__name__ else ("data_transpose", "columnwise")
-    fields = tensor.get_metadata().items()
-    return {name: value for name, value in fields if isinstance(value, Tensor) and not name.startswith(caches)}
+    fields = {name: value for name, value in tensor.get_metadata().items() if isinstance(value, Tensor)}
+    if getattr(tensor, "_transpose_invalid", False):  # It is outdated, and will be computed again before it is read.
+        fields.pop("data_transpose", None)
+    return fields
 
 
 def load_raw_tensor(tensor: Tensor, saved: Raw) -> None:
     """Overwrite `tensor` with the `raw_tensor` of another rank."""
+    if isinstance(saved, dict) and _has_columnwise(saved) != _has_columnwise(raw_tensor(tensor)):
+        # Transformer Engine creates and drops the columnwise copy on demand.
+        tensor.update_usage(rowwise_usage=True, columnwise_usage=_has_columnwise(saved))  # type: ignore[attr-defined]
     targets = dict(named_tensors(raw_tensor(tensor)))
     for name, value in named_tensors(saved):
         if targets[name].data_ptr() != value.data_ptr():  # Otherwise it was received in place.
             targets[name].copy_(value)
+
+
+def _has_columnwise(raw: Raw) -> bool:
+    return isinstance(raw, dict) and any(name.startswith(_COLUMNWISE) for name in raw)
+
+
+def weight_values(weight: Tensor) -> list[Tensor]:
+    """Return the tensors that define a weight's values, to compare or check them. A heal needs all of `raw_tensor`.
+
+    This omits a columnwise copy that is only a transpose: not every rank holds it, and the padding of its scales is
+    uninitialized. MXFP8 quantizes that copy separately.
+    """
+    raw = raw_tensor(weight)
+    if isinstance(raw, Tensor):
+        return [raw]
+    transposed = () if "MXFP8" in type(weight).__name__ else _COLUMNWISE
+    return [tensor for name, tensor in raw.items() if not name.startswith(transposed)]
 
 
 def named_tensors(state: Any, path: str = "") -> Iterator[tuple[str, Tensor]]:
@@ -46,11 +68,16 @@ def replicated_weights(model: torch.nn.Module) -> Iterator[Tensor]:
     """Yield the tensors that must be bitwise equal in all cells: parameters and MoE router biases."""
     biases = [buffer for name, buffer in model.named_buffers() if name.endswith("expert_bias")]
     for weight in (*model.parameters(), *biases):
-        yield from (tensor for _, tensor in named_tensors(raw_tensor(weight)))
+        yield from weight_values(weight)
 
 
-def model_state(model: torch.nn.Module) -> dict[str, Raw | bytes]:
-    """Return the model's own parameters and buffers, and the serialized FP8 scaling history of each module that has one."""
+def model_state(model: torch.nn.Module, *, delayed_scaling: bool = False) -> dict[str, Raw | bytes]:
+    """Return the model's own parameters and buffers, and the serialized FP8 scaling history of each module that has one.
+
+    Args:
+        delayed_scaling: Whether the model trains with that recipe. FP8 weights then have a history that matters even
+            before the first forward pass.
+    """
     state: dict[str, Raw | bytes] = {
         name: raw_tensor(value)
         for name, value in model.state_dict(keep_vars=True).items()
@@ -58,10 +85,22 @@ def model_state(model: torch.nn.Module) -> dict[str, Raw | bytes]:
     }
     for name, module in model.named_modules():
         if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
-            extra = module.get_extra_state()
+            extra = _with_initial_history(module) if delayed_scaling else module.get_extra_state()
             if isinstance(extra, Tensor) and extra.numel():
                 state[name] = extra.cpu().numpy().tobytes()
     return state
+
+
+def _with_initial_history(module: Any) -> object:
+    """Return a module's extra state, which Transformer Engine would leave empty until the first forward pass."""
+    if not getattr(module, "fp8_meta_tensors_initialized", False):
+        return module.get_extra_state()
+    was_set = module.fp8_meta["fp8_checkpoint"]
+    module.fp8_meta["fp8_checkpoint"] = True
+    try:
+        return module.get_extra_state()
+    finally:
+        module.fp8_meta["fp8_checkpoint"] = was_set
 
 
 def load_model_state(model: torch.nn.Module, state: Mapping[str, Raw | bytes]) -> None:
@@ -75,10 +114,6 @@ def load_model_state(model: torch.nn.Module, state: Mapping[str, Raw | bytes]) -
             # A MoE router raises its bias to float32 in its first forward pass, which a replacement has not run yet.
             current[name].data = current[name].data.to(saved.dtype)
         load_raw_tensor(current[name], saved)
-    if quantized := [parameter for parameter in model.parameters() if _is_quantized(parameter)]:
-        from megatron.core.fp8_utils import post_all_gather_processing
-
-        post_all_gather_processing(quantized)  # Rebuilds the transposed caches.
 
 
 def _is_quantized(tensor: Any) -> bool:

@@ -53,6 +53,7 @@ from trainer_hooks.frameworks.launcher.args import (
     trainer_cell_problems,
     wants_megatron,
 )
+from trainer_hooks.frameworks.launcher.delayed_scaling import warn_about_delayed_scaling
 from trainer_hooks.frameworks.launcher.nccl import check_nccl
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
@@ -259,6 +260,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     if option(args, "recovery_save_interval") and not option(args, "save"):
         problems.append(f"--recovery-save-interval {args.recovery_save_interval} needs a directory; add --save")
     raise_if(problems, "--num-trainer-cells")
+    warn_about_delayed_scaling(args)
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     if only_evaluates := option(args, "num_rollout") == 0:  # An evaluation must not resume or roll back the run.
         args.output_dir = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"

@@ -21,7 +21,7 @@ from torch import UntypedStorage
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot, check_digest
-from trainer_hooks.cells.ranks.state import named_tensors, raw_tensor
+from trainer_hooks.cells.ranks.state import weight_values
 from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.miles.lora_options import adapter_checkpoint
@@ -87,8 +87,8 @@ class LoraRank(PushingRank):
 
     @functools.cached_property
     def _base_checksum(self) -> int:
-        frozen = [raw_tensor(weight) for chunk in self.model for weight in chunk.parameters() if _is_frozen(weight)]
-        return fingerprint(tensor for _, tensor in named_tensors(frozen))
+        frozen = [weight for chunk in self.model for weight in chunk.parameters() if _is_frozen(weight)]
+        return fingerprint(tensor for weight in frozen for tensor in weight_values(weight))
 
     def _save_checkpoint(self, rollout: int) -> None:
         """Add this cell's state to what Miles has saved, and complete the checkpoint. Collective over the cell."""
