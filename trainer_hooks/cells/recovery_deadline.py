@@ -83,6 +83,10 @@ class RecoveryDeadline:
         """Exclude the current attempt's duration from the recovery timeout."""
         self._paused_s += self._now() - self._attempt_began
 
+    def restart_clock(self) -> None:
+        """Let the timeout begin anew with the next failure, because a cause of the earlier ones has been removed."""
+        self._failed_at.clear()
+
     def note_success(self) -> None:
         """End the recovery, and remember how long the work usually takes."""
         self._usual_s = self._now() - self._attempt_began

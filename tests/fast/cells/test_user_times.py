@@ -72,6 +72,11 @@ def test_the_servers_of_a_node_that_loses_nccl_move_to_a_spare():
     assert result["rollouts"] >= 7
 
 
+def test_a_search_for_one_bad_server_after_another_ends_without_a_restart():
+    """A partition cuts off two servers, and each is back before the other has been found."""
+    assert_outlives(play(0, draw_user_plan(140_000_103)))
+
+
 def test_a_batch_that_kills_one_cell_after_another_restarts_the_run(monkeypatch):
     """Under the first driver, the oldest cell dies in every attempt at rollout 2, and is back for the next but one."""
     compute = ranks.Rank._compute

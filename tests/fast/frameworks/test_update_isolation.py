@@ -7,6 +7,7 @@ from unittest.mock import MagicMock
 import pytest
 import ray
 
+from trainer_hooks.cells import recovery_deadline
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
@@ -70,6 +71,16 @@ def test_a_server_that_its_cell_cannot_reach_is_dropped_after_two_tries_each_tim
         assert (hosts.failed_attempts, hosts.dropped) == (2, dropped)
         hosts.restart()
     hosts.cells.mark_dead.assert_not_called()
+
+
+def test_a_bad_server_that_always_returns_extends_the_recovery_timeout_only_twice(monkeypatch):
+    """Each failed attempt takes 500 s, so the fifth one after the second drop exceeds 30 minutes."""
+    hosts = Hosts(cells="AB", servers="BC", cuts="BC")
+    hosts.pool.drop = lambda number, error: hosts.dropped.append(number)
+    monkeypatch.setattr(recovery_deadline, "time", MagicMock(monotonic=lambda: 500.0 * hosts.failed_attempts))
+    with pytest.raises(recovery_deadline.RecoveryTimeout, match="failed 5 times in 2000 s"):
+        hosts.update.send(0)
+    assert hosts.failed_attempts == 4 + 5
 
 
 @pytest.mark.parametrize(("servers", "dropped"), [("CD", [0]), ("CDCDCD", [])])

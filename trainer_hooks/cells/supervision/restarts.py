@@ -11,7 +11,7 @@ from trainer_hooks.cells.supervision.limits import SLOWEST as SLOWEST
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 
 #: After this many hangs or timeouts without useful work in between, a cell is out of restarts on its current GPUs.
-_STALLS = 2
+MAX_STALLS = 2
 
 
 @old_members("recovery:PolicyMembers", "retry_delay_s")
@@ -81,7 +81,7 @@ class RestartBudget:
         cost_s = cost_s if self.failures or self.retries else 0.0
         self.at_steps = [restart_step for restart_step in self.at_steps if restart_step > step - policy.window_steps]
         self.stalls += stalled
-        if len(self.at_steps) < policy.max_restarts and self.stalls < _STALLS:
+        if len(self.at_steps) < policy.max_restarts and self.stalls < MAX_STALLS:
             self.at_steps.append(step)
             self.failures += 1
             return False, policy.delay_s(self.failures - 1)

@@ -6,6 +6,7 @@ import functools
 import logging
 from argparse import Namespace
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -21,6 +22,7 @@ from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.errors import rank_of
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line, is_interrupted
+from trainer_hooks.cells.supervision.restarts import MAX_STALLS
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, UpdateKeepsFailing
 from trainer_hooks.frameworks.driver.pool import ServerPool
@@ -164,6 +166,8 @@ class WeightUpdate:
         self._avoided_until: WeakKeyDictionary[Cell, int] = WeakKeyDictionary()
         self._recovery = RecoveryDeadline(cells.timeouts, "the weight update", len(cells.cells))
         self._recovery.can_restart = cells.recovery.can_restart
+        #: How often each server has been stopped in the current update.
+        self._drops: Counter[int] = Counter()
         self._has_lost_a_sender = False
         self._interrupted: set[Cell] = set()
         pool.on_outage = self._release_senders
@@ -208,6 +212,7 @@ class WeightUpdate:
         self.version -= same_weights
         self._done.clear()
         self._updated.clear()
+        self._drops.clear()
         self._recovery.reset()
         try:
             try_once, what = functools.partial(self._try, rollout_id), f"weight version {self.version + 1}"
@@ -236,7 +241,6 @@ class WeightUpdate:
             return RuntimeError("a colocated server has died")
         self._recovery.begin_attempt()
         if (error := self._send_to(self._senders, servers)) is not None:
-            # A server's death is an ordinary failure, because servers that are out of restarts keep being retried.
             self._recovery.note_failure(first_line(error), has_death=not all(cell.alive for cell in self._senders))
         return error
 
@@ -409,10 +413,17 @@ class WeightUpdate:
             self._cells.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, detail, diagnose(self._errors[cell.index])))
         rejections = {number: failure for number, failure in lacking.items() if not _is_the_trainers(failure)}
         for number, failure in rejections.items():
-            self._pool.drop(number, failure)
+            self._drop(number, failure)
         if not (faulty or rejections):
             self._regroup(error)
         return True
+
+    def _drop(self, number: int, error: Exception) -> None:
+        """Stop a server. That is progress until it has used up its restarts, after which it may return without end."""
+        self._pool.drop(number, error)
+        self._drops[number] += 1
+        if self._drops[number] <= MAX_STALLS:
+            self._recovery.restart_clock()
 
     def _regroup(self, error: Exception) -> None:
         """Handle an update that fails although each server accepts the weights alone.
@@ -436,7 +447,7 @@ class WeightUpdate:
 
         misfit = bisect_left(range(len(group) - 1), True, key=fails)
         if not self._has_lost_a_party():
-            self._pool.drop(group[misfit].number, error)
+            self._drop(group[misfit].number, error)
 
     def _give_up(self, error: Exception) -> bool:
         """Handle an update that no removal can fix: raise UpdateKeepsFailing to restart the run, or return False.
