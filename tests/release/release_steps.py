@@ -128,6 +128,7 @@ _BEFORE_A_TAG = (
     Step("install", 30, f"{_RUN} pytest {_INSTALL} -m slow -k 'installed_package and wheel'"),
     Step("stalls", 15, _python(f"tests/release/bench_stalls.py --hangs 1 --slow 200 {_TO_FILE}")),
     Step("schedules", 15, _python('tests/release/simulate.py --schedules 2000 --first-seed "$SEED"')),
+    Step("recovery", 20, _python(f'tests/release/compare_recovery.py --schedules 300 --first-seed "$SEED" {_TO_FILE}')),
     Step("slime-te", 30, _hosts("slime", "tests/hosts --transformer-engine")),
     Step("miles-lora", 40, _hosts("miles-lora", "tests/hosts/lora --transformer-engine -m slow")),
     Step("chaos-slime", 30, f"{_CHAOS} --host slime {_SLIME} --random 4"),
