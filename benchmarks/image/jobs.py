@@ -27,6 +27,7 @@ _VARIABLES = {
     "HF_HUB_OFFLINE": "1",
     "SGLANG_ENABLE_JIT_DEEPGEMM": "0",
     "RAY_memory_monitor_refresh_ms": "0",
+    "RAY_enable_worker_prestart": "0",
     # The others keep a job on this machine.
     "RAY_ENABLE_AUTO_CONNECT": "0",
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",

@@ -79,13 +79,10 @@ class CaseRuns:
         if alone.failure:
             outcome.problems.append(alone.failure)
             return
-        compared = Outcome(outcome.figures) if case.planted else outcome
-        checks.check_gradients(compared, case, in_cells, alone)
-        checks.check_audit(compared, events)
+        checks.check_gradients(outcome, case, in_cells, alone)
+        checks.check_audit(outcome, events)
         if case.planted:
-            outcome.figures["noticed"] = compared.problems
-            if not compared.problems:
-                outcome.problems.append("a heal has omitted the optimizer's moments, and no check has noticed")
+            checks.expect_divergence(outcome)
 
     def _cells_job(self, case):
         directory, gpus = self._directory / "jobs" / case.name, case.cells * case.cell_gpus

@@ -42,6 +42,19 @@ def check_audit(outcome, events):
     outcome.problems += [f"the audit says: {problem}" for problem in audit(events).problems[:10]]
 
 
+def expect_divergence(outcome):
+    """Invert the verdict of a case with a planted fault.
+
+    A cell with other moments takes another step. The plugin replaces it, which can keep the norms right, so it is the
+    audit that reports a death without a kill.
+    """
+    outcome.figures["noticed"] = outcome.problems
+    if any("diverged" in problem for problem in outcome.problems):
+        outcome.problems = []
+    else:
+        outcome.problems = ["a heal has omitted the optimizer's moments, and the audit shows no diverged cell"]
+
+
 def check_heals(outcome, case, events):
     """Require for each role a heal from another cell, and later steps that both cells have committed."""
     outcome.problems += [f"a heal has failed: {event['cause']}" for event in events if event.kind == "heal_failed"]
