@@ -64,7 +64,7 @@ def _token_inputs(CONV, SCALARS, dims, values, real_values, K: tl.constexpr):
 
 
 @triton.jit
-def _decode(
+def _delta_decode(
     CONV, SCALARS, STATES, OUT, REQUESTS, DECODING, KEYS, VALUES, DECAYS, RING_ROWS,
     HEADS: tl.constexpr, GROUP: tl.constexpr, K: tl.constexpr, K_PAD: tl.constexpr, V: tl.constexpr,
     COLUMNS: tl.constexpr, LENGTH: tl.constexpr,
@@ -113,7 +113,7 @@ def _decode(
 
 
 @triton.jit
-def _prefill(
+def _delta_prefill(
     CONV, SCALARS, STATES, OUT, REQUESTS, DECODING, COUNT,
     HEADS: tl.constexpr, GROUP: tl.constexpr, K: tl.constexpr, K_PAD: tl.constexpr, V: tl.constexpr, COLUMNS: tl.constexpr,
 ):  # fmt: skip
@@ -245,12 +245,12 @@ def gated_delta(
     head_sizes = dict(HEADS=heads, GROUP=group, K=key, K_PAD=pad(key), V=value)
     columns, registers = _DECODE
     programs = min(tokens * value_heads * triton.cdiv(value, columns), _resident_programs(x.device, registers))
-    _decode[(programs,)](
+    _delta_decode[(programs,)](
         *inputs, **ring_arguments(ring, plan), **head_sizes, COLUMNS=columns, num_warps=1, maxnreg=registers
     )
     if prefills:
         columns, side_by_side = _PREFILL
-        _prefill[(triton.cdiv(value, columns), value_heads, min(rows, side_by_side))](
+        _delta_prefill[(triton.cdiv(value, columns), value_heads, min(rows, side_by_side))](
             *inputs, count, **head_sizes, COLUMNS=columns, num_warps=1
         )
     _gated_norm[(tokens,)](

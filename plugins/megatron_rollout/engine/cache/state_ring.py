@@ -59,11 +59,8 @@ class StateRing(NamedTuple):
     def replay(self, states: Tensor, slots: Tensor, begins: Tensor, ends: Tensor) -> Tensor:
         """Return `states` [requests, heads, key, value] after the updates at the positions from `begins` to `ends`."""
         newest_first = ends[:, None] - 1 - torch.arange(int((ends - begins).max()), device=ends.device)
-        index = (
-            slots[:, None],
-            slice(None),
-            newest_first % self.keys.shape[2],
-        )  # It gives [requests, tokens, heads, ...].
+        # This index selects [requests, tokens, heads, ...].
+        index = slots[:, None], slice(None), newest_first % self.keys.shape[2]
         wanted = newest_first >= begins[:, None]
         decays = self.decays[index].where(wanted[..., None], 1)
         # An update has faded by the decays of all later tokens, and the state by those of all tokens.
