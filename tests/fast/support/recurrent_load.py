@@ -60,7 +60,7 @@ def _planted(fault):
     if fault == "snapshot":  # A snapshot includes the draft tokens that were accepted beyond its block boundary.
         return mock.patch.object(PagedContext, "_add_states", with_late_snapshots)
     if fault == "ring":  # The ring lacks room for the draft tokens of the step in flight.
-        return mock.patch.object(RingSize, "of", lambda *args: size_of(*args)._replace(updates=8))
+        return mock.patch.object(RingSize, "of", lambda *args: size_of(*args)._replace(updates=args[0].write_interval))
     if fault == "convolution":  # Later draft tokens overwrite inputs that a snapshot needs.
         return mock.patch.object(RingSize, "of", lambda *args: size_of(*args)._replace(inputs=7))
     assert fault is None

@@ -111,14 +111,16 @@ class RecurrentAttention(Attention):
         batch, ring, back = self.context.batch, self.ring, self.history.shape[1]
         _, _, _, slots, snapshots, _ = self._rows("state_requests", 6, 0, batch.decoding)
         rings, stored, written, snapshot_at, positions = self._rows("ring_rows", RING_ROW_WIDTH, 0, batch.decoding)
-        states = self.states.mT[slots]
+
+        def replayed(rows: Tensor | slice, begins: Tensor, ends: Tensor) -> Tensor:
+            return ring.replay(self.states.mT[slots[rows]], rings[rows], begins[rows], ends[rows])
+
         if (due := snapshot_at > 0).any():
             history = ring.read_inputs(rings[due], snapshot_at[due], back)
-            self._save(snapshots[due], history, ring.replay(states[due], rings[due], stored[due], snapshot_at[due]))
+            self._save(snapshots[due], history, replayed(due, stored, snapshot_at))
         if (due := written > stored).any():
-            states[due] = ring.replay(states[due], rings[due], stored[due], written[due])
-            self.states[slots[due]] = states[due].mT
-        carried = ring.read_inputs(rings, positions, back), ring.replay(states, rings, written, positions)
+            self.states[slots[due]] = replayed(due, stored, written).mT
+        carried = ring.read_inputs(rings, positions, back), replayed(slice(None), written, positions)
         outputs = []
         for index, tokens in enumerate(x[: batch.decode_tokens].unflatten(0, (-1, batch.width)).unbind(1)):
             output, carried, update = self.module.step(tokens, carried)
