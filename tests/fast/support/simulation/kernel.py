@@ -403,5 +403,6 @@ MODULES = {
         Condition=Condition,
         Event=Event,
         current_thread=lambda: current.task.local.get("thread"),
+        get_native_id=lambda: id(current.task),
     ),
 }

@@ -111,6 +111,7 @@ def simulated(verbose=False):
         replace(service_module, ActorServer=servers.Server, _ROUND_S=3.0)
         replace(membership, _POLL_S=10.0)
         replace(cross_world, _SUPERVISE_S=2.0, _with_caller_state=lambda work: work)
+        replace(cross_world, _give_lowest_priority=lambda thread_id: None)
         replace(engine_guard, _POLL_S=2.0, abort_group=lambda group: None)
         replace(pool, _POLL_S=5.0)
         replace(supervisor, _COPY_S=100.0)
