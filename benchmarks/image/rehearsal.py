@@ -16,7 +16,7 @@ from typing import Any
 
 from benchmarks import ROOT
 from benchmarks.image.jobs import Image, Job, Unusable
-from megatron_rollout.patches import Original, patched, wrapper_of
+from megatron_rollout.patches import Original, patch, patched, wrapper_of
 from trainer_hooks.frameworks.settings import load_function, option
 
 _INIT_OPTION, _INIT_VARIABLE = "--custom-megatron-init-path", "REHEARSAL_INIT_PATH"
@@ -94,6 +94,9 @@ def patch_actor(args: Namespace) -> None:
         from interpreted_kernels import use_interpreter
 
         use_interpreter()
+    if args.fp8:  # Recomputation then uses Transformer Engine's own function, and these runs have no dropout.
+        for name in ("_get_cuda_rng_state", "_set_cuda_rng_state"):
+            patch("transformer_engine.pytorch.distributed", name, lambda *_, **__: None, reason="There is no GPU.")
     if args.optimizer_cpu_offload:
         _offload_from_the_cpu()
     if path := os.environ.get(_INIT_VARIABLE):
