@@ -12,6 +12,15 @@ from megatron_rollout.model.layers.recurrent import StateUpdate
 from megatron_rollout.model.recurrent_config import RecurrentConfig
 
 
+def _entries(field: Tensor, slots: Tensor, positions: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the index of [*positions, heads, ...] in a field of the updates.
+
+    It lists the heads, because with deterministic algorithms a write through an index with a gap copies the whole field.
+    """
+    _, heads, tokens, *_ = field.shape
+    return slots[..., None], torch.arange(heads, device=field.device), positions[..., None] % tokens
+
+
 class StateRing(NamedTuple):
     """One layer's rings, one per request slot. The token at position p has the index p modulo a tensor's `tokens`.
 
@@ -53,18 +62,19 @@ class StateRing(NamedTuple):
 
     def append(self, slots: Tensor, positions: Tensor, update: StateUpdate) -> None:
         """Store the update of one token per request."""
-        index = slots, slice(None), positions % self.keys.shape[2]
-        self.keys[index], self.values[index], self.decays[index] = update
+        for field, entries in zip((self.keys, self.values, self.decays), update, strict=True):
+            field[_entries(field, slots, positions)] = entries
 
     def replay(self, states: Tensor, slots: Tensor, begins: Tensor, ends: Tensor) -> Tensor:
         """Return `states` [requests, heads, key, value] after the updates at the positions from `begins` to `ends`."""
         newest_first = ends[:, None] - 1 - torch.arange(int((ends - begins).max()), device=ends.device)
-        # This index selects [requests, tokens, heads, ...].
-        index = slots[:, None], slice(None), newest_first % self.keys.shape[2]
+        keys, values, decays = (
+            field[_entries(field, slots[:, None], newest_first)] for field in (self.keys, self.values, self.decays)
+        )
         wanted = newest_first >= begins[:, None]
-        decays = self.decays[index].where(wanted[..., None], 1)
+        decays = decays.where(wanted[..., None], 1)
         # An update has faded by the decays of all later tokens, and the state by those of all tokens.
         faded = torch.cat((decays.new_ones(len(slots), 1, decays.shape[2]), decays), 1).cumprod(1)[..., None]
-        values = (self.values[index] * faded[:, :-1]).where(wanted[..., None, None], 0)
-        keys = self.keys[index].float().repeat_interleave(values.shape[2] // self.keys.shape[1], 2)
+        values = (values * faded[:, :-1]).where(wanted[..., None, None], 0)
+        keys = keys.float().repeat_interleave(values.shape[2] // self.keys.shape[1], 2)
         return states * faded[:, -1, ..., None] + keys.permute(0, 2, 3, 1) @ values.transpose(1, 2)
