@@ -90,6 +90,7 @@ def patch_actor(args: Namespace) -> None:
     """Add what a train actor needs for some options, and then run the job's own hook."""
     # The stand-in for Transformer Engine's kernels has set these in the fork server, whose variables a fork loses.
     os.environ.update(NVTE_MASKED_SOFTMAX_FUSION="0", NVTE_TORCH_COMPILE="0", TRITON_INTERPRET="1")
+    args.moe_permute_fusion = False  # Its Triton kernels have no stand-in.
     if option(args, "true_on_policy"):
         from interpreted_kernels import use_interpreter
 
