@@ -3,23 +3,42 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from argparse import Namespace
+from typing import Protocol
 
-from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.health import CellTimeouts, first_line
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, spares_trainers
+from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
+from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.settings import option, roles_in
 from trainer_hooks.log import iter_events
 
-if TYPE_CHECKING:
-    from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
-
 logger = logging.getLogger(__name__)
 
+
+class SavingCells(Protocol):
+    """The part of `FrameworkCells` that the last save needs."""
+
+    args: Namespace
+    role: str
+    run: Run
+    saver: RoleSaver
+    timeouts: CellTimeouts
+    trained: int | None
+
+    @property
+    def is_within_rollout(self) -> bool: ...
+
+    def has_finite_weights(self) -> bool: ...
+
+    def take_gpus_from_servers(self) -> bool: ...
+
+
 #: The cell groups of this process's run that have started and not ended, by role.
-live_groups: dict[str, FrameworkCells] = {}
+live_groups: dict[str, SavingCells] = {}
 
 
 class _CannotSave(RuntimeError):
@@ -44,7 +63,7 @@ def _last_trained() -> int:
     return max((group.trained for group in live_groups.values() if group.trained is not None), default=-1)
 
 
-def _groups_in(rollout: int) -> list[FrameworkCells]:
+def _groups_in(rollout: int) -> list[SavingCells]:
     roles = roles_in(live_groups["actor"].args, rollout)
     return [group for role, group in live_groups.items() if role in roles]
 
@@ -76,7 +95,7 @@ def save_live_state(error: Exception) -> None:
         )
 
 
-def _save(actor: FrameworkCells, restarts: bool) -> None:
+def _save(actor: SavingCells, restarts: bool) -> None:
     groups = list(live_groups.values())
     rollout = _last_trained()
     if rollout < 0:  # The run still has the state that it has loaded.
@@ -97,7 +116,7 @@ def _save(actor: FrameworkCells, restarts: bool) -> None:
         group.saver.save(rollout, force_sync=True, for_recovery=not script_saves_after(group.args, rollout))
 
 
-def _prepare(actor: FrameworkCells, groups: list[FrameworkCells]) -> None:
+def _prepare(actor: SavingCells, groups: list[SavingCells]) -> None:
     """Free the GPUs for the cells' last save, and raise _CannotSave if that fails or their weights are not finite."""
     if not actor.take_gpus_from_servers():
         raise _CannotSave("the colocated servers outlive their rollout manager, and keep the GPUs' memory")
@@ -107,7 +126,7 @@ def _prepare(actor: FrameworkCells, groups: list[FrameworkCells]) -> None:
             raise _CannotSave(f"the {group.role}'s weights are not finite")
 
 
-def _check(due: list[FrameworkCells], rollout: int) -> None:
+def _check(due: list[SavingCells], rollout: int) -> None:
     """Raise _CannotSave if a role still needs a checkpoint of `rollout`, but the run could not resume from one saved now."""
     if all(group.saver.latest == rollout for group in due):
         return
