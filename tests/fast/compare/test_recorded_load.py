@@ -253,8 +253,9 @@ def test_the_router_follows_the_rules_of_miles(options, from_miles, router, caps
 
 
 def test_a_drafting_engine_gets_no_forced_lengths_and_no_prompt_twice_in_one_start():
-    assert plain().forces_lengths and plain()._budget.rollouts == 2
-    for options in ("--rollout-drafts", "--sglang-speculative-algorithm EAGLE"):
+    without_drafts = plain("--no-rollout-drafts")
+    assert without_drafts.forces_lengths and without_drafts._budget.rollouts == 2
+    for options in ("", "--rollout-drafts", "--no-rollout-drafts --sglang-speculative-algorithm EAGLE"):
         assert not plain(options).forces_lengths and plain(options)._budget.rollouts == 1
         assert plain(f"{options} --rollout-num-gpus 16")._budget.rollouts == 2
 
