@@ -153,7 +153,7 @@ def test_a_server_that_dies_gets_one_line_with_its_error(command, tmp_path, caps
 
 @pytest.mark.e2e
 def test_a_death_in_the_last_round_leaves_the_earlier_one_and_the_servers_log(command, tmp_path, capsys):
-    assert main([*command, "--sglang-dies-at", "20", "--sglang-dies-with-seed", "1001"]) == 1
+    assert main([*command, "--no-rollout-drafts", "--sglang-dies-at", "20", "--sglang-dies-with-seed", "1001"]) == 1
     output, log = capsys.readouterr(), tmp_path / "report-server-0.log"
     assert "warning: only 1 of 2 rounds have finished" in output.out and str(log) in output.err
     report = json.loads((tmp_path / "report.json").read_text())
