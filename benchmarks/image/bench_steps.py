@@ -41,6 +41,9 @@ from statistics import mean
 from typing import Any
 
 from benchmarks import ROOT
+
+sys.path.insert(0, str(ROOT / "plugins"))  # The jobs run this checkout too, which need not be installed.
+
 from benchmarks.drafts.bench_real_text import _MODEL, _write_models, question
 from benchmarks.drafts.inflated_model import read_config
 from benchmarks.image.jobs import Image, Job, Run, Unusable
