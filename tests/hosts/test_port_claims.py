@@ -1,4 +1,4 @@
-"""The engine actors of two jobs on one node choose different ports, although no server has bound one yet."""
+"""The engine actors of two jobs on one node choose different blocks of ports, although no server has bound one yet."""
 
 import multiprocessing
 
@@ -39,4 +39,4 @@ def test_two_jobs_choose_different_ports():
     first, second = sorted(ports.get(timeout=60) for _ in jobs)
     for one in jobs:
         one.join(60)
-    assert START <= first < second
+    assert START <= first <= second - 3

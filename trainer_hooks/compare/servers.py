@@ -199,7 +199,7 @@ def free_ports(count: int) -> list[int]:
     """Claim `count` free blocks of ports, and return the first port of each. Raises ServerError if too few are free."""
     ports: list[int] = []
     for _ in range(count):
-        ports.append(claim_free_port(_first_free_block, ports[-1] + 1 if ports else 0))
+        ports.append(claim_free_port(_first_free_block, ports[-1] + 1 if ports else 0, _BLOCKS.step))
     return ports
 
 

@@ -20,6 +20,7 @@ from trainer_hooks.compare.client import Client
 from trainer_hooks.compare.engines import by_name, engines_of
 from trainer_hooks.compare.report import shared_text
 from trainer_hooks.compare.servers import free_ports
+from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 
@@ -61,6 +62,10 @@ def test_eight_servers_and_their_router_get_ports_that_sglang_accepts_and_nobody
     program = "from trainer_hooks.compare.servers import free_ports; print(*free_ports(9))"
     others = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout.split()
     assert len(others) == 9 and not {*map(int, others)} & {*used}
+    # A training job on the same node asks for single ports, and must not get one from the middle of a block.
+    program = f"from {claim_free_port.__module__} import claim_free_port; print(claim_free_port(int, {router}))"
+    single = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout
+    assert int(single) not in used
 
 
 def test_keys_and_paths_of_the_script_stay_out_of_the_report():

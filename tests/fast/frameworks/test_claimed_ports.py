@@ -28,6 +28,20 @@ def test_a_port_stays_claimed_until_its_process_exits(monkeypatch):
         claim.close()
 
 
+def test_a_block_avoids_a_port_that_another_process_has_claimed(monkeypatch):
+    monkeypatch.setattr(port_claims, "_claims", {})
+    with bind_socket("127.0.0.1") as unique:
+        taken = unique.getsockname()[1]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen([sys.executable, "-c", CLAIM.format(taken)], **pipes) as other:
+            assert int(other.stdout.readline()) == taken
+            assert port_claims.claim_free_port(int, taken - 2, 3) == taken + 1
+            other.kill()
+    assert {taken + 1, taken + 2, taken + 3} <= port_claims._claims.keys()
+    for claim in port_claims._claims.values():
+        claim.close()
+
+
 def test_only_a_port_in_use_continues_the_search(monkeypatch):
     def refuse(self, address):
         raise OSError(errno.EACCES, "denied")

@@ -15,16 +15,22 @@ from collections.abc import Callable
 _claims: dict[int, socket.socket] = {}
 
 
-def claim_free_port(first_free: Callable[[int], int], start: int) -> int:
-    """Return the first free port from `start` on that no other process has claimed, and claim it until this one exits.
+def claim_free_port(first_free: Callable[[int], int], start: int, count: int = 1) -> int:
+    """Claim consecutive free ports that no other process has claimed, until this one exits, and return the first.
 
     Args:
-        first_free: The framework's search, which returns the first free port from its argument on.
+        first_free: The framework's search, which returns the first of `count` free ports from its argument on.
         start: The lowest port to consider.
+        count: How many ports to claim.
     """
-    while not _claim(port := first_free(start)):
-        start = port + 1
-    return port
+    while True:
+        first = first_free(start)
+        for port in range(first, first + count):
+            if not _claim(port):
+                start = port + 1
+                break
+        else:
+            return first
 
 
 def _claim(port: int) -> bool:

@@ -296,13 +296,13 @@ class ServerActor:
     ) -> tuple[str, int]:
         """Override the framework's port search, so that no other job on this node chooses the same port.
 
-        Return the node's address and the first of `consecutive` free ports, which is claimed. Without `start_port`, the
+        Return the node's address and the first of `consecutive` free ports, which are claimed. Without `start_port`, the
         framework wants only the address, and nothing is claimed.
         """
         find = super()._get_current_node_ip_and_free_port  # type: ignore[misc]
         address, port = find()
         if start_port is not None:
-            port = claim_free_port(lambda start: find(start, consecutive)[1], start_port)
+            port = claim_free_port(lambda start: find(start, consecutive)[1], start_port, consecutive)
         return address, port
 
     def arm_fault(self, moment: str, how: str) -> None:

@@ -31,7 +31,7 @@ class ClaimingCommandActor(CommandActor):
     @staticmethod
     def _get_free_port_block(*, start_port: int, count: int) -> int:
         return claim_free_port(
-            lambda start: CommandActor._get_free_port_block(start_port=start, count=count), start_port
+            lambda start: CommandActor._get_free_port_block(start_port=start, count=count), start_port, count
         )
 
 
