@@ -201,10 +201,14 @@ REVERTED = {
         "a needless restart",
     ),
 }
+#: Without this safeguard, a step of seconds repeats for hours. In CI, the case `process-leaks` needs the safeguard too.
+SLOW_TO_FIND = "replace a cell whose error stays with it"
 
 
-@pytest.mark.e2e
-@pytest.mark.parametrize("name", REVERTED)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.slow if name == SLOW_TO_FIND else pytest.mark.e2e) for name in REVERTED],
+)
 def test_the_simulation_finds_a_missing_safeguard(name, monkeypatch):
     replacement, faults, violation = REVERTED[name]
     monkeypatch.setattr(*replacement)
