@@ -19,7 +19,7 @@ _GRPO = f"""--input-key prompt --label-key label --custom-rm-path {__name__}.par
 
 async def parity_reward(args: Any, sample: Any, **_: Any) -> float | list[float]:
     """Return a reward that differs within each group, so that every step has a gradient. Miles may pass a list."""
-    return [float(one.index % 2) for one in sample] if isinstance(sample, list) else float(sample.index % 2)
+    return [float(member.index % 2) for member in sample] if isinstance(sample, list) else float(sample.index % 2)
 
 
 def write_prompts(path: Path, prompts: Iterable[str]) -> Path:

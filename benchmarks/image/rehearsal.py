@@ -88,9 +88,9 @@ def _has_sglang(job: Job) -> bool:
 
 def patch_actor(args: Namespace) -> None:
     """Add what a train actor needs for some options, and then run the job's own hook."""
-    # The stand-in for Transformer Engine's kernels has set these in the fork server, whose variables a fork loses.
+    # The fake of Transformer Engine's kernels has set these in the fork server, whose variables a fork loses.
     os.environ.update(NVTE_MASKED_SOFTMAX_FUSION="0", NVTE_TORCH_COMPILE="0", TRITON_INTERPRET="1")
-    args.moe_permute_fusion = False  # Its Triton kernels have no stand-in.
+    args.moe_permute_fusion = False  # Its Triton kernels have no fake.
     if option(args, "true_on_policy"):
         from interpreted_kernels import use_interpreter
 
@@ -111,7 +111,7 @@ def _offload_from_the_cpu() -> None:
     @wrapper_of(HybridDeviceOptimizer, "_get_sub_optimizer_param_groups")
     def split(original: Original, optimizer: Any, *arguments: object) -> Any:
         """The offloaded optimizer copies only parameters that are on a GPU."""
-        own = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-        is_cuda = property(lambda tensor: id(tensor) in own)
+        parameter_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+        is_cuda = property(lambda tensor: id(tensor) in parameter_ids)
         with patched(torch.Tensor, "is_cuda", is_cuda, reason="The model's parameters count as the GPU's."):
             return original(optimizer, *arguments)

@@ -43,7 +43,7 @@ def omit_moments(args):
     @wrapper_of(state, "load_optimizer_state")
     def keeping_moments(original, optimizer, saved):
         """The tests plant a fault in heals."""
-        own = [(part.optimizer, dict(part.optimizer.state)) for part in optimizer_parts(optimizer)]
+        old_moments = [(part.optimizer, dict(part.optimizer.state)) for part in optimizer_parts(optimizer)]
         original(optimizer, saved)
-        for inner, moments in own:
+        for inner, moments in old_moments:
             inner.state.update(moments)

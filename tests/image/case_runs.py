@@ -87,16 +87,15 @@ class CaseRuns:
     def _cells_job(self, case):
         directory, gpus = self._directory / "jobs" / case.name, case.cells * case.cell_gpus
         # A run of four small steps would end before a replacement that it does not wait for.
-        own = (
-            f"--num-trainer-cells {case.cells} --output-dir {{run}}/run --on-cell-failure wait --enable-fault-injection"
-        )
-        own += "".join(f" --inject-fault {kill}" for kill in case.kills)
+        plugin_options = f"--num-trainer-cells {case.cells} --output-dir {{run}}/run --on-cell-failure wait"
+        plugin_options += " --enable-fault-injection"
+        plugin_options += "".join(f" --inject-fault {kill}" for kill in case.kills)
         if case.offloads or case.planted:
             hook = "omit_moments" if case.planted else "watch_memory_saver"
-            own += f" --custom-megatron-init-path actor_hooks.{hook}"
+            plugin_options += f" --custom-megatron-init-path actor_hooks.{hook}"
         if case.server_gpus:
-            own += f" --rollout-num-gpus {case.server_gpus}"
-        options = self._options(case, directory, gpus, f"{own} {case.servers}")
+            plugin_options += f" --rollout-num-gpus {case.server_gpus}"
+        options = self._options(case, directory, gpus, f"{plugin_options} {case.servers}")
         if case.servers:
             options += ["--save-debug-rollout-data", f"{directory}/{{rollout_id}}.pt"]
         else:
@@ -108,14 +107,14 @@ class CaseRuns:
         options = self._options(case, directory, case.cell_gpus) + _replaying(recording)
         return Job(directory, case.cell_gpus, options, plugin=False)
 
-    def _options(self, case, directory, trainer_gpus, own=""):
+    def _options(self, case, directory, trainer_gpus, plugin_options=""):
         model = self._inputs / case.model
         options = grpo_options(model, self._prompts, **self._batches)
         options += model_options(json.loads((model / "config.json").read_text()))
         options += ["--ref-load", str(self._no_checkpoint), "--actor-num-gpus-per-node", str(trainer_gpus)]
         if self._image.framework == "slime":  # Miles cannot load a Hugging Face folder without megatron-bridge.
             options += ["--load", str(model)]
-        words = f"{_TRAINING} {case.options} {own}".split()
+        words = f"{_TRAINING} {case.options} {plugin_options}".split()
         return options + [word.format(run=directory, no_checkpoint=self._no_checkpoint) for word in words]
 
 

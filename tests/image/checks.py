@@ -59,12 +59,12 @@ def check_heals(outcome, case, events):
     """Require for each role a heal from another cell, and later steps that both cells have committed."""
     outcome.problems += [f"a heal has failed: {event['cause']}" for event in events if event.kind == "heal_failed"]
     for role in case.roles:
-        own = [event for event in events if event.get("role", "actor") == role and event.get("side") != "rollout"]
-        heals = [event for event in own if event.kind == "heal" and event["source"] is not None]
+        of_role = [event for event in events if event.get("role", "actor") == role and event.get("side") != "rollout"]
+        heals = [event for event in of_role if event.kind == "heal" and event["source"] is not None]
         if not heals:
             outcome.problems.append(f"no cell of the {role} was healed")
             continue
-        later = [event for event in own if event.seq > heals[-1].seq]
+        later = [event for event in of_role if event.seq > heals[-1].seq]
         on_both = {_attempt(event) for event in later if event.kind == "attempt" and len(event["cells"]) == 2}
         steps = [event["rollout_id"] for event in later if event.kind == "committed" and _attempt(event) in on_both]
         outcome.figures[f"{role}_steps_after_heal"] = steps
@@ -88,12 +88,12 @@ def check_logprobs(outcome, case, run):
     is_exact = "--true-on-policy" in case.servers
     name, limit = ("max_diff", 0.0) if is_exact else ("abs_diff", _LOGPROB_TOLERANCE)
     steps = outcome.figures[f"logprob_{name}"] = values_by_step(run, "actor", f"train_rollout_logprob_{name}")
-    if not all(differences and all(one <= limit for one in differences) for differences in steps):
+    if not all(differences and all(difference <= limit for difference in differences) for differences in steps):
         outcome.problems.append(f"the logprobs of servers and trainers differ by {steps}, and the limit is {limit}")
 
 
 def check_memory_saver(outcome, run, *, is_real):
-    """Take the median, because other jobs allocate on the same GPU. A rehearsal's stand-in must be seen to free nothing."""
+    """Take the median, because other jobs allocate on the same GPU. A rehearsal's fake must be seen to free nothing."""
     pauses = [logged["freed_bytes"] for _, logged in run.logged("pause")]
     if len(pauses) < ROLLOUTS:
         outcome.problems.append(f"torch_memory_saver was paused only {len(pauses)} times")
