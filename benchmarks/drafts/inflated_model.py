@@ -48,10 +48,10 @@ class Sizes(NamedTuple):
         kv_heads = self.num_key_value_heads + 1
         heads = kv_heads * (self.group + 1)
         hidden = (self.hidden_size // (8 * heads) + 1) * 8 * heads  # transformers requires a multiple of the heads.
-        return Sizes(
-            hidden, self.intermediate_size + 32, self.num_hidden_layers + 1, heads, kv_heads, 2 * self.head_dim,
-            self.vocab_size + 128,
-        )  # fmt: skip
+        # A trainer pads the vocabulary to a multiple of 128, and a random model would give the padding a large probability.
+        vocabulary = (self.vocab_size // 128 + 1) * 128
+        layers = self.num_hidden_layers + 1
+        return Sizes(hidden, self.intermediate_size + 32, layers, heads, kv_heads, 2 * self.head_dim, vocabulary)
 
 
 def read_config(folder: Path) -> dict[str, Any]:
