@@ -140,7 +140,7 @@ def test_colocated_engines_get_weights_from_the_cell_on_their_gpus(dense: Path, 
 
 @slime
 def test_engines_of_a_dead_cell_get_weights_from_others() -> None:
-    from trainer_hooks.frameworks.driver.weight_update import Pairing
+    from trainer_hooks.frameworks.driver.pairing import Pairing
 
     cells = Pairing(4, colocate=True)
     counts, offsets = [2] * 7, [0, 2, 4, 6, 8, 10, 12]  # There are three cells, and the last engine has its own GPUs.

@@ -60,6 +60,7 @@ class RecoveryDeadline:
     def reset(self) -> None:
         """Forget the earlier failures."""
         self._failed_at: list[float] = []
+        self._began = time.monotonic()
         self._deaths = 0
         self._ends_at = math.inf
         self._longest_s = self._usual_s
@@ -122,6 +123,16 @@ class RecoveryDeadline:
             is_used_up = stalled_s > max(self._timeouts.recovery_s, SLOWEST * self._longest_s)
             reason = f"has failed {len(self._failed_at)} times in {stalled_s:.0f} s, which exceeds --recovery-timeout"
         if is_used_up:
+            self._give_up(f"{self._what} {reason}. Most failures: {self.most_failures()}. Last error: {cause}")
+
+    def check_total_time(self, cause: str) -> None:
+        """Raise RecoveryTimeout if the work has used up its time since `reset`, with all pauses.
+
+        This bounds a search whose length grows with the number of cells.
+        """
+        total_s = time.monotonic() - self._began
+        if total_s > max(self._timeouts.recovery_s, SLOWEST * self._usual_s):
+            reason = f"has not succeeded in {total_s:.0f} s, which exceeds --recovery-timeout"
             self._give_up(f"{self._what} {reason}. Most failures: {self.most_failures()}. Last error: {cause}")
 
     def _give_up(self, failure: str) -> None:

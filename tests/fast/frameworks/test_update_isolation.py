@@ -8,10 +8,12 @@ import pytest
 import ray
 
 from trainer_hooks.cells import recovery_deadline
+from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
-from trainer_hooks.frameworks.driver.weight_update import Pairing, Sender, WeightUpdate
+from trainer_hooks.frameworks.driver.pairing import Pairing
+from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
 from trainer_hooks.frameworks.rank.engine_guard import EngineLost
 from trainer_hooks.frameworks.servers.control import RolloutServer
 
@@ -78,7 +80,7 @@ def test_a_bad_server_that_always_returns_extends_the_recovery_timeout_only_twic
     hosts = Hosts(cells="AB", servers="BC", cuts="BC")
     hosts.pool.drop = lambda number, error: hosts.dropped.append(number)
     monkeypatch.setattr(recovery_deadline, "time", MagicMock(monotonic=lambda: 500.0 * hosts.failed_attempts))
-    with pytest.raises(recovery_deadline.RecoveryTimeout, match="failed 5 times in 2000 s"):
+    with pytest.raises(RecoveryTimeout, match="failed 5 times in 2000 s"):
         hosts.update.send(0)
     assert hosts.failed_attempts == 4 + 5
 
@@ -108,6 +110,29 @@ def test_the_run_restarts_if_no_live_server_can_be_updated():
     hosts.drop(1, None)
     with pytest.raises(NoLiveEngines, match="no server accepts the weights.* Most failures: rollout server 0"):
         hosts.update.send(0)
+
+
+@pytest.mark.parametrize("is_independent", [True, False], ids=["slime", "miles"])
+@pytest.mark.parametrize("connected", "ABCDEF")
+def test_the_only_cell_that_reaches_the_server_is_found_and_keeps_sending(connected, is_independent):
+    cuts = " ".join(f"{host}S" for host in "ABCDEF" if host != connected)
+    hosts = Hosts("ABCDEF", "S", cuts, is_independent)
+    hosts.update.send(0)
+    hosts.restart()
+    hosts.update.send(1)
+    assert (hosts.failed_attempts, hosts.dropped) == (0, [])
+    hosts.cells.mark_dead.assert_not_called()
+
+
+@pytest.mark.parametrize(("attempt_s", "attempts", "error"), [(1, 7, NoLiveEngines), (500, 4, RecoveryTimeout)])
+def test_the_search_for_a_sender_ends_with_the_last_cell_or_the_recovery_timeout(
+    monkeypatch, attempt_s, attempts, error
+):
+    hosts = Hosts("ABCDEF", "S", "AS BS CS DS ES FS")
+    monkeypatch.setattr(recovery_deadline, "time", MagicMock(monotonic=lambda: attempt_s * hosts.failed_attempts))
+    with pytest.raises(error):
+        hosts.update.send(0)
+    assert hosts.failed_attempts == attempts
 
 
 @pytest.mark.parametrize("replacement", [None, MagicMock()], ids=["dead", "replaced"])

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import ray
@@ -25,6 +25,7 @@ from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_
 from trainer_hooks.cells.supervision.restarts import MAX_STALLS
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, UpdateKeepsFailing
+from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.launcher.args import wants_megatron
@@ -45,33 +46,6 @@ LEAVE_BROADCAST_S = 150.0
 type Assignment = Mapping[Cell, Sequence[RolloutServer]]
 #: By cell, each rank's checksums of what it has sent, if it computes any, and the errors.
 type Sent = tuple[Mapping[int, Sequence[Any]], dict[int, Exception]]
-
-
-class Pairing(NamedTuple):
-    """Decides which cell sends to which servers."""
-
-    cell_size: int
-    colocate: bool
-
-    def offset(self, cell: int, count: int, offset: int) -> int:
-        """Return a server's GPU offset within a cell, or the cell's size, which marks it as remote for the framework."""
-        begin = offset - cell * self.cell_size
-        inside = self.colocate and begin >= 0 and begin + count <= self.cell_size
-        return begin if inside else self.cell_size
-
-    def pairs(
-        self, live: Sequence[int], counts: Sequence[int], offsets: Sequence[int], *, adopters: Sequence[int] = ()
-    ) -> dict[int, list[int]]:
-        """Assign each server, given by its GPUs, to the live cell on those GPUs.
-
-        The other servers go to the `adopters` in turn, which by default are all live cells.
-        """
-        adopters = adopters or live
-        spans = dict(enumerate(zip(counts, offsets, strict=True)))
-        by_cell = {cell: [i for i, span in spans.items() if self.offset(cell, *span) < self.cell_size] for cell in live}
-        for turn, server in enumerate(sorted(set(spans).difference(*by_cell.values()))):
-            by_cell[adopters[turn % len(adopters)]].append(server)
-        return by_cell
 
 
 class Sender:
@@ -168,6 +142,8 @@ class WeightUpdate:
         self._recovery.can_restart = cells.recovery.can_restart
         #: How often each server has been stopped in the current update.
         self._drops: Counter[int] = Counter()
+        #: The cells that have failed to send the current update.
+        self._failed_senders: set[Cell] = set()
         self._has_lost_a_sender = False
         self._interrupted: set[Cell] = set()
         pool.on_outage = self._release_senders
@@ -213,6 +189,7 @@ class WeightUpdate:
         self._done.clear()
         self._updated.clear()
         self._drops.clear()
+        self._failed_senders.clear()
         self._recovery.reset()
         try:
             try_once, what = functools.partial(self._try, rollout_id), f"weight version {self.version + 1}"
@@ -346,6 +323,7 @@ class WeightUpdate:
         for cell, servers in assigned.items():
             if cell.index in failed:
                 cell.has_failed_to_send = True
+                self._failed_senders.add(cell)
                 self._updated = {n: sender for n, sender in self._updated.items() if n not in _live_numbers(servers)}
                 self._cells.pace.note_failed_update(cell)
                 self._recovery.blame(f"rollout server {number}" for number in sorted(_live_numbers(servers)))
@@ -407,7 +385,7 @@ class WeightUpdate:
         if self._has_lost_a_party():
             return True
         if not self._a_server_is_updated() or len(faulty) == len(self._senders):
-            return self._give_up(error)
+            return (not faulty and self._find_a_sender(error)) or self._give_up(error)
         for cell in faulty:
             detail = f"sending weights: {first_line(self._errors[cell.index])}"
             self._cells.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, detail, diagnose(self._errors[cell.index])))
@@ -448,6 +426,25 @@ class WeightUpdate:
         misfit = bisect_left(range(len(group) - 1), True, key=fails)
         if not self._has_lost_a_party():
             self._drop(group[misfit].number, error)
+
+    def _find_a_sender(self, error: Exception) -> bool:
+        """Before the run restarts, give each remaining cell one attempt. Return whether the next attempt may succeed.
+
+        A network partition can leave few cells that reach the servers. Raises RecoveryTimeout.
+        """
+        if not self._cells.version:
+            return False
+        for cell in self._senders:
+            if cell in self._failed_senders:
+                continue
+            self._recovery.check_total_time(first_line(error))
+            if self._probe(cell, self._pool.engines()) is None:
+                self._avoid(other for other in self._senders if other is not cell)
+                self._avoided_until.pop(cell, None)
+                return True
+            if self._has_lost_a_party():
+                return True
+        return False
 
     def _give_up(self, error: Exception) -> bool:
         """Handle an update that no removal can fix: raise UpdateKeepsFailing to restart the run, or return False.

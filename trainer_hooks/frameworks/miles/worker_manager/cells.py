@@ -28,7 +28,8 @@ from trainer_hooks.cells.ranks.rank import CONCURRENCY
 from trainer_hooks.cells.supervision.hardware import Hardware, SlotTable
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
-from trainer_hooks.frameworks.driver.weight_update import Pairing, repeat_update
+from trainer_hooks.frameworks.driver.pairing import Pairing
+from trainer_hooks.frameworks.driver.weight_update import repeat_update
 from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
