@@ -14,32 +14,33 @@ from trainer_hooks.frameworks.servers import port_claims
 CLAIM = f"from {port_claims.__name__} import claim_free_port as c; print(c(int, {{}}), flush=True); input()"
 
 
-def test_a_port_stays_claimed_until_its_process_exits(monkeypatch):
+@pytest.fixture
+def other_job(monkeypatch):
+    """Provide a process that has claimed a port, and that port."""
     monkeypatch.setattr(port_claims, "_claims", {})
     with bind_socket("127.0.0.1") as unique:
-        start = unique.getsockname()[1]
+        port = unique.getsockname()[1]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        with subprocess.Popen([sys.executable, "-c", CLAIM.format(start)], **pipes) as other:
-            assert int(other.stdout.readline()) == start
-            assert [port_claims.claim_free_port(int, start) for _ in range(2)] == [start + 1] * 2
-            other.kill()
-        assert port_claims.claim_free_port(int, start) == start
+        with subprocess.Popen([sys.executable, "-c", CLAIM.format(port)], **pipes) as process:
+            assert int(process.stdout.readline()) == port
+            yield process, port
+            process.kill()
     for claim in port_claims._claims.values():
         claim.close()
 
 
-def test_a_block_avoids_a_port_that_another_process_has_claimed(monkeypatch):
-    monkeypatch.setattr(port_claims, "_claims", {})
-    with bind_socket("127.0.0.1") as unique:
-        taken = unique.getsockname()[1]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        with subprocess.Popen([sys.executable, "-c", CLAIM.format(taken)], **pipes) as other:
-            assert int(other.stdout.readline()) == taken
-            assert port_claims.claim_free_port(int, taken - 2, 3) == taken + 1
-            other.kill()
+def test_a_port_stays_claimed_until_its_process_exits(other_job):
+    other, start = other_job
+    assert [port_claims.claim_free_port(int, start) for _ in range(2)] == [start + 1] * 2
+    other.kill()
+    other.wait(60)
+    assert port_claims.claim_free_port(int, start) == start
+
+
+def test_a_block_avoids_a_port_that_another_process_has_claimed(other_job):
+    _, taken = other_job
+    assert port_claims.claim_free_port(int, taken - 2, 3) == taken + 1
     assert {taken + 1, taken + 2, taken + 3} <= port_claims._claims.keys()
-    for claim in port_claims._claims.values():
-        claim.close()
 
 
 def test_only_a_port_in_use_continues_the_search(monkeypatch):
