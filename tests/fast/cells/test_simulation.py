@@ -39,7 +39,7 @@ from trainer_hooks.log import EventLog
 FOUND = 449, 1007, 2284, 314223, 635077, 3002778, 3007011, 3010140, 3014832, 3018047, 6000770, 6003221, 6009751
 FOUND += 9008148, 81000614, 109001501, 109002983, 109004902, 110003153, 321277, 321667, 321837, 321918
 FOUND += 482201, 744938, 746163, 132001210, 133000173, 133000383, 133000545, 133001068, 134000491, 134000521, 135001911
-FOUND += (668143,)
+FOUND += 668143, 764140
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -112,6 +112,17 @@ def test_a_fault_blames_only_its_cause_and_the_run_returns_to_full_size(name):
     kinds = "restarts", "gpus_excluded", "death by exit", "death by exception", "death by node_lost"
     expected = dict.fromkeys(kinds, 0) | EXPECTED.get(name, {})
     assert outcome.violation == "" and {kind: outcome.counts[kind] for kind in expected} == expected
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("kind", ["starts_hang", "server_starts_hang"])
+def test_a_start_that_always_hangs_holds_a_colocated_run_up_for_the_recovery_timeout(kind):
+    plan = lasting._plan(lasting._fault(kind), colocate=True, spares=0)
+    plan = replace(plan, options=plan.options | RARE_HEARTBEATS, skips_polls=True, watched_s=24 * 3600.0)
+    outcome = simulate(0, plan=plan)
+    rollout_s = plan.generate_s + plan.step_s
+    assert outcome.violation == "" and outcome.throughput >= 0.8
+    assert 0 < outcome.longest_stall_s - health.CellTimeouts.recovery_s < 2 * rollout_s
 
 
 def stall_with_a_partition(cells, **options):
