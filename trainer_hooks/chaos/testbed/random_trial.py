@@ -56,6 +56,8 @@ class Trial(GatedRun):
         self._ranks: list[int] = []
         self._servers: list[psutil.Process] = []
         self._stopped: set[int] = set()
+        #: The ranks that the faults end. A cell that still lists one has not been found dead yet.
+        self._doomed: set[int] = set()
         #: The port of each server that was broken, and must end.
         self._broken: dict[psutil.Process, int] = {}
         self._has_ended = False
@@ -104,6 +106,8 @@ class Trial(GatedRun):
         self._servers = [server for server, _ in sorted(_servers().items(), key=lambda item: port_of(item[1]))]
         sizes = CELLS * CELL_SIZE, self._schedule.servers
         expect("ranks and servers before the faults", (len(self._ranks), len(self._servers)), sizes)
+        for cell in self._schedule.dying_cells:
+            self._doomed.update(self._cells()[cell]["pids"])
         if self._schedule.point != "generate":
             (self._output / f"stop-at-{self._schedule.held_rank}").write_text(self._schedule.point)
         self._gate.unlink()
@@ -153,7 +157,9 @@ class Trial(GatedRun):
 
         def kill() -> None:
             self._until(lambda: set(self._cells()[cell]["pids"]) - set(self._ranks), "a replacement")
-            send_signal(self._cells()[cell]["pids"][-1], signal.SIGKILL)
+            rank = self._cells()[cell]["pids"][-1]
+            self._doomed.add(rank)
+            send_signal(rank, signal.SIGKILL)
 
         self._tasks.append(self._threads.submit(kill))
 
@@ -218,15 +224,18 @@ class Trial(GatedRun):
 
     def _settle(self) -> None:
         """Wait until the faults are over, and until every replacement that can start between two rollouts has started."""
-        # A colocated cell starts during the next training phase.
-        started = {"ready", "empty", "starting"} if self._schedule.colocated else {"ready", "empty"}
         self._until(lambda: all(task.done() for task in self._tasks) and not self._due, "the end of the faults")
         if self.driver is self._killed_driver or not process_stat(self._manager):
             return
         self._await_broken_servers()
-        self._until(lambda: {cell["state"] for cell in self._cells()} <= started, "the trainer cells")
+        self._until(self._cells_are_back, "the trainer cells")
         self._until(lambda: sum(map(is_healthy_server, _servers())) == self._schedule.servers, "the servers")
         time.sleep(_NOTICE_S)
+
+    def _cells_are_back(self) -> bool:
+        # A colocated cell starts during the next training phase.
+        started = {"ready", "empty", "starting"} if self._schedule.colocated else {"ready", "empty"}
+        return all(cell["state"] in started and self._doomed.isdisjoint(cell["pids"]) for cell in self._cells())
 
     def _await_job_end(self) -> None:
         self._until(lambda: not _job_processes(), "the job's processes to exit")
