@@ -44,7 +44,7 @@ def cell_timeouts(args: Namespace) -> CellTimeouts:
 
 
 def recovery_s(args: Namespace) -> float:
-    """Return --recovery-timeout."""
+    """Return for how many seconds a recovery may hold the run up (--recovery-timeout)."""
     return option(args, "recovery_timeout") or CellTimeouts.recovery_s
 
 

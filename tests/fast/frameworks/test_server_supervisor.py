@@ -192,6 +192,16 @@ def test_weights_with_which_every_server_computes_nan_are_named(count):
     assert len(world.by_url) == starts and not supervisor.needs_trainer and not supervisor.holds_requests
 
 
+def test_nan_counts_against_the_weights_also_if_a_failed_call_reveals_it():
+    world = started(count=1)
+    supervisor = world.supervisor
+    supervisor.drop(0, "its logits are not finite", non_finite=True)
+    world.until(lambda: supervisor.needs_trainer, 60.0)
+    assert not supervisor.failure and world.update(same_version=True)
+    supervisor.drop(0, "its logits are not finite", non_finite=True)
+    assert "trainer's weights are not finite" in supervisor.failure
+
+
 def test_a_server_that_keeps_computing_nan_beside_a_sound_one_does_not_discredit_the_weights():
     world = started()
     world.computes_nan = lambda server: server.number == 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import functools
 import os
 import threading
 import time
@@ -25,9 +26,11 @@ from trainer_hooks.cells.supervision.health import Identity, first_line
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
+from trainer_hooks.frameworks.servers.link import Link, LinkServer
 from trainer_hooks.frameworks.servers.pinger import GenerationCheck, Pinger
-from trainer_hooks.frameworks.servers.process import refuses, server_client
+from trainer_hooks.frameworks.servers.process import Server, refuses, server_client
 from trainer_hooks.frameworks.servers.states import Memory, Probe, ServerProcess
 from trainer_hooks.frameworks.settings import Settings, option
 
@@ -37,8 +40,9 @@ _COPY_S = 120.0
 #: Seconds that an actor gets to stop its server before it is killed, by whether the server is a Megatron server. Those
 #: exit with their actor anyway.
 _GRACE_S = {True: 0.25, False: 2.0}
-#: Seconds to wait for a server whose port has closed to report why it exited.
+#: Seconds to wait for a server to report why it exits, if its port has closed and if it has only failed a call.
 _ENDING_S = 1.0
+_POSSIBLE_ENDING_S = 0.05
 _EXITED = "its server has exited"
 #: The frameworks' first port, and the last one below the kernel's ephemeral ports.
 _FIRST_PORT = 15000
@@ -129,6 +133,8 @@ class ActorServer:
         #: The process and the Ray node of each actor.
         self._identities: Sequence[Identity] = ()
         self._nodes: Sequence[str] = ()
+        #: Reaches the `Server` in the first actor, also while that actor is busy. SGLang's actors have none.
+        self._link: Link | None = None
         self._pings: list[ray.ObjectRef] = []
         self._pinger: Pinger | None = None
         self._generation: GenerationCheck | None = None
@@ -194,8 +200,8 @@ class ActorServer:
 
     def _probe(self, with_version: bool) -> Probe:
         failure = self.look(wait_s=0.2)
-        if failure == _EXITED and self._is_megatron:
-            return self._ask_for_ending()
+        if failure == _EXITED:
+            return self._ask_for_ending(_ENDING_S) or Probe(_EXITED)
         if failure:
             return Probe(failure)
         if not self._address:
@@ -204,12 +210,17 @@ class ActorServer:
         silent = self._pinger.owes_reply()
         return Probe(version=self._read_version() if with_version else None, silent=silent)
 
-    def _ask_for_ending(self) -> Probe:
-        with contextlib.suppress(ray.exceptions.RayError):  # The actor may be busy or dead too.
-            ending: Probe | None = ray.get(self.leader.__ray_call__.remote(_ending), timeout=2 * _ENDING_S)
-            if ending is not None:
+    def _ask_for_ending(self, wait_s: float) -> Probe | None:
+        """Return the server's own report of why it exits, or None if it has sent none.
+
+        A Ray call could not fetch the report, because the frameworks' `flush_cache` keeps the actor of a dead server
+        busy for a minute.
+        """
+        with contextlib.suppress(NoLiveEngines):  # The actor may be dead too.
+            ending = None if self._link is None else self._link.ending(wait_s)
+            if isinstance(ending, Probe):
                 return ending._replace(failure=f"{_EXITED}: {ending.failure}")
-        return Probe(_EXITED)
+        return None
 
     def look(self, wait_s: float) -> str:
         """Ping the server's actors, record its address, and return why the server is dead, or "" if it is alive.
@@ -231,7 +242,8 @@ class ActorServer:
             return first_line(error)
         if not pending:
             self._pings = []
-            addresses, self._identities, self._nodes = zip(*whereabouts, strict=True)
+            addresses, self._identities, self._nodes, links = zip(*whereabouts, strict=True)
+            self._link = links[0]
             self._launcher.worker_types[addresses[0]] = self._group.worker_type
             self._address = addresses[0]
         return _EXITED if self._address and refuses(self._address) else ""
@@ -244,9 +256,14 @@ class ActorServer:
                 return str(client.get("/get_weight_version").raise_for_status().json()["weight_version"])
         return None
 
-    def stacks(self) -> str:
-        """Return the Python stacks of the server's ranks. SGLang's processes do not provide any."""
-        return stacks_of(self._identities, self._nodes, "node")
+    def examine(self, cause: str) -> Probe:
+        """Return what to record about a server that has failed a call with `cause`. This takes seconds.
+
+        That is the server's own report if it is exiting, and otherwise `cause` with the Python stacks of its ranks.
+        SGLang's processes provide neither a report nor stacks.
+        """
+        stacks = stacks_of(self._identities, self._nodes, "node")
+        return self._ask_for_ending(_POSSIBLE_ENDING_S) or Probe(cause, stacks=stacks)
 
     def can_copy_from(self, source: ServerProcess) -> bool:
         return self._is_megatron and isinstance(source, ActorServer) and source._group is self._group
@@ -331,14 +348,18 @@ def failures[K](calls: Mapping[K, object], timeout_s: float) -> Iterator[tuple[K
             yield key, error
 
 
-def _whereabouts(actor: Any) -> tuple[str, Identity, str]:
+def _whereabouts(actor: Any) -> tuple[str, Identity, str, Link | None]:
     address = f"http://{actor.server_host}:{actor.server_port}"
-    return address, (ray_utils.own_host(), os.getpid()), ray.get_runtime_context().get_node_id()
+    server = getattr(actor, "process", None)
+    link = None
+    if isinstance(server, Server) and actor.node_rank == 0:
+        link = _link_to(server, actor.server_host.strip("[]"))
+    return address, (ray_utils.own_host(), os.getpid()), ray.get_runtime_context().get_node_id(), link
 
 
-def _ending(actor: Any) -> Probe | None:
-    ending: Probe | None = actor.process.ending(_ENDING_S)
-    return ending
+@functools.cache
+def _link_to(server: Server, host: str) -> Link:
+    return LinkServer(server, host, 2 * _ENDING_S).link
 
 
 def _set_router(actor: Any, router_ip: str) -> None:

@@ -1,4 +1,4 @@
-"""Call an object in the rollout manager from the driver, also while the manager's actor is busy with a rollout.
+"""Call an object in a framework's actor while that actor is busy, as the rollout manager is during a rollout.
 
 Ray could do this with a concurrency group, but would then run the user's rollout functions outside the main thread,
 where signal handlers do not work. Both ends prove that they know a random key before anything is unpickled.
@@ -41,7 +41,8 @@ class Link:
 
     def _call(self, name: str, *args: object) -> object:
         try:
-            with _connection(socket.create_connection(self.address, _REQUEST_S), self.timeout_s) as connection:
+            connected = socket.create_connection(self.address, min(_REQUEST_S, self.timeout_s))
+            with _connection(connected, self.timeout_s) as connection:
                 answer_challenge(connection, self.key)
                 deliver_challenge(connection, self.key)
                 connection.send_bytes(cloudpickle.dumps((name, args)))

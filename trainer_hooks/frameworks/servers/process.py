@@ -12,6 +12,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import threading
 import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
@@ -222,6 +223,7 @@ class Server:
         warm = standby is not None and standby.become(words)
         self._process, self._channel = (standby.process, standby.channel) if standby and warm else _spawn(words)
         self._answers = self._channel.makefile()
+        self._reading = threading.Lock()
         self.pid = self._process.pid
         self._ending: Probe | None = None
 
@@ -254,19 +256,29 @@ class Server:
             RuntimeError: The command failed or exceeded `deadline_s`.
             OSError: The server does not answer.
         """
-        self._channel.settimeout(deadline_s + _CONNECT_S)
-        self._channel.sendall(json.dumps({"command": command, "deadline_s": deadline_s, **arguments}).encode() + b"\n")
-        answer = self._read_answer(f"during {command}")
+        request = json.dumps({"command": command, "deadline_s": deadline_s, **arguments})
+        with self._reading:
+            self._channel.settimeout(deadline_s + _CONNECT_S)
+            self._channel.sendall(request.encode() + b"\n")
+            answer = self._read_answer(f"during {command}")
         if "error" in answer:
             raise RuntimeError(answer["error"])
         return answer["result"]
 
     def ending(self, wait_s: float) -> Probe | None:
-        """Return the server's own report of why it is exiting, or None if it sends none within `wait_s`."""
-        self._channel.settimeout(wait_s)
-        with contextlib.suppress(OSError, ValueError):
-            while self._ending is None:
-                self._read_answer("without a word")
+        """Return the server's own report of why it is exiting, or None if it sends none within `wait_s`.
+
+        Any thread may call this. Do so only before stopping the server, because `call` fails after a timeout here.
+        """
+        if not self._reading.acquire(timeout=wait_s):  # A `call` is under way, and it would have read the report.
+            return self._ending
+        try:
+            with contextlib.suppress(OSError, ValueError):
+                self._channel.settimeout(wait_s)
+                while self._ending is None:
+                    self._read_answer("without a word")
+        finally:
+            self._reading.release()
         return self._ending
 
     def _read_answer(self, moment: str) -> dict[str, Any]:

@@ -33,6 +33,7 @@ from trainer_hooks.frameworks.servers.states import (
     ALL_MEMORY,
     SILENCE_S,
     Memory,
+    Probe,
     ServerProcess,
     ServerSlots,
     SupervisedServer,
@@ -245,14 +246,14 @@ class ServerService:
     def _drop(
         self, supervisor: ServerSupervisor, server: SupervisedServer, process: ServerProcess | None, cause: str
     ) -> None:
-        """Record the stacks of a server that has failed a call, and stop it.
+        """Examine a server that has failed a call, and stop it.
 
-        Reading the stacks takes seconds, so it happens outside the lock, and the supervisor keeps running.
+        Examining takes seconds, so it happens outside the lock, and the supervisor keeps running.
         """
-        stacks = process.stacks() if isinstance(process, ActorServer) else ""
+        found = process.examine(cause) if isinstance(process, ActorServer) else Probe(cause)
         with self._changed:
             if server.process is process:
-                supervisor.drop(server.number, cause, stacks=stacks)
+                supervisor.drop(server.number, found.failure, stacks=found.stacks, non_finite=found.non_finite)
 
     def begin_generation(self) -> None:
         """Record that a rollout or an evaluation has begun.

@@ -159,10 +159,12 @@ class ServerSupervisor:
         self.offloaded = offloaded
         self.observe_again()
 
-    def drop(self, number: int, cause: str, *, stacks: str = "") -> None:
-        """Stop a server that has failed a call."""
+    def drop(self, number: int, cause: str, *, stacks: str = "", non_finite: bool = False) -> None:
+        """Stop a server that has failed a call. `Probe` describes the options."""
         if self.servers[number].joined:
             self._stop(self.servers[number], cause, stacks=stacks)
+            if non_finite:
+                self._suspect_weights(self.servers[number])
             self._route()
 
     def observe_again(self) -> None:
@@ -319,12 +321,14 @@ class ServerSupervisor:
     def _stop_if_failed(self, server: SupervisedServer, probe: Probe) -> None:
         if cause := probe.failure or self._wrong_version(server, probe.version):
             self._stop(server, cause, timed_out=probe.timed_out, stacks=probe.stacks)
-            if probe.non_finite and self._restarts is not None:
+            if probe.non_finite:
                 self._suspect_weights(server)
         elif cause := server.silence.check(probe.silent, self._clock(), self._silence_s):
             self._stop(server, cause, timed_out=True)
 
     def _suspect_weights(self, server: SupervisedServer) -> None:
+        if self._restarts is None:
+            return
         peers = [peer.number for peer in self.servers if peer.joined or self._is_coming(peer)]
         problem = self._non_finite.note_exit(server.number, self.version, peers)
         if problem and not self.broken_weights:

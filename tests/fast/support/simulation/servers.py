@@ -195,8 +195,8 @@ class Server:
         if "weights" not in memory:
             self.weights = None
 
-    def stacks(self):
-        return ""
+    def examine(self, cause):
+        return Probe(cause, non_finite=self._exits_for_nan)
 
     def join(self):
         self.joined = True
