@@ -75,6 +75,6 @@ def test_a_probe_and_a_failed_call_both_find_that_the_server_computed_nan(busy_s
 
 def test_a_live_server_that_failed_a_call_keeps_that_cause_and_shows_its_stacks(busy_server):
     server, _ = busy_server
-    found = server.examine("flush_cache failed")
-    assert found.failure == "flush_cache failed" and not found.non_finite
-    assert "step_loop.py" in found.stacks
+    probe = server.examine("flush_cache failed")
+    assert probe.failure == "flush_cache failed" and not probe.non_finite
+    assert "step_loop.py" in probe.stacks
