@@ -85,9 +85,10 @@ def test_a_run_of_an_earlier_release_resumes_from_a_temporary_checkpoint(tmp_pat
 
 
 @pytest.mark.only("slime")
-def test_a_run_with_markers_of_dataset_positions_resumes_and_saves_for_recovery(tmp_path):
+@pytest.mark.parametrize("release", [pytest.param("41f1f28b", marks=pytest.mark.slow), "d0b159b0"])
+def test_a_run_with_markers_of_dataset_positions_resumes_and_saves_for_recovery(tmp_path, release):
     """The release has marked its recovery checkpoint 4, and the position of rollout 5, which it did not finish."""
-    with tarfile.open(STORED / "41f1f28b-positions-run.tar.xz") as tar:
+    with tarfile.open(STORED / f"{release}-positions-run.tar.xz") as tar:
         tar.extractall(tmp_path, filter="data")
     assert (tmp_path / "save/iter_0000004/for_recovery.json").exists()
     markers = {path: path.read_bytes() for path in tmp_path.glob("save/rollout/for_recovery_*.json")}
