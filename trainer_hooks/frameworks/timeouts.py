@@ -39,13 +39,8 @@ def cell_timeouts(args: Namespace) -> CellTimeouts:
         save_stall_s=save_s or _SAVE_S,
         progress_margin_s=_margin_s(args, args.cell_progress_timeout),
         save_margin_s=5 * _margin_s(args, save_s),  # Storage is far less regular than a GPU.
-        recovery_s=recovery_s(args),
+        recovery_s=option(args, "recovery_timeout") or CellTimeouts.recovery_s,
     )
-
-
-def recovery_s(args: Namespace) -> float:
-    """Return for how many seconds a recovery may hold the run up (--recovery-timeout)."""
-    return option(args, "recovery_timeout") or CellTimeouts.recovery_s
 
 
 def command_limit(args: Namespace) -> AdaptiveTimeout:
@@ -57,7 +52,7 @@ def command_limit(args: Namespace) -> AdaptiveTimeout:
 
 def start_limit(args: Namespace) -> StartLimit:
     """Return a new adaptive timeout for starting a role's cells."""
-    return StartLimit(MARGIN_S, args.cell_start_timeout, recovery_s(args))
+    return StartLimit(MARGIN_S, args.cell_start_timeout)
 
 
 def _margin_s(args: Namespace, given_s: float | None) -> float:

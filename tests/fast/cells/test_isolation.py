@@ -118,16 +118,6 @@ def test_a_start_is_bounded_by_earlier_ones_and_gets_longer_after_a_timeout():
     assert found == [False, True] * 3 and limit.check(1, 201.0)
 
 
-def test_a_run_that_is_held_up_ends_only_the_time_that_doubling_has_added():
-    limit = StartLimit(margin_s=20.0, longest_s=700.0, hold_up_s=100.0)
-    assert not limit.check(0, 699.0, held_up_s=699.0), "without an earlier start, none is overdue"
-    limit.observe(60.0)
-    assert limit.check(0, 201.0)
-    assert not limit.check(0, 200.0, held_up_s=200.0)
-    assert not limit.check(0, 400.0, held_up_s=100.0)
-    assert "--recovery-timeout" in limit.check(0, 201.0, held_up_s=101.0)
-
-
 def test_a_repeated_question_gets_the_same_vote_and_delivers_no_second_decision():
     ballot = Ballot()
     ballot.end(first := Vote((0, 0)))

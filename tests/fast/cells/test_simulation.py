@@ -116,13 +116,13 @@ def test_a_fault_blames_only_its_cause_and_the_run_returns_to_full_size(name):
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("kind", ["starts_hang", "server_starts_hang"])
-def test_a_start_that_always_hangs_holds_a_colocated_run_up_for_the_recovery_timeout(kind):
+def test_a_start_that_always_hangs_holds_a_colocated_run_up_for_at_most_the_start_timeout(kind):
     plan = lasting._plan(lasting._fault(kind), colocate=True, spares=0)
     plan = replace(plan, options=plan.options | RARE_HEARTBEATS, skips_polls=True, watched_s=24 * 3600.0)
     outcome = simulate(0, plan=plan)
     rollout_s = plan.generate_s + plan.step_s
     assert outcome.violation == "" and outcome.throughput >= 0.8
-    assert 0 < outcome.longest_stall_s - health.CellTimeouts.recovery_s < 2 * rollout_s
+    assert 0 < outcome.longest_stall_s - plan.options["cell_start_timeout"] < 2 * rollout_s
 
 
 def stall_with_a_partition(cells, **options):

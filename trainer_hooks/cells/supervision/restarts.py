@@ -101,18 +101,15 @@ class RestartBudget:
 class StartLimit:
     """An adaptive timeout for starting a cell or server, based on how long earlier starts took.
 
-    A cell's timeout doubles each time it expires, because storage may just be slow. The additional time ends once a
-    run that could go on without the cell has waited `hold_up_s` for it.
+    A cell's timeout doubles each time it expires, because storage may just be slow.
 
     Args:
         margin_s: Seconds that are added to the timeout.
         longest_s: The maximum timeout, which also applies until a start has succeeded.
-        hold_up_s: How long such a run waits for a start that is already overdue (`--recovery-timeout`).
     """
 
-    def __init__(self, margin_s: float, longest_s: float, hold_up_s: float = math.inf) -> None:
+    def __init__(self, margin_s: float, longest_s: float) -> None:
         self._limit = AdaptiveTimeout(margin_s, longest_s)
-        self._hold_up_s = hold_up_s
         self._timeouts: Counter[int] = Counter()
 
     def observe(self, seconds: float) -> None:
@@ -120,17 +117,11 @@ class StartLimit:
         self._limit.observe(seconds)
         self._timeouts.clear()
 
-    def check(self, cell: int, seconds: float, held_up_s: float = 0.0) -> str:
-        """Return an error message if a start that has taken `seconds` so far has timed out, or else "".
-
-        Args:
-            held_up_s: How long the run has been waiting for the GPU memory that this start occupies.
-        """
+    def check(self, cell: int, seconds: float) -> str:
+        """Return an error message if a start that has taken `seconds` so far has timed out, or else ""."""
         limit = self._limit
         if seconds > limit.longest_s:
             return f"it did not start within {limit.longest_s:g} s (--cell-start-timeout)"
-        if seconds > limit.seconds() and held_up_s > self._hold_up_s:
-            return f"it did not start within {seconds:.0f} s, and the run has waited for longer than --recovery-timeout"
         if seconds <= limit.seconds(timeouts=self._timeouts[cell]):
             return ""
         self._timeouts[cell] += 1

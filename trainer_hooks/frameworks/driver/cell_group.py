@@ -82,8 +82,6 @@ class FrameworkCells:
         self.timeouts = cell_timeouts(args)
         RayWithThreads.limit_s = self.timeouts.start_s
         self._start_limit = start_limit(args)
-        #: Since when the run has been waiting for the GPU memory of replacements that are starting.
-        self._held_up_since: float | None = None
         self._first_rollouts: dict[int, list[int]] = {}
         self._started_before: set[int] = set()
         self._places: dict[int, list[Slot]] = {}
@@ -199,9 +197,7 @@ class FrameworkCells:
             ranks.identify()
             if self._lost_place(index):
                 raise RuntimeError("its node was lost")
-            now, since = time.monotonic(), self._held_up_since
-            held_up_s = 0.0 if since is None else now - since
-            if self.args.max_cell_restarts and (late := self._start_limit.check(index, now - began, held_up_s)):
+            if self.args.max_cell_restarts and (late := self._start_limit.check(index, time.monotonic() - began)):
                 raise Hung(late, ranks.stacks([slot.node for slot in slots]))
 
         try:
@@ -305,13 +301,11 @@ class FrameworkCells:
         """Wait for replacement cells to finish starting, before colocated servers or the other role take the GPU memory."""
         args = self.args
         shared = option(args, "colocate") or (option(args, "use_critic") and args.offload_train)
-        self._held_up_since = time.monotonic()
         while shared and self.run.may_start[self.role].is_set():
             self.cells.gather(wait=True, soon=True)
             with self.cells.changed:
                 if not self.cells.coming(soon=True):
                     self.run.may_start[self.role].clear()
-        self._held_up_since = None
 
     def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch, zero_share: float) -> None:
         roles = list(roles_in(self.args, rollout_id))

@@ -40,7 +40,7 @@ from trainer_hooks.frameworks.servers.states import (
 )
 from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor, return_limit_s
 from trainer_hooks.frameworks.settings import option
-from trainer_hooks.frameworks.timeouts import command_limit, recovery_s
+from trainer_hooks.frameworks.timeouts import command_limit
 
 logger = logging.getLogger(__name__)
 
@@ -140,7 +140,6 @@ class ServerService:
             time.monotonic,
             silence_s=silence_s,
             memory_limit=command_limit(args) if any(colocated) else None,
-            hold_up_s=recovery_s(args),
         )
 
     def link(self) -> Link:

@@ -69,7 +69,6 @@ class ServerSupervisor:
         clock: Returns the time in seconds.
         silence_s: How long a server may leave pings unanswered before it is stopped.
         memory_limit: The timeout for a replacement to release or resume its GPU memory. By default, that of a start.
-        hold_up_s: How long a trainer waits for the GPUs of a replacement whose start is overdue. See `StartLimit`.
 
     Attributes:
         version: The weight version of the last complete update, or None before the first.
@@ -97,7 +96,6 @@ class ServerSupervisor:
         *,
         silence_s: float = SILENCE_S,
         memory_limit: AdaptiveTimeout | None = None,
-        hold_up_s: float = math.inf,
     ) -> None:
         self.servers = [SupervisedServer(number, is_colocated) for number, is_colocated in enumerate(colocated)]
         self.routing = Routing(router, clock)
@@ -108,7 +106,7 @@ class ServerSupervisor:
         self.has_restarted = False
         self.withholds_routes = False
         self.broken_weights = ""
-        self.start_limit = StartLimit(_START_MARGIN_S, start_timeout_s, hold_up_s)
+        self.start_limit = StartLimit(_START_MARGIN_S, start_timeout_s)
         self.memory_limit = memory_limit or AdaptiveTimeout(math.inf, start_timeout_s)
         self.memory = ALL_MEMORY
         self.offloaded = False
@@ -298,7 +296,7 @@ class ServerSupervisor:
             server.step = None
             self._stop(server, step.timeout, timed_out=True)
         elif server.state is ServerState.STARTING and (
-            late := self.start_limit.check(server.number, self._clock() - server.start_at, self._held_up_s(server))
+            late := self.start_limit.check(server.number, self._clock() - server.start_at)
         ):
             self._stop(server, late, timed_out=True)
 
@@ -440,7 +438,7 @@ class ServerSupervisor:
         else:
             logger.warning("Rollout server %d did not restart: %s", server.number, cause)
         now = self._clock()
-        cost_s = self._held_up_s(server)
+        is_awaited = self._updating or (self.offloaded and server.colocated and not server.joined)
         stopped: Future[None] = server.process.stop()
         server.step = PendingStep(stopped, now + _STOP_S, "", lambda _: None)
         server.process = None
@@ -452,6 +450,8 @@ class ServerSupervisor:
             return
         if not has_joined:
             self._report(START_FAILED, server, cause)
+        has_held_up_run = is_awaited and any(peer.joined for peer in self.servers)
+        cost_s = now - self._awaited_since if has_held_up_run else 0.0
         stalled = timed_out or cost_s >= self._restarts.stall_s
         server.given_up, delay_s = server.restarts.note_failure(self.rollout_id, cost_s=cost_s, stalled=stalled)
         server.start_at = now + delay_s
@@ -459,12 +459,6 @@ class ServerSupervisor:
             server.give_ups += 1
             logger.warning("Rollout server %d is given up (out of restarts): %s.", server.number, cause)
             self._report("cell_given_up", server, cause)
-
-    def _held_up_s(self, server: SupervisedServer) -> float:
-        """Return how long the trainer has waited for this server, or 0 if the run has no other server to go on with."""
-        is_awaited = self._updating or (self.offloaded and server.colocated and not server.joined)
-        has_others = any(peer.joined for peer in self.servers if peer is not server)
-        return self._clock() - self._awaited_since if is_awaited and has_others else 0.0
 
     def _report(self, kind: str, server: SupervisedServer, cause: str = "", stacks: str = "") -> None:
         self.events.append(ServerEvent(kind, server.number, server.incarnation, cause, stacks))

@@ -16,7 +16,7 @@ from simulation import kernel
 from simulation.cluster import are_cut
 from simulation.defaults import launcher_defaults
 from simulation.kernel import Future
-from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe
+from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe, ServerState
 
 ROUTER = "router", 1
 #: slime tries each request this often, once per second.
@@ -203,6 +203,8 @@ class Server:
 
     def stop(self):
         self._servers.world.rules.check_server_stop(self)
+        if self._servers.world.supervisor.servers[self.number].state is ServerState.STARTING:
+            self._servers.world.stalls.note_failed_start()
         self.joined = False
         self.exit()
         kernel.current.later(kernel.current.rng.uniform(0, 4), self.exited.finish)

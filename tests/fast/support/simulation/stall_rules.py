@@ -58,6 +58,10 @@ class StallRules:
         self._stall.drivers += 1
         self._driver_has_saved = self._stall.has_hung_save = False
 
+    def note_failed_start(self):
+        """A replacement cell or server has not come up."""
+        self._stall.has_failed_start = True
+
     def excuse(self, seconds):
         """Leave out time that the schedule itself spends."""
         self._stall.began += seconds
@@ -75,7 +79,7 @@ class StallRules:
         elif "no progress in phase 'train'" in event.get("detail", ""):
             stall.hung_attempt_s = max(stall.hung_attempt_s, kernel.now() - self._attempt_began)
         elif event.fields["cause"] == "never_started":
-            stall.has_failed_start = True
+            self.note_failed_start()
         elif event.fields["cause"] == "stalled_save":
             stall.hung_saves_s += (
                 STORAGE_OUTAGE_S if stall.has_hung_save else FIRST_SAVE_S * (not self._driver_has_saved)
