@@ -21,8 +21,8 @@ type GpuSet = frozenset[Gpu]
 #: The role of a cell, or "rollout" for a server, and its index.
 type Owner = tuple[str, int]
 
-#: Seconds after which a move is forgotten, and nodes that were unreachable are no longer avoided.
-_MEMORY_S = 24 * 3600.0
+#: Seconds after which a move is forgotten, and nodes that failed without a confirmed fault are no longer avoided.
+MEMORY_S = 24 * 3600.0
 #: Seconds after which a cell that cannot start or connect may go back to a GPU set that it has left.
 _RETURN_S = 3600.0
 
@@ -152,7 +152,7 @@ class Ledger:
 
     def left_lately(self, owner: Owner) -> list[GpuSet]:
         """Return the GPU sets that a cell or server has left within the last day because it kept failing there."""
-        return [place for place, record in self.records[owner].items() if record.left_at > self.now - _MEMORY_S]
+        return [place for place, record in self.records[owner].items() if record.left_at > self.now - MEMORY_S]
 
     def may_return(self, owner: Owner, here: GpuSet, other: GpuSet) -> bool:
         """Return whether a cell or server that gets no new GPUs should move from `here` back to the GPU set `other`.
@@ -192,7 +192,7 @@ class Ledger:
 
         Each of these restarts happened because no replacement cell could reach the live cells on those nodes.
         """
-        return [nodes for time, nodes in self._unreachable if time > self.now - _MEMORY_S]
+        return [nodes for time, nodes in self._unreachable if time > self.now - MEMORY_S]
 
     def avoids(self, place: GpuSet) -> bool:
         """Return whether a restarted run should load its state on other GPUs than these.

@@ -153,6 +153,10 @@ KINDS: dict[str, Kind] = {
         {**_CELL, "gpus": str, "places": list, "outcome": OUTCOMES},
         _ROLE,
     ),
+    "nodes_suspected": Kind(
+        "A failure has first shown on these nodes, which are given by Ray's IDs. A restart prefers other nodes.",
+        {"nodes": list},
+    ),
     "heal": Kind(
         "A trainer cell took its state from `source` (null: initial weights or a checkpoint) and joins the next "
         "quorum. start_seconds: startup time of its processes; seconds, bytes: of the transfer.",

@@ -21,7 +21,7 @@ from trainer_hooks.run_health import RunHealth
 #: How many of the latest per-cell events are kept for the timeline. With 128 cells these are about 150 rollouts.
 TIMELINE_EVENTS = 40_000
 _TIMELINE_KINDS = ("generated", "attempt", "trained", "phase")
-_HIDDEN_KINDS = ("weights", "vote", "abandoned", "place")
+_HIDDEN_KINDS = ("weights", "vote", "abandoned", "place", "nodes_suspected")
 #: One request reads for at most this many seconds, and then reports its progress.
 _READ_S = 0.5
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -46,11 +46,11 @@ class RunBase[Group: TrainGroup]:
         self.rollout_id = 0
         log.append("run_started", run=self.run, **started)
 
-    def group_options(self, args: Namespace) -> dict[str, Any]:
+    def group_options(self, args: Namespace, can_restart: Callable[[], bool]) -> dict[str, Any]:
         """Return the arguments of `TrainGroup` that are the same for all roles and trainers."""
         shared = dict(arbiter=self.arbiter, store=self.store.address, log=self.log, relocation=self.relocation)
-        wait = args.on_cell_failure == "wait"
-        return dict(shared, num_cells=args.num_trainer_cells, wait=wait, rebalance=not args.deterministic)
+        policy = dict(wait=args.on_cell_failure == "wait", rebalance=not args.deterministic, can_restart=can_restart)
+        return dict(shared, num_cells=args.num_trainer_cells, **policy)
 
     def add_group(self, group: Group) -> None:
         """Register the actor's or the critic's cells, so that the control API and injected faults can reach them."""

@@ -43,7 +43,6 @@ class Cell:
         self.arbiter = Arbiter(log)
         self.version = 0
         self.live = [0]
-        self.recovery = SimpleNamespace(can_restart=None)
 
     def logprobs(self, data: Any, *, reference: bool = False) -> list[Any]:
         with _ONE_MODEL:

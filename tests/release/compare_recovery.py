@@ -63,7 +63,7 @@ def checkout_of(source: str, scratch: Path) -> Path:
         return Path(source).resolve()
     directory = Path(tempfile.mkdtemp(dir=scratch))
     subprocess.run(["tar", "-x", "-C", directory], input=git("archive", source, *SOURCES), check=True)
-    if not (directory / SIMULATION / "user_runs.py").exists():
+    if not (directory / SIMULATION / "launcher.py").exists():
         shutil.copytree(ROOT / SIMULATION, directory / SIMULATION, dirs_exist_ok=True)
     return directory
 

@@ -47,6 +47,7 @@ class Membership(Fleet):
         store: The "host:port" of a rendezvous store outside all cells.
         wait: Wait for replacements instead of training with the surviving cells.
         start_complete: Fail if any cell does not start, even if cells are replaced.
+        can_restart: Returns whether the run has a checkpoint to restart from, or could save one now.
         **fleet: See `Fleet`.
 
     Attributes:
@@ -71,11 +72,13 @@ class Membership(Fleet):
         store: str,
         wait: bool = False,
         start_complete: bool = False,
+        can_restart: Callable[[], bool] = lambda: True,
         **fleet: Any,
     ) -> None:
         self.store = store
         self.arbiter = arbiter
         self.wait = wait
+        self.can_restart = can_restart
         self.version = 0
         self.on_heal: Callable[[Cell, Cell], None] = lambda cell, source: None
         self.on_up: Callable[[Cell], None] = lambda cell: None
@@ -92,7 +95,7 @@ class Membership(Fleet):
         self._stopwatch = Stopwatch(fleet["timeouts"].heartbeat_s)
         self.pace = HangTimeouts(fleet["timeouts"])
         self._save_watch = SaveWatch(self, fleet["timeouts"])
-        self.recovery = RecoveryDeadline(fleet["timeouts"], f"the {role}'s step", num_cells)
+        self.recovery = RecoveryDeadline(fleet["timeouts"], f"the {role}'s step", num_cells, can_restart)
         self._heals = itertools.count(1)
         #: For each cell, the sets of nodes from which it has failed to connect to other cells since its last heal. The
         #: cell with the latest failure comes last.

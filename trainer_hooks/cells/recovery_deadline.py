@@ -39,13 +39,11 @@ class RecoveryDeadline:
             longest failed one.
         what: Names the work in the error.
         cells: The number of cells, all of which a drain of the cluster may take away in turn.
-
-    Attributes:
         can_restart: Returns whether the run has a checkpoint to restart from, or could save one now.
     """
 
-    def __init__(self, timeouts: CellTimeouts, what: str, cells: int) -> None:
-        self.can_restart: Callable[[], bool] = lambda: True
+    def __init__(self, timeouts: CellTimeouts, what: str, cells: int, can_restart: Callable[[], bool]) -> None:
+        self._can_restart = can_restart
         self._timeouts = timeouts
         self._what = what
         self._max_deaths = _DEATHS + cells
@@ -139,7 +137,7 @@ class RecoveryDeadline:
         """Raise RecoveryTimeout. If that would end the run for lack of a checkpoint, first keep trying for `outage_s`."""
         now = time.monotonic()
         self._ends_at = min(self._ends_at, now + self._timeouts.outage_s)
-        if now >= self._ends_at or self.can_restart():
+        if now >= self._ends_at or self._can_restart():
             raise RecoveryTimeout(failure)
         logger.warning(
             "The run has no checkpoint and cannot save one now, so it keeps trying for %.0f s, although %s",

@@ -213,6 +213,8 @@ class TrainGroup(Membership):
         if samples := [sample for index in decision.bad_shares for sample in discard.samples[index]]:
             failure += f" (the error follows the samples {', '.join(map(str, samples))})"
         if decision.needs_restart:
+            for cell in self.members:
+                self.suspect(cell, discard.death_of(cell).seen_in)
             raise NoCellCanGoOn(failure)
         if decision.bad_shares:
             raise StepFailed(failure)

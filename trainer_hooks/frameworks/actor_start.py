@@ -17,8 +17,7 @@ from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.calls import finished_calls, outcome
-from trainer_hooks.cells.supervision.diagnosis import diagnose
-from trainer_hooks.cells.supervision.errors import note_rank
+from trainer_hooks.cells.supervision.errors import first_error, note_rank, rank_of
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
 from trainer_hooks.frameworks.settings import option
@@ -87,7 +86,7 @@ class RayWithThreads:
                 if isinstance(error, ray.exceptions.RayTaskError) or time.monotonic() > deadline:
                     raise
             except Exception as error:
-                _note_faulty_rank(error, references)
+                _note_failed_rank(error, references)
                 raise
             _current_start().check()
 
@@ -97,15 +96,13 @@ class RayWithThreads:
         return lambda cls: _ActorClass(_create_rank, cls, {**options, "concurrency_groups": CONCURRENCY})
 
 
-def _note_faulty_rank(error: Exception, calls: ObjectRef | list[ObjectRef]) -> None:
-    """If the calls to a starting cell's ranks failed because of a faulty GPU, store on `error` which rank reported it."""
-    if not (isinstance(calls, list) and len(calls) == _current_start().size and diagnose(error).proves_gpu_faulty):
-        return
-    for call in finished_calls(calls, 0.0):
-        answer = outcome(call)
-        if isinstance(answer, Exception) and diagnose(answer).proves_gpu_faulty:
-            note_rank(error, calls.index(call))
-            return
+def _note_failed_rank(error: Exception, calls: ObjectRef | list[ObjectRef]) -> None:
+    """If `calls` are those to all ranks of a starting cell, store on `error` which rank has failed first."""
+    if isinstance(calls, list) and len(calls) == _current_start().size:
+        finished = finished_calls(calls, 0.0)
+        first = first_error([outcome(call) if call in finished else None for call in calls])
+        if first is not None and (rank := rank_of(first)) is not None:
+            note_rank(error, rank)
 
 
 def require_rendezvous_port(framework: str) -> None:

@@ -73,8 +73,7 @@ def _hide_worker_deaths(started: ExitStack) -> None:
 def train(job: Job, runtime: Runtime, report: Report) -> None:
     """Run `--num-rollout` rollouts from where `--load` left off (or from the start)."""
     checkpoints = Checkpoints(job.args, runtime.run, runtime.groups, job.prompts)
-    for group in runtime.groups.values():
-        group.recovery.can_restart = checkpoints.can_recover
+    runtime.can_recover = checkpoints.can_recover
     try:
         _train(job, runtime, checkpoints, report)
     except KeyboardInterrupt:

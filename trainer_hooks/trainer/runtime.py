@@ -94,6 +94,8 @@ class Runtime(RunBase[ModelGroup]):
         self.args = args
         self.tokens_per_s: float | None = None
         self.profile = Profile(args)
+        #: Returns whether the run has a checkpoint or could save one. The training loop owns the checkpoints, and sets it.
+        self.can_recover: Callable[[], bool] = lambda: False
         if args.ray_address:
             start_ray(address=args.ray_address)
         else:
@@ -153,7 +155,7 @@ class Runtime(RunBase[ModelGroup]):
                 timeouts=timeouts,
                 restarts=restarts,
                 hardware=hardware[spec.role],
-                **self.group_options(args),
+                **self.group_options(args, lambda: self.can_recover()),
             )
             started.callback(group.shutdown)
             self.add_group(group)

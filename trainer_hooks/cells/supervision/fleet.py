@@ -26,7 +26,7 @@ from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.cell import Cell as Cell
 from trainer_hooks.cells.supervision.cell import State as State
 from trainer_hooks.cells.supervision.diagnosis import diagnose
-from trainer_hooks.cells.supervision.errors import death_by
+from trainer_hooks.cells.supervision.errors import death_by, rank_of
 from trainer_hooks.cells.supervision.hardware import Hardware, gpu_set_of
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Hung, first_line
 from trainer_hooks.cells.supervision.places import FleetGpus
@@ -152,6 +152,11 @@ class Fleet:
         """Name the hardware of some ranks of a cell (default: all) for an operator."""
         return self._places.describe(cell, ranks)
 
+    def suspect(self, cell: Cell, rank: int | None) -> None:
+        """Log that the node of the cell's first failed rank, or else any of its nodes, may have caused a failure."""
+        slots = self.hardware.slots_of(cell.index)
+        self._relocation.suspect(slot.node for slot in (slots if rank is None else slots[rank : rank + 1]))
+
     def settle(self) -> None:
         """Wait until the processes of all dead cells have been killed."""
         with self.changed:
@@ -241,6 +246,7 @@ class Fleet:
         self._announce(cell, f"is dead: {cause}")
         recorded = {"stacks": stacks} if stacks else {}
         self._note("cell_dead", cell, cause=cause.kind.value, detail=cause.detail, **recorded)
+        self.suspect(cell, cause.seen_in)
 
     def _end(self, cell: Cell, why: str) -> None:
         """Kill a cell and schedule its restart, even if the `leaving` hook raises."""
@@ -339,6 +345,8 @@ class Fleet:
             self._give_up(cell, self._policy.retry_s)
 
     def _fail_to_start(self, errors: Mapping[Cell, BaseException]) -> NoReturn:
+        for cell, error in errors.items():
+            self.suspect(cell, rank_of(error))
         faulty = {cell: error for cell, error in errors.items() if diagnose(error).proves_gpu_faulty}
         if not faulty:
             raise next(iter(errors.values()))

@@ -209,8 +209,13 @@ def is_link_error(answer: object) -> bool:
 def _was_on_lost_node(error: BaseException) -> bool:
     if not (actor := getattr(error, "actor_id", None)) or not ray.is_initialized():
         return False
-    actors = require("ray._private.state", "actors", reason="Only Ray's tables tell a lost node from a crash.")
-    return (actors(actor) or {}).get("Address", {}).get("NodeID") not in live_nodes()
+    return node_of_actor(actor) not in live_nodes()
+
+
+def node_of_actor(actor_id: str) -> str:
+    """Return the ID of the node on which an actor runs or has run, or "" if Ray does not know it."""
+    actors = require("ray._private.state", "actors", reason="Only Ray's tables tell on which node an actor has failed.")
+    return str(dict(actors(actor_id)).get("Address", {}).get("NodeID", ""))
 
 
 def first_line(error: BaseException) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from trainer_hooks.cells.supervision.hardware import (
@@ -66,6 +66,11 @@ class Relocation:
         """Log a `place` event with the `outcome` for a cell or server on these GPUs, if the GPUs are known."""
         if place := gpu_set_of(slots):
             self._append("place", named, place, gpus=_name(slots), outcome=outcome)
+
+    def suspect(self, nodes: Iterable[str]) -> None:
+        """Log that one of these nodes may have caused a failure, so that a restart of the run prefers others."""
+        if suspects := sorted(set(nodes) - {""}):
+            self._log.append("nodes_suspected", nodes=suspects)
 
     def exclude(self, named: Named, place: GpuSet, gpus: str, evidence: str) -> None:
         """Exclude GPUs that `evidence` shows to be faulty from the run, and warn the operator."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from megatron_rollout.compat._adapters import old_members
 from trainer_hooks.frameworks.checkpoints import directories
-from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_same_directory, tracked
+from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role, overwrite_each_other
@@ -77,19 +77,30 @@ class History(LogReplay):
         return by_rollout
 
     def unreachable_latest(self, args: Namespace) -> tuple[int, str] | None:
-        """Return the rollout and the directory of a role's latest checkpoint, if that directory is lost or not searched.
+        """Return the rollout and the directory of a role's latest checkpoint, if that directory is out of sight.
 
-        A resume from an older checkpoint elsewhere would discard training, so the user must ask for that.
+        It is if it is not searched, or shows none of the run's checkpoints, as when they are links into storage that is not
+        mounted. A resume from an older checkpoint would then discard training, so the user must ask for that.
         """
         roles = options_by_role(args)
         for role in roles:
             visible = self.checkpoints(role, roles)
             for rollout, directory in self.completed[role][-1:]:
                 searched = {option(roles[role], "save"), *visible.values()}
-                is_in_sight = any(is_same_directory(directory, path) and holds_checkpoints(path) for path in searched)
+                is_searched = any(is_same_directory(directory, path) for path in searched)
+                is_in_sight = is_searched and (self.saved(directory) or rollout in finish_times(directory))
                 if max(visible, default=-1) < rollout and not is_in_sight:
                     return rollout, directory
         return None
+
+    def missing_after(self, rollout: int, roles: Mapping[str, Namespace]) -> list[Path]:
+        """Return the folder of each role's latest logged checkpoint, if it is later than `rollout` and cannot be loaded."""
+        return [
+            directories.path_of(directory, latest)
+            for role in roles
+            for latest, directory in self.completed[role][-1:]
+            if latest > rollout and latest not in self.checkpoints(role, roles)
+        ]
 
     def undone_rollback(self, args: Namespace) -> tuple[int, str] | None:
         """Return the rollout and a role's --save, if its tracker file names a complete checkpoint that was rolled back.
@@ -199,9 +210,28 @@ class History(LogReplay):
         return any(time >= self.first.time for time in finish_times(directory).values())
 
     def expects_checkpoint(self, args: Namespace) -> bool:
-        """Return whether the run should have a checkpoint: one was complete, or one was due and --save is gone."""
-        directory = self.last_directory("actor", option(args, "save"))
+        """Return whether the run should have a checkpoint: one was complete, or one was due and a --save is gone."""
         interval = option(args, "save_interval")
-        if self.has_checkpoint or not (directory and interval):
+        if self.has_checkpoint or not interval:
             return self.has_checkpoint
-        return any((rollout + 1) % interval == 0 for rollout in self.trained) and not Path(directory).is_dir()
+        saves = (self.last_directory(role, option(own, "save")) for role, own in options_by_role(args).items())
+        is_due = any((rollout + 1) % interval == 0 for rollout in self.trained)
+        return is_due and not all(Path(save).is_dir() for save in saves if save)
+
+    @property
+    def began_with_weights(self) -> bool:
+        """Whether the run began with a model's weights alone, and not with a training checkpoint."""
+        return all(rollout is None for rollout, _ in self.origins.values())
+
+    def is_unsaved(self, args: Namespace) -> bool:
+        """Return whether the run has never had a checkpoint to resume from, so that it can start over in its --save.
+
+        One role may have saved a rollout that the other has not. No other checkpoint may be there to overwrite.
+        """
+        by_role = []
+        for role_args in options_by_role(args).values():
+            save = option(role_args, "save")
+            rollouts = {*finish_times(save), tracked(save)} if save else set()
+            by_role.append({(rollout, self.identity_of(save, rollout)) for rollout in rollouts if rollout is not None})
+        may_overwrite = self.known_saves - set.intersection(*by_role) if self.began_with_weights else set()
+        return all(finished <= may_overwrite for finished in by_role) and not self.expects_checkpoint(args)

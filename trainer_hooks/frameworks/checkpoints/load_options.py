@@ -112,6 +112,11 @@ def wanted_rollout(
     if rollout < latest:
         message = "--ckpt-step %d rolls the run back from rollout %d. It will overwrite its later checkpoints."
         logger.warning(message, rollout, latest)
+    elif missing := history.missing_after(rollout, roles):
+        logger.warning(
+            "The run has saved %s, but cannot find it or the tracker file hides it. So it returns to rollout %d, and "
+            "will overwrite its later checkpoints.", " and ".join(map(str, missing)), rollout,
+        )  # fmt: skip
     warnings = (_ignored_options_warning(args, role, history, rollout, new[role], run_directories) for role in roles)
     for warning in filter(None, dict.fromkeys(warnings)):
         logger.warning(warning)

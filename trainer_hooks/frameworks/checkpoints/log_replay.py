@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ class LogReplay:
         steps: The last committed step index, by role and rollout. Steps that were rolled back are left out.
         accepted: The rollouts whose samples were accepted for training, and were not rolled back.
         version: The highest weight version that was sent to an engine.
-        has_checkpoint: Whether a checkpoint was ever complete.
+        has_checkpoint: Whether the run could ever have resumed, because all roles of a rollout had saved it.
         drivers: The identity of each driver. Up to release 24cfd57, it is "".
         ledger: The failures of each set of GPUs.
         excluded_gpus: The GPUs that the run must not use, as (Ray's node ID, GPU index).
@@ -51,6 +51,7 @@ class LogReplay:
         self.trained_by: dict[int, str] = {}
         self.origins: dict[str, tuple[int | None, str | None]] = {}
         self._uncommitted: Counter[int] = Counter()  # Samples of the last rollout, once for each role.
+        self._unsaved_roles: dict[int, set[str]] = defaultdict(set)  # By rollout.
         self._position_directories: dict[str, str | None] = {}  # By driver.
         self._load_options: dict[tuple[str, str], Mapping[str, Any] | None] = {}  # By driver and role.
         self._driver = ""
@@ -80,6 +81,7 @@ class LogReplay:
         self.accepted.add(rollout)
         self.drivers.add(self._driver)
         self.trained_by[rollout] = self._driver
+        self._unsaved_roles[rollout] = set(event["roles"])
         self._uncommitted = Counter({rollout: len(event["samples"]) * len(event["roles"])})
 
     def _on_committed(self, event: Event) -> None:
@@ -90,11 +92,13 @@ class LogReplay:
         self.known_saves.add((event["rollout_id"], self._driver))
 
     def _on_checkpoint(self, event: Event) -> None:
-        self.has_checkpoint = True
         is_written = event.get("seconds") is not None  # A resume also logs the checkpoint that it has loaded.
+        self.has_checkpoint |= not (is_written and any(event["steps"].values()))
         for role, step in event["steps"].items():
             if step:
                 del self._uncommitted[step[0]]  # A role may train fewer samples than were accepted.
+                self._unsaved_roles[step[0]].discard(role)
+                self.has_checkpoint |= not self._unsaved_roles[step[0]]
             if step and is_written and self.save_directories[role]:
                 self.completed[role].append((step[0], self.save_directories[role][-1]))
 
@@ -147,14 +151,14 @@ class LogReplay:
         return None if trained is None else self._load_options.get((self.trained_by[trained], role))
 
 
-def ledger_of_earlier_logs(path: Path) -> Ledger:
-    """Return the ledger that a run had when it last started over and set its event log aside."""
-    ledger = Ledger()
-    for number in itertools.count(1):
-        earlier = path.with_name(f"{path.name}.{number}")
-        if not earlier.exists():
-            break
-        with contextlib.suppress(OSError, ValueError):  # A damaged old log must not stop this run.
-            for event in iter_events(earlier):
-                ledger.see(event)
-    return ledger
+def earlier_logs(path: Path) -> list[Path]:
+    """Return the event logs that a run has set aside when it started over, the oldest first."""
+    names = (path.with_name(f"{path.name}.{number}") for number in itertools.count(1))
+    return list(itertools.takewhile(Path.exists, names))
+
+
+def readable_events(paths: Iterable[Path]) -> Iterator[Event]:
+    """Yield the events of these logs in order. A missing or damaged one must not stop the run, so it only ends early."""
+    for path in paths:
+        with contextlib.suppress(OSError, ValueError):
+            yield from iter_events(path)

@@ -24,6 +24,7 @@ from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.failures import save_traceback
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.refusals import explain_loss
+from trainer_hooks.frameworks.checkpoints.start_over import CannotStartOver, plan_start_over
 from trainer_hooks.log import iter_events
 
 #: Holds "ROLLOUT:COUNT[:recovery]": the last restart's checkpoint, the restarts in a row, and if a recovery had failed.
@@ -38,6 +39,15 @@ class NoLiveEngines(RuntimeError):
 
 class UpdateKeepsFailing(NoLiveEngines):
     """The servers are alive, but no trainer cell can update any of them."""
+
+
+class RestartFailed(NoLiveCells):
+    """The launcher has restarted the run, and its cells, its servers or their first weight update have failed."""
+
+
+def is_restart() -> bool:
+    """Return whether the launcher itself has run this command again. Such a command has worked before."""
+    return _RESTARTS in os.environ
 
 
 def fatal_loss(error: BaseException | None) -> str:
@@ -66,32 +76,35 @@ def spares_trainers(error: BaseException | None) -> bool:
 
 
 def restart(args: Namespace, error: Exception) -> NoReturn:
-    """Run this process's command again, so that it resumes from the last checkpoint.
+    """Run this process's command again, so that it resumes from the last checkpoint, or starts over before the first.
 
     Raises:
-        SystemExit: There is no checkpoint, or --max-run-restarts is used up. The message says what to do.
+        SystemExit: The run can do neither, or --max-run-restarts is used up. The message says what to do.
     """
     failure = f"The run failed: {fatal_loss(error)}{save_traceback(error, args.output_dir)}."
     log = Path(args.output_dir, "events.jsonl")
     history = History(iter_events(log) if log.exists() else ())
-    if (rollout := history.resume_point(args)) is None:
-        raise SystemExit(f"error: {failure} {explain_loss(history, args)}")
-    is_failed_recovery = isinstance(error, RecoveryTimeout | UpdateKeepsFailing)
+    variables = {}
+    if (rollout := history.resume_point(args)) is not None:
+        origin = f"the checkpoint of rollout {rollout}"
+    else:
+        rollout, origin = -1, "the initial weights"
+        try:
+            variables = plan_start_over(args, history, has_begun=not isinstance(error, RestartFailed))
+        except CannotStartOver as reason:
+            raise SystemExit(f"error: {failure} {reason}{explain_loss(history, args)}") from None
+    is_failed_recovery = isinstance(error, RecoveryTimeout | UpdateKeepsFailing | RestartFailed)
     restarts = _restarts_in_a_row(rollout, is_failed_recovery)
     if restarts >= args.max_run_restarts:
         how = "in a row, and has only reached" if is_failed_recovery else "from"
         raise SystemExit(
-            f"error: {failure} It was restarted {restarts} times {how} the checkpoint of rollout {rollout}, the limit "
-            f"of --max-run-restarts. To resume, run the same command with --output-dir {args.output_dir}."
+            f"error: {failure} It was restarted {restarts} times {how} {origin}, the limit of --max-run-restarts. To "
+            f"{'start over' if rollout < 0 else 'resume'}, run the same command with --output-dir {args.output_dir}."
         )
-    attempt = f"restart {restarts + 1} of {args.max_run_restarts}"
-    print(f"{failure} Resuming from the checkpoint of rollout {rollout} ({attempt}).", file=sys.stderr)
-    command = [
-        sys.executable,
-        *sys.orig_argv[1:],
-        *([] if os.environ.get(_RESTARTS) else ["--output-dir", args.output_dir]),
-    ]
-    _replace_process(command, {_RESTARTS: f"{rollout}:{restarts + 1}" + ":recovery" * is_failed_recovery})
+    plan = "Starting over" if rollout < 0 else "Resuming"
+    print(f"{failure} {plan} from {origin} (restart {restarts + 1} of {args.max_run_restarts}).", file=sys.stderr)
+    command = [sys.executable, *sys.orig_argv[1:], *([] if is_restart() else ["--output-dir", args.output_dir])]
+    _replace_process(command, variables | {_RESTARTS: f"{rollout}:{restarts + 1}" + ":recovery" * is_failed_recovery})
 
 
 def _restarts_in_a_row(rollout: int, is_failed_recovery: bool) -> int:
@@ -107,7 +120,7 @@ def _restarts_in_a_row(rollout: int, is_failed_recovery: bool) -> int:
 def grow() -> NoReturn:
     """Restart a run that had resumed on too few GPUs, so that it can use more. --max-run-restarts does not count this."""
     print("The run can use more GPUs now. Restarting from the checkpoint that was just saved.", file=sys.stderr)
-    _replace_process([sys.executable, *sys.orig_argv[1:]], {})
+    _replace_process([sys.executable, *sys.orig_argv[1:]], {_RESTARTS: os.environ.get(_RESTARTS, "0:0")})
 
 
 def _replace_process(command: list[str], variables: dict[str, str]) -> NoReturn:

@@ -19,6 +19,7 @@ from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, iden
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.refusals import choices, explain_loss, explain_undone_rollback, remedy_for
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
+from trainer_hooks.frameworks.checkpoints.start_over import note_initial_weights
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.log import EventLog, LogCorrupt, LogInUse
 
@@ -39,7 +40,8 @@ def prepare_resume(args: Namespace) -> bool:
 
     Raises:
         ConfigError: The earlier run is still active, its log is damaged, or it cannot use the checkpoints in --save. Or
-            a load option is new and conflicts with the run, or the checkpoint has lost its dataset position.
+            a load option is new and conflicts with the run, or the checkpoint has lost its dataset position. Or the
+            launcher has started the run over, and its initial weights have changed.
     """
     path = Path(args.output_dir) / "events.jsonl"
     Settings(args).checkpoint_identity = uuid.uuid4().hex[:12]
@@ -52,6 +54,7 @@ def prepare_resume(args: Namespace) -> bool:
     if not path.exists():
         if overwrite_each_other(roles):
             logger.warning("This run will not be able to resume. %s", SHARED_SAVE)
+        note_initial_weights(args, roles)
         _warn_about_other_runs(roles, History(()))
         return False
     prefix = f"--output-dir {args.output_dir} cannot be resumed"
@@ -72,10 +75,20 @@ def prepare_resume(args: Namespace) -> bool:
         raise ConfigError([f"{prefix}. {explain_undone_rollback(args, *undone)}"])
     if not points or (history.unreachable_latest(args) and not rolls_back):
         saves = [role_args.save for role_args in saving_roles]
-        if history.trained or any(map(history.has_saved_to, saves)):
-            if history.expects_checkpoint(args) or any(map(holds_checkpoints, saves)):
-                raise ConfigError([f"{prefix}. {explain_loss(history, args)} {remedy}"])
-            # A job that is requeued before its first checkpoint starts over, as it would without cells.
+        has_progress = history.trained or any(map(history.has_saved_to, saves))
+        if has_progress and not history.is_unsaved(args):
+            raise ConfigError([f"{prefix}. {explain_loss(history, args)} {remedy}"])
+        # A job that is requeued before its first checkpoint starts over, as it would without cells.
+        has_unpaired_checkpoint = any(map(history.has_saved_to, saves)) and history.is_unsaved(args)
+        for role_args in roles.values():
+            if has_unpaired_checkpoint and history.saves_in_place(role_args):
+                _select_initial_weights(role_args)
+                role_args.start_rollout_id = 0
+        note_initial_weights(args, roles)
+        if has_unpaired_checkpoint:  # Only this log says that the run may overwrite that checkpoint.
+            _use_selection(args, roles)
+            logger.warning("%s, so the run starts over. %s", prefix, explain_loss(history, args))
+        elif has_progress:
             set_aside(path)
             logger.warning("%s, so the run starts over in a new event log. %s", prefix, explain_loss(history, args))
         _warn_about_other_runs(roles, history)
@@ -98,13 +111,18 @@ def prepare_resume(args: Namespace) -> bool:
     for role, role_args in roles.items():
         skipped = load_options.left_out(args, role, history, rollout)
         _select_checkpoint(role_args, history, sources[role], rollout, skipped)
-        _resumed[path.parent.resolve(), role] = role_args
-    if "critic" in roles and hasattr(args, "critic_load"):
-        args.critic_load = roles["critic"].load  # Miles' ranks read this instead of the role's --load.
-    load_own_checkpoint(args, "actor")
+    _use_selection(args, roles)
     _announce(args, rollout, sources["actor"], option(roles["actor"], "save"))
     args.load = position_dir
     return True
+
+
+def _use_selection(args: Namespace, roles: Mapping[str, Namespace]) -> None:
+    """Make the framework load what the options in `roles` select."""
+    _resumed.update({(Path(args.output_dir).resolve(), role): role_args for role, role_args in roles.items()})
+    if "critic" in roles and hasattr(args, "critic_load"):
+        args.critic_load = roles["critic"].load  # Miles' ranks read this instead of the role's --load.
+    load_own_checkpoint(args, "actor")
 
 
 def _announce(args: Namespace, rollout: int, source: str | None, save: str | None) -> None:
@@ -230,13 +248,18 @@ def _select_checkpoint(
         args.no_load_optim = args.no_save_optim or "no_load_optim" in skipped
         args.no_load_rng = args.no_save_rng or "no_load_rng" in skipped
         return
-    if in_place:  # This is what slime does when --load has no checkpoint.
-        args.load = args.ref_load
-        args.ckpt_step = args.ref_ckpt_step
-        args.finetune = True
-        args.no_load_optim = True
-        args.no_load_rng = True
+    if in_place:
+        _select_initial_weights(args)
     if rollout not in history.started_from(args):  # Only the critic has trained so far.
         args.start_rollout_id = rollout + 1
         if option(args, "finetune"):  # A --ckpt-step has selected the critic's checkpoint.
             args.ckpt_step = option(args, "ref_ckpt_step")
+
+
+def _select_initial_weights(args: Namespace) -> None:
+    """Make one role load what the frameworks load when --load has no checkpoint."""
+    args.load = args.ref_load or option(args, "hf_checkpoint")
+    args.ckpt_step = args.ref_ckpt_step
+    args.finetune = True
+    args.no_load_optim = True
+    args.no_load_rng = True

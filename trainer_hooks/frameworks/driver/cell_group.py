@@ -110,7 +110,7 @@ class FrameworkCells:
             timeouts=self.timeouts,
             restarts=RestartPolicy(max_restarts=args.max_cell_restarts),
             hardware=self._hardware(),
-            **self.run.group_options(args),
+            **self.run.group_options(args, can_restart),
         )
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.add_group(self.cells)
@@ -118,7 +118,6 @@ class FrameworkCells:
         self.run.savers.append(self.saver)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
         self.cells.on_down = lambda cell, why: self._note_down(cell)
-        self.cells.recovery.can_restart = can_restart
         atexit.register(self._end)
         if self.role == "actor" and args.control_port is not None:
             self.run.start_control_api(args)

@@ -7,7 +7,7 @@ import logging
 import threading
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 import ray
@@ -158,6 +158,10 @@ class ServerPool:
             return
         outcome = "serving" if kind == "cell_restarted" else "failed" if slots == place else "stopped"
         self._relocation.note(named, slots, outcome)
+
+    def suspect(self, numbers: Collection[int]) -> None:
+        """Log that the nodes of these servers may have caused a failure."""
+        self._relocation.suspect(slot.node for number in self._last.keys() & numbers for slot in self._last[number][0])
 
     def _span_to_move(self, number: int) -> range:
         """Return the indices of the slots that move when a server moves.

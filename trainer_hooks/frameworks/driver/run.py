@@ -10,7 +10,7 @@ from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from ray.actor import ActorHandle
 
@@ -20,7 +20,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.checkpoints.advice import Advisor
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.history import History
-from trainer_hooks.frameworks.checkpoints.log_replay import ledger_of_earlier_logs
+from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.checkpoints.retention import Pruner
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
@@ -28,6 +28,7 @@ from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.ledger import Ledger
 from trainer_hooks.log import EventLog
 from trainer_hooks.run_base import RunBase
 
@@ -40,10 +41,15 @@ class Run(RunBase[TrainGroup]):
     An existing event log is continued.
     """
 
+    #: The run of this process, once its script has created a train group.
+    current: ClassVar[Run | None] = None
+
     def __init__(self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str]) -> None:
         path = Path(directory) / "events.jsonl"
         log = EventLog(path, outlast_failures=True)
-        self.history = History(log.recovered, ledger=ledger_of_earlier_logs(path))
+        earlier = earlier_logs(path)
+        self.history = History(log.recovered, ledger=Ledger(readable_events(earlier)))
+        self.is_first_launch = self.history.first is None and not earlier
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
         super().__init__(log, self.history.ledger, faults, resumed=self.history.first is not None, **started)
@@ -65,6 +71,9 @@ class Run(RunBase[TrainGroup]):
         self.trainers = threading.RLock()
         self._growth: GpuRequest | None = None
         self._grows_after: int | None = None
+        #: Whether the start is over: the cells have their state, and the servers their first weights.
+        self.has_begun = False
+        Run.current = self
 
     def request_gpus(self, args: Namespace) -> None:
         """If the run has resumed on fewer GPUs than it should have, ask Ray for more."""
@@ -143,6 +152,7 @@ class Run(RunBase[TrainGroup]):
     def begin(self, rollout_id: int) -> None:
         """Record that a rollout begins, and arm the faults that are to be injected in it."""
         self.rollout_id = rollout_id
+        self.has_begun = True
         if not self.faults.faults:
             return
         self.faults.rollout = rollout_id

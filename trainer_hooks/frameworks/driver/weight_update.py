@@ -138,8 +138,7 @@ class WeightUpdate:
         self._updated: dict[int, Cell] = {}
         #: For each cell that has failed, the weight version until which it sends only if no other cell can.
         self._avoided_until: WeakKeyDictionary[Cell, int] = WeakKeyDictionary()
-        self._recovery = RecoveryDeadline(cells.timeouts, "the weight update", len(cells.cells))
-        self._recovery.can_restart = cells.recovery.can_restart
+        self._recovery = RecoveryDeadline(cells.timeouts, "the weight update", len(cells.cells), cells.can_restart)
         #: How often each server has been stopped in the current update.
         self._drops: Counter[int] = Counter()
         #: The cells that have failed to send the current update.
@@ -281,7 +280,7 @@ class WeightUpdate:
             for cell, servers in assigned.items()
         }
         # External servers outlive a driver, and may still be in the previous one's groups.
-        is_first = not self._connections and self._run.history.first is None
+        is_first = not self._connections and self._run.is_first_launch
         changed = [cell for cell in assigned if current[cell.index] != self._connections.get(cell.index)]
         if changed and not self._sender.is_independent:
             changed = list(assigned)
@@ -328,6 +327,8 @@ class WeightUpdate:
                 self._cells.pace.note_failed_update(cell)
                 self._recovery.blame(f"rollout server {number}" for number in sorted(_live_numbers(servers)))
                 self._recovery.blame([f"trainer cell {cell.index} ({self._cells.describe(cell)})"])
+                self._pool.suspect(_live_numbers(servers))
+                self._cells.suspect(cell, rank_of(failed[cell.index]))
             else:
                 cell.has_failed_to_send &= not _live_numbers(servers)
                 self._updated |= dict.fromkeys(_live_numbers(servers), cell)

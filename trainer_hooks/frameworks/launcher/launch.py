@@ -41,7 +41,7 @@ from trainer_hooks.frameworks.checkpoints.directories import is_full
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus, fit_to_cluster
-from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, restart
+from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, is_restart, restart
 from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.last_save import save_live_state
@@ -54,6 +54,7 @@ from trainer_hooks.frameworks.launcher.args import (
     wants_megatron,
 )
 from trainer_hooks.frameworks.launcher.delayed_scaling import warn_about_delayed_scaling
+from trainer_hooks.frameworks.launcher.failed_nodes import avoid_failed_nodes, note_failed_start
 from trainer_hooks.frameworks.launcher.nccl import check_nccl
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
@@ -154,9 +155,10 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
         if _cell_runs and _is_command(framework):
             if isinstance(error, MoreGpus):
                 grow()
-            save_live_state(error)
-            if fatal_loss(error):
-                restart(_cell_runs[-1], error)
+            failure = note_failed_start(_cell_runs[-1], error)
+            save_live_state(failure)
+            if fatal_loss(failure):
+                restart(_cell_runs[-1], failure)
             _note_full_disk(_cell_runs[-1], error)
         raise
 
@@ -278,10 +280,12 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
         raise ConfigError([str(error)]) from None
     resumes = not only_evaluates and prepare_resume(args)
     keep_wandb_run(args, resumes)
-    if resumes and _is_command(framework) and not framework.keeps_gpus():
+    if (resumes or is_restart()) and _is_command(framework) and not framework.keeps_gpus():
         fit_to_cluster(args)
     run_directory = shlex.quote(os.path.abspath(args.output_dir))  # The adapter of slime 0.4.0 removes that option.
     with _explained(framework):
+        if not framework.keeps_gpus():
+            avoid_failed_nodes(framework.name, args)
         importlib.import_module(str(framework.cells)).use_trainer_cells(args)
     print(f"To open the dashboard of this run: megatron-rollout view {run_directory}", file=sys.stderr)
 

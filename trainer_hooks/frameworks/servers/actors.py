@@ -40,8 +40,9 @@ _COPY_S = 120.0
 #: Seconds that an actor gets to stop its server before it is killed, by whether the server is a Megatron server. Those
 #: exit with their actor anyway.
 _GRACE_S = {True: 0.25, False: 2.0}
-#: Seconds to wait for a server to report why it exits, if its port has closed and if it has only failed a call.
+#: Seconds to wait for a server to report why it exits, once its port has closed.
 _ENDING_S = 1.0
+#: The same for a server that has only failed a call, and so has probably no report.
 _POSSIBLE_ENDING_S = 0.05
 _EXITED = "its server has exited"
 #: The frameworks' first port, and the last one below the kernel's ephemeral ports.

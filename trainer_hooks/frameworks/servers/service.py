@@ -249,10 +249,10 @@ class ServerService:
 
         Examining takes seconds, so it happens outside the lock, and the supervisor keeps running.
         """
-        found = process.examine(cause) if isinstance(process, ActorServer) else Probe(cause)
+        probe = process.examine(cause) if isinstance(process, ActorServer) else Probe(cause)
         with self._changed:
             if server.process is process:
-                supervisor.drop(server.number, found.failure, stacks=found.stacks, non_finite=found.non_finite)
+                supervisor.drop(server.number, probe)
 
     def begin_generation(self) -> None:
         """Record that a rollout or an evaluation has begun.

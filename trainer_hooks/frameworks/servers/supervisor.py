@@ -157,12 +157,10 @@ class ServerSupervisor:
         self.offloaded = offloaded
         self.observe_again()
 
-    def drop(self, number: int, cause: str, *, stacks: str = "", non_finite: bool = False) -> None:
-        """Stop a server that has failed a call. `Probe` describes the options."""
+    def drop(self, number: int, probe: Probe) -> None:
+        """Stop a server that has failed a call. `probe.failure` is the cause."""
         if self.servers[number].joined:
-            self._stop(self.servers[number], cause, stacks=stacks)
-            if non_finite:
-                self._suspect_weights(self.servers[number])
+            self._stop_if_failed(self.servers[number], probe)
             self._route()
 
     def observe_again(self) -> None:

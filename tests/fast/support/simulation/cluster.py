@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import math
 from collections import deque
 from types import SimpleNamespace
 
@@ -14,6 +15,7 @@ from simulation.kernel import Future, Process
 CUT_PAIRS = "cells_cut", "server_cut"
 #: All network partitions. In the last, one node cannot reach a random subset of the others.
 CUTS = *CUT_PAIRS, "node_partitioned"
+ID_DIGITS = 56
 
 
 def are_cut(nodes):
@@ -23,7 +25,7 @@ def are_cut(nodes):
 
 class Node:
     def __init__(self, number, gpus):
-        self.id = f"{number + 1:056x}"
+        self.id = f"{number + 1:0{ID_DIGITS}x}"
         self.address = f"node-{number}"
         self.gpus = gpus
         self.is_up = True
@@ -67,6 +69,10 @@ class PlacementGroup:
         #: (node, GPU index) by bundle.
         self.places = {}
         self.is_due = False
+        #: The nodes that Ray prefers among equal ones, until it has placed the group.
+        self.preferred = []
+        #: The ID of the node that a label selector requires, or None.
+        self.node_id = None
 
 
 class Worker(Process):
@@ -219,26 +225,40 @@ class Cluster:
         for group in (group for group in self._groups if group.is_due):
             missing = [bundle for bundle in range(len(group.bundle_specs)) if bundle not in group.places]
             listed = [node for node in self.machines if node.is_listed] if missing else []
+            listed = [node for node in listed if group.node_id in (None, node.id)]
+            listed.sort(key=lambda node: group.preferred.index(node) if node in group.preferred else math.inf)
             if group.strategy == "STRICT_PACK":  # Ray takes the node with the most room.
                 listed = sorted(listed, key=lambda node: len(node.reserved))[:1]
             free = [(node, gpu) for node in listed for gpu in range(node.gpus) if gpu not in node.reserved]
             if len(free) >= len(missing):
-                for bundle, (node, gpu) in zip(missing, free, strict=False):
+                # The frameworks sort their bundles by node and GPU.
+                chosen = sorted(free[: len(missing)], key=lambda place: (place[0].id, place[1]))
+                for bundle, (node, gpu) in zip(missing, chosen, strict=True):
                     group.places[bundle] = node, gpu
                     node.reserved.add(gpu)
+                group.preferred = []
 
-    def placement_group(self, bundles, strategy="PACK"):
-        """As in Ray, a request for spares is not placed at once."""
+    def _request(self, gpus, strategy):
+        self._groups.append(group := PlacementGroup(next(self.numbers), [{"GPU": 1}] * gpus, strategy))
+        return group
 
-        def place():
-            group.is_due = True
-            self._place()
+    def _begin_placing(self, group):
+        group.is_due = True
+        self._place()
 
-        self._groups.append(group := PlacementGroup(next(self.numbers), bundles, strategy))
-        if len(self._groups) == 1:
-            place()
-        else:
-            kernel.current.later(1.0, place)
+    def reserve_for_framework(self, gpus, rng=None):
+        """Request the framework's placement group. Among equal nodes, Ray chooses at random, here with `rng`."""
+        group = self._request(gpus, "PACK")
+        group.preferred = rng.sample(self.machines, len(self.machines)) if rng else []
+        self._begin_placing(group)
+        return group
+
+    def placement_group(self, bundles, strategy, selectors):
+        """As in Ray, a request is not placed at once. A bundle of several GPUs counts as one bundle for each."""
+        group = self._request(sum(bundle["GPU"] for bundle in bundles), strategy)
+        for selector in selectors or ():
+            group.node_id = selector["ray.io/node-id"]
+        kernel.current.later(1.0, lambda: self._begin_placing(group))
         return group
 
     def remove_placement_group(self, group):
@@ -248,10 +268,19 @@ class Cluster:
         self._place()  # Ray gives these GPUs to the groups that wait.
 
     def placement_group_table(self, group):
-        return {"bundles_to_node_id": {bundle: node.id for bundle, (node, _) in group.places.items()}}
+        return {
+            "bundles_to_node_id": {bundle: node.id for bundle, (node, _) in group.places.items()},
+            "state": "CREATED" if len(group.places) == len(group.bundle_specs) else "PENDING",
+        }
 
     def nodes(self):
-        return [{"NodeID": one.id, "NodeManagerAddress": one.address, "Alive": one.is_listed} for one in self.machines]
+        return [
+            dict(NodeID=node.id, NodeManagerAddress=node.address, Alive=node.is_listed, Resources={"GPU": node.gpus})
+            for node in self.machines
+        ]
+
+    def available_resources_per_node(self):
+        return {node.id: {"GPU": node.gpus - len(node.reserved)} for node in self.machines if node.is_listed}
 
     def kill(self, worker, no_restart=True):
         self._on_kill(worker)

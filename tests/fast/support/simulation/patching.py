@@ -15,7 +15,7 @@ import ray
 from megatron_rollout import ray_utils
 from megatron_rollout.distributed import cross_world
 from megatron_rollout.threads import Threads
-from simulation import cluster, kernel, links, servers
+from simulation import cluster, kernel, launcher, links, servers
 from trainer_hooks import log, run_base
 from trainer_hooks.cells import membership
 from trainer_hooks.cells.ranks import rank
@@ -23,7 +23,7 @@ from trainer_hooks.cells.supervision import exits, health, remote_exits, save_wa
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.frameworks import actor_start
 from trainer_hooks.frameworks.checkpoints import restart
-from trainer_hooks.frameworks.driver import cell_group, pool, run
+from trainer_hooks.frameworks.driver import cell_group, pool
 from trainer_hooks.frameworks.rank import engine_guard
 from trainer_hooks.frameworks.servers import manager, supervisor
 from trainer_hooks.frameworks.servers import service as service_module
@@ -45,9 +45,16 @@ class _Current:
     def __getattr__(self, name):
         return getattr(getattr(world, self._part), name)
 
+    def __contains__(self, key):
+        return key in getattr(world, self._part)
+
 
 def _of_cluster(name):
     return lambda *args, **kwargs: getattr(world.cluster, name)(*args, **kwargs)
+
+
+def _placement_group(bundles, strategy="PACK", bundle_label_selector=None):
+    return world.cluster.placement_group(bundles, strategy, bundle_label_selector)
 
 
 def _raise_restart(command, variables):
@@ -79,8 +86,11 @@ def simulated(verbose=False):
         stack.enter_context(mock.patch.dict(Fleet.__init__.__wrapped__.__kwdefaults__, clock=kernel.now))
         replace(ray, get=cluster.get, wait=cluster.wait, put=cluster.put, get_gpu_ids=cluster.get_gpu_ids)
         replace(ray, is_initialized=lambda: True, **{name: _of_cluster(name) for name in ("kill", "nodes", "remote")})
-        replace(ray._private.state, actors=lambda node: {"Address": {"NodeID": node}})
-        groups = ("placement_group", "placement_group_table", "remove_placement_group")
+        # A simulated actor's ID is that of its node, or the end of it.
+        replace(ray._private.state, actors=lambda actor: {"Address": {"NodeID": actor.rjust(cluster.ID_DIGITS, "0")}})
+        replace(ray._private.state, available_resources_per_node=_of_cluster("available_resources_per_node"))
+        replace(ray.util, placement_group=_placement_group)
+        groups = ("placement_group_table", "remove_placement_group")
         replace(ray.util, get_node_ip_address=lambda: "driver", **{name: _of_cluster(name) for name in groups})
         replace(ray_utils, forbid_automatic_start=lambda: None, local_pids=lambda _: [])
         stack.enter_context(mock.patch.object(type(ray_utils.ray), "__getattr__", ray.__getattribute__))  # For speed.
@@ -91,7 +101,8 @@ def simulated(verbose=False):
         replace(save_watch, _storage_answers=lambda directories: world.storage.answers())
         replace(rank, CrossCellGroup=links.Link, send_state=links.send_state, receive_state=links.receive_state)
         replace(rank, synchronize=lambda: None, fault_point=lambda name: None, _PROBE_ELEMENTS=1)
-        replace(restart, os=SimpleNamespace(environ=_Current("environment")))
+        for module in filter(None, (restart, launcher.start_over)):
+            replace(module, os=SimpleNamespace(environ=_Current("environment")))
         replace(log, os=_Current("storage"))
         replace(actor_start, _thread=kernel.Local())
         replace(actor_start.RayWithThreads, limit_s=None)
@@ -117,7 +128,7 @@ def simulated(verbose=False):
         replace(supervisor, _COPY_S=100.0)
         for module in (Fleet.__module__, service_module.__name__, pool.__name__):
             replace(logging.getLogger(module), exception=_watcher_failed)
-        stack.callback(run.run_of.cache_clear)
+        stack.callback(launcher.forget_process)
         if not verbose:
             stack.callback(logging.disable, logging.root.manager.disable)
             logging.disable(logging.CRITICAL)

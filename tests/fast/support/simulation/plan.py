@@ -43,6 +43,9 @@ _SILENT = 0.08
 _CUT = 0.03
 #: The share of the remaining schedules in which a node cannot reach some of the others, for good.
 _PARTITIONED = 0.1
+#: The fractions of the schedules whose broken GPUs prove no fault, and that are reduced to one cell.
+_UNPROVEN = 0.4
+_ONE_CELL = 0.1
 #: Faults that all nodes share for a while, and faults that follow a cell or a server to any node.
 SHARED = "fabric_stalls", "fabric_fails", "storage_down", "storage_hangs"
 FOLLOWING = "cell_crashes", "cell_hangs", "cell_cannot_start", "servers_crash", "nan_in_turn"
@@ -120,6 +123,8 @@ class Plan:
     #: How long a heal and a weight update take, beyond their few seconds of setup.
     heal_s: float = 0.0
     update_s: float = 0.0
+    #: Whether a broken GPU raises an error that only hardware can cause, or one that proves nothing.
+    proves_gpu_faults: bool = True
     #: The fraction by which a rank's work may be faster or slower.
     jitter: float = 0.2
     _weights: list = field(default_factory=lambda: [INITIAL_WEIGHTS], init=False, repr=False)
@@ -200,7 +205,7 @@ class Plan:
 
 def draw(seed, default_timeouts=False):
     """Return a seed's plan. Only those with one of `CAUSES` always have the default timeouts."""
-    plan = _draw(seed)
+    plan = _varied(_draw(seed), random.Random(f"variation 9512 {seed}"))
     if plan.cause or not default_timeouts:
         return plan
     plan = replace(plan, options=plan.options | DEFAULT_TIMEOUTS | RARE_HEARTBEATS, stretch=_STRETCH)
@@ -209,6 +214,18 @@ def draw(seed, default_timeouts=False):
     times = {name: _STRETCH * getattr(plan, name) for name in ("start_s", "step_s", "save_s", "generate_s")}
     faults = (replace(one, delay_s=_STRETCH * one.delay_s, duration_s=_STRETCH * one.duration_s) for one in plan.faults)
     return replace(plan, **times, faults=tuple(faults))
+
+
+def _varied(plan, rng):
+    """Give some plans a single cell, or CUDA errors that prove no fault.
+
+    `rng` is separate, so that the other plans stay the same, among them those of the seeds that tests name.
+    """
+    if any(fault.kind in BROKEN_GPU for fault in plan.faults):
+        plan = replace(plan, proves_gpu_faults=rng.random() >= _UNPROVEN)
+    if not plan.watched_s and rng.random() < _ONE_CELL:
+        plan = replace(plan, cells=1, servers=min(plan.servers, 1 if plan.options["colocate"] else 3))
+    return plan
 
 
 def _draw(seed):

@@ -24,6 +24,8 @@ INITIAL_WEIGHTS = 1
 #: The longest micro-batch, in seconds.
 _MICRO_BATCH_S = 15.0
 _BUCKET_S = 30.0
+_ECC = "CUDA error: uncorrectable ECC error encountered"
+_BUSY = "CUDA error: CUDA-capable device(s) is/are busy or unavailable"
 _OCCUPIED = "CUDA out of memory. Tried to allocate 290.00 MiB. Process 4711 has 30.00 GiB memory in use."
 
 
@@ -140,7 +142,7 @@ class Rank(CellRank):
         place = args.trainer_cell
         self.args = args
         if self._gpu_fault == "cuda_error":
-            raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+            raise RuntimeError(_ECC if self.world.plan.proves_gpu_faults else _BUSY)
         if world.storage.has("outage") or world.storage.has("absent"):
             raise InjectedError("the model directory cannot be read")
         world.rules.check_gpu_is_free(self.worker)
@@ -215,7 +217,7 @@ class Rank(CellRank):
         plan = self.world.plan
         node = self.worker.node
         if self._gpu_fault == "cuda_error":
-            raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+            raise RuntimeError(_ECC if self.world.plan.proves_gpu_faults else _BUSY)
         if self.cell_state.wear is not None:
             raise self.cell_state.wear()
         if node.has("occupied"):

@@ -47,6 +47,7 @@ class RecoveryRules:
         self.world.violate_if(broken, text)
 
     def note_driver(self, resumes):
+        self._rollout = None
         self._stays = defaultdict(list)
         self._started_at = {}
         self._down_since = {}
@@ -60,6 +61,20 @@ class RecoveryRules:
     def note_operator(self):
         self.run_restarts = 0
         self._restarted_from = []
+        self._has_committed = False
+        self._failed_in = []
+
+    def note_rollout(self, rollout):
+        self._rollout = rollout
+
+    def note_loss(self):
+        """The driver has failed, in its start or in the first rollout that it has not committed whole."""
+        self._failed_in += [] if self._rollout is None else [self._rollout]
+
+    def must_start_over(self):
+        """Return whether a run without a checkpoint has no reason to end. A full disk hides commits from the launcher."""
+        is_repeat = len(set(self._failed_in)) < len(self._failed_in)
+        return self._has_committed and not is_repeat and not self.world.storage.until["log_full"]
 
     def check_run_restart(self):
         storage = self.world.storage
@@ -119,6 +134,8 @@ class RecoveryRules:
                 is_due = stay.failures > self.plan.options["max_cell_restarts"] or stay.in_a_row > 1
                 self._violate_if(not is_due, "a cell with restarts left is given up after a single failure")
         elif event.kind == "committed":
+            self._has_committed = True
+            self._rollout = event["rollout_id"] + (event["step_index"] == self.plan.steps - 1)
             for cell in (cell for cell in self.world.group.cells.members if cell.alive):
                 self._down_since.pop(cell.index, None)
                 self._stays["trainer", cell.index][-1].in_a_row = 0

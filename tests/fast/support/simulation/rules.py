@@ -164,7 +164,7 @@ class Rules:
         has_fault = server.is_stale or not server.accepts_weights
         limit_s = 3 * self._first_start_s + 120
         is_late = world.start_s > self.plan.start_s and kernel.now() - supervised.start_at > limit_s
-        is_hindered = is_late or server.node.has("server_starts_fail") or world.storage.until["outage"]
+        is_hindered = is_late or server.cannot_start or world.storage.until["outage"]
         could_not_start = is_hindered and not server.joined
         senders = [state for state in world.cell_states.values() if state.holds_state]
         had_no_sender = any(state.lies_on("server_pushes_fail") for state in senders) and world.supervisor._updating

@@ -9,7 +9,7 @@ import random
 from types import SimpleNamespace
 
 import httpx
-from ray.exceptions import ActorDiedError, RayError
+from ray.exceptions import ActorDiedError, RayActorError, RayError
 
 from megatron_rollout.serve.args import WATCHDOG_S
 from simulation import kernel
@@ -90,6 +90,10 @@ class Server:
     @property
     def alive(self):
         return self.node.is_up and not self.killed
+
+    @property
+    def cannot_start(self):
+        return self.node.faulty.get(self.gpu) == "cuda_error" or self.node.has("server_starts_fail")
 
     @property
     def accepts_weights(self):
@@ -270,6 +274,17 @@ class Servers:
         self.router = Router()
         self.router.workers = {server.url for server in self.processes}
 
+    def start_in_framework(self):
+        """Do the framework's own first start, which needs every server, in the constructor of its rollout manager."""
+        failed = [server for server in self.processes if server.cannot_start]
+        if not failed and (failed := [server for server in self.processes if server.node.has("server_starts_hang")]):
+            kernel.sleep(self.plan.args(self.world.storage).cell_start_timeout)
+        if failed:
+            text = (
+                f"ray::Engine.init() (actor_id={failed[0].node.id[-32:]})\nRuntimeError: the rollout server has ended"
+            )
+            raise RayActorError(None, text, actor_init_failed=True)
+
     def offload_s(self):
         return 0.0
 
@@ -294,7 +309,7 @@ class Servers:
             server.hangs = True
 
         def start():
-            if world.storage.has("outage") or node.has("server_starts_fail") or not server.alive:
+            if world.storage.has("outage") or server.cannot_start or not server.alive:
                 raise OSError("the server could not start")
 
         return server, server.answer(world.start_s, start, "start")

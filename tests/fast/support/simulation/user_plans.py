@@ -15,12 +15,17 @@ _UNREPAIRED = dict.fromkeys((*OF_ONE_NODE, *CUTS, *BROKEN_GPU, "occupied"), 1)
 _UNREPAIRED |= dict(steps_crash_late=4, server_node_cut=3, node_partitioned=3)
 #: The faults that all nodes share for a while, and their longest durations.
 OUTAGES = dict(fabric_stalls=2 * HOUR, fabric_fails=2 * HOUR, storage_down=HOUR, storage_hangs=3.5 * HOUR)
+#: The fraction of the schedules with one cell, which is all that most scripts allow.
+_ONE_CELL = 0.35
 #: With these, a silent cell is found after the default 60 s.
 _HEARTBEATS = dict(heartbeat_interval=30.0, heartbeat_misses=2)
 
 
 def user_plan(*faults, hours, cells, step_s, generate_s, start_s, size=1, servers=0, spares=0, steps=1, **more):
-    """Return a plan in which each cell fills a node of `size` GPUs. `more` has other fields of `Plan`, and options."""
+    """Return a plan in which each cell has `size` GPUs, by default those of one node.
+
+    `more` has other fields of `Plan`, and options.
+    """
     fields = {name: more.pop(name) for name in Plan.__dataclass_fields__ if name in more}
     colocate = more.get("colocate", False)
     options = dict(async_save=False, save_interval=1, max_cell_restarts=5, on_cell_failure="continue")
@@ -30,7 +35,6 @@ def user_plan(*faults, hours, cells, step_s, generate_s, start_s, size=1, server
         dp=1,
         cell_size=size,
         servers=servers,
-        gpus_per_node=size,
         spare_nodes=spares,
         rollouts=1,
         steps=steps,
@@ -44,12 +48,21 @@ def user_plan(*faults, hours, cells, step_s, generate_s, start_s, size=1, server
         replaces_gpus=False,
         skips_polls=True,
         jitter=0.0,  # Two releases would otherwise differ by chance.
-        **dict(servers_copy=True, save_s=MINUTE) | fields,
+        **dict(servers_copy=True, save_s=MINUTE, gpus_per_node=size) | fields,
     )
 
 
 def _log_uniform(rng, low, high):
     return math.exp(rng.uniform(math.log(low), math.log(high)))
+
+
+def _one_cell(rng):
+    """Return the layout of a stock script: one cell on up to four nodes, mostly colocated, which saves rarely."""
+    nodes, node_gpus = rng.choice((1, 1, 2, 4)), rng.choice((1, 1, 2))
+    colocate = rng.random() < 0.7
+    layout = dict(cells=1, size=nodes * node_gpus, gpus_per_node=node_gpus, servers=1 if colocate else node_gpus)
+    layout |= dict(colocate=True, overlaps=False, independent_senders=True) if colocate else dict(colocate=False)
+    return layout | dict(save_interval=rng.choice((1, 2, 5, 20)))
 
 
 def draw_user_plan(seed):
@@ -73,6 +86,11 @@ def draw_user_plan(seed):
         on_cell_failure=rng.choice(("continue", "continue", "wait")),
         deterministic=rng.random() < 0.2,
     )
+    variation = random.Random(f"variation 13 {seed}")  # It is separate, so that it leaves the other plans as they are.
+    layout["proves_gpu_faults"] = variation.random() < 0.5
+    if variation.random() < _ONE_CELL:
+        cells = 1
+        layout |= _one_cell(variation)
     times = dict(
         step_s=_log_uniform(rng, 5.0, 90 * MINUTE),
         generate_s=_log_uniform(rng, 30.0, 90 * MINUTE),
@@ -109,7 +127,7 @@ def _wave(rng, cells, servers, watched_s):
         del nodes[rng.randrange(cells)]
     gap_s = _log_uniform(rng, MINUTE, 20 * MINUTE)
     back_s = _log_uniform(rng, 2 * MINUTE, 30 * MINUTE)
-    for turn, (kind, target) in enumerate(rng.sample(nodes, rng.randint(2, len(nodes)))):
+    for turn, (kind, target) in enumerate(rng.sample(nodes, rng.randint(min(2, len(nodes)), len(nodes)))):
         yield kind, turn * gap_s, back_s, target
 
 
@@ -122,6 +140,8 @@ def _spot(rng, cells, servers, watched_s):
 
 def _unrepaired(rng, cells, servers, watched_s):
     kinds = {kind: weight for kind, weight in _UNREPAIRED.items() if servers or "server" not in kind}
+    if cells == 1:  # It has no links and no heals, so a broken GPU is its commonest fault.
+        kinds["cuda_error"] = 10
     (kind,) = rng.choices(list(kinds), list(kinds.values()))
     yield kind, 0.0, math.inf, rng.random()
 

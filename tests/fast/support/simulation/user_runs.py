@@ -14,7 +14,7 @@ import sys
 import traceback
 from collections import Counter
 from dataclasses import asdict
-from itertools import pairwise
+from itertools import chain, pairwise
 from unittest import mock
 
 import ray
@@ -111,16 +111,8 @@ class UserWorld(World):
         return True
 
     def _excuses_end(self):
-        """Return whether the state was lost before the first checkpoint, or too few nodes are free of faults.
-
-        A fault that all nodes share would follow the run to any GPUs.
-        """
-        holders = [state for state in self.cell_states.values() if state.holds_state]
-        if self.storage.newest is None and not holders:
-            return True
-        nodes = [node for node in self.cluster.machines if node.is_up]
-        sound = [node for node in nodes if not (node.faulty or node.has(*node.faults))]
-        return any(map(self.storage.has, self.storage.until)) or sum(node.gpus for node in sound) < self.plan.gpus
+        """Return whether too few nodes are free of faults. A fault that all nodes share follows the run to any GPUs."""
+        return any(map(self.storage.has, self.storage.until)) or not self.has_enough_sound_nodes()
 
 
 class _RayWithRarePolls:
@@ -135,6 +127,12 @@ class _Ended(Exception):
     """Stops the kernel, because nobody starts the run again."""
 
 
+def _read_logs(directory):
+    """Return the events of each log that a start-over has set aside, and then those of the present one."""
+    earlier = sorted(directory.glob("events.jsonl.*"), key=lambda path: int(path.suffix[1:]))
+    return [log.read_events(path) if path.exists() else [] for path in (*earlier, directory / "events.jsonl")]
+
+
 def play(seed, plan, show=None):
     """Run `plan`, and return its figures as a dictionary for JSON. `show` gets each event."""
     with run_directory() as root, contextlib.ExitStack() as stack:
@@ -147,7 +145,7 @@ def play(seed, plan, show=None):
             world.launch()
             world.kernel.run(plan.watched_s)
             error = world.kernel.error
-            events = log.read_events(world.storage.output_dir / "events.jsonl")
+            *earlier_logs, events = _read_logs(world.storage.output_dir)
             world.rules.check_checkpoint()
             violation = world.violation
         finally:
@@ -157,18 +155,22 @@ def play(seed, plan, show=None):
         raise error
     if error is not None and not isinstance(error, _Ended):
         violation = "".join(traceback.format_exception(error))
-    for event in events if show else ():
+    for event in chain(*earlier_logs, events) if show else ():
         show(event)
     commits = [event for event in events if event.kind == "committed"]
     trained = [event["rollout_id"] for event in commits if event["step_index"] == plan.steps - 1]
+    if world.ending:  # Only a checkpoint is left of it.
+        trained = [] if world.storage.newest is None else [world.storage.newest]
     times = [event.time for event in commits]
+    problems = [problem for logged in (*earlier_logs, events) for problem in audit(logged, unfinished=True).problems]
     return {
         "seed": seed,
         "rollouts": trained[-1] + 1 if trained else 0,
-        "violation": violation or "; ".join(audit(events, unfinished=True).problems),
+        "violation": violation or "; ".join(problems),
         "ending": world.ending,
         "losses": world.losses,
         "restarts": world.counts["restarts"],
+        "start_overs": len(earlier_logs),
         "last_resorts": world.counts["last resorts"],
         "deaths": Counter(event["cause"] for event in events if event.kind == "cell_dead" and "detail" in event.fields),
         "longest_gap_s": round(max((later - earlier for earlier, later in pairwise(times)), default=0.0)),

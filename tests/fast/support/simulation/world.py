@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from megatron_rollout.config import ConfigError
-from simulation import cluster, faults, kernel, patching, ranks, servers
+from simulation import cluster, faults, kernel, launcher, patching, ranks, servers
 from simulation.patching import Restart
 from simulation.plan import BROKEN_GPU, LASTING, draw
 from simulation.recovery_rules import RecoveryRules
@@ -27,7 +27,6 @@ from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.frameworks import timeouts
 from trainer_hooks.frameworks.checkpoints import restart, resume
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
-from trainer_hooks.frameworks.driver import run
 from trainer_hooks.frameworks.driver.last_save import save_live_state
 from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
@@ -63,6 +62,7 @@ class Outcome:
 class World:
     def __init__(self, seed, root, plan=None):
         self.plan = plan = plan or draw(seed)
+        self._seed = seed
         self.recovery = RecoveryRules(self)
         self.rules = Rules(self)
         self.stalls = StallRules(self)
@@ -155,8 +155,7 @@ class World:
         self.counts["drivers"] += 1
         self.rules.note_driver()
         self.stalls.note_driver()
-        run.run_of.cache_clear()
-        resume._resumed.clear()
+        launcher.forget_process()
         self._phase = "launch"
         try:
             try:
@@ -171,15 +170,17 @@ class World:
                 self._phase = "exit"
                 restart.grow()
             except Exception as error:
-                if not restart.fatal_loss(error):
+                failure = error if isinstance(error, ConfigError) else launcher.note_failed_start(args, error)
+                if not restart.fatal_loss(failure):
                     raise
                 self.rules.check_loss(error)
-                self._save_before_restart(error)
-                if all(state.lies_on(*LASTING) for state in self.cell_states.values()):  # No restart would help.
+                self._save_before_restart(failure)
+                self.recovery.note_loss()
+                if self._is_beyond_restart():
                     self._repair()
                 self._phase = "exit"
                 try:
-                    restart.restart(self.plan.args(self.storage), error)
+                    restart.restart(self.plan.args(self.storage), failure)
                 except Restart:
                     self.recovery.check_run_restart()
                     raise
@@ -194,6 +195,15 @@ class World:
             self.kill_driver()
         self.kernel.stopped = self.finished
 
+    def _is_beyond_restart(self):
+        """Return whether all cells have a lasting fault, and the other nodes are too few to carry the run."""
+        is_everywhere = self.cell_states and all(state.lies_on(*LASTING) for state in self.cell_states.values())
+        return is_everywhere and not self.has_enough_sound_nodes()
+
+    def has_enough_sound_nodes(self):
+        nodes = [node for node in self.cluster.machines if node.is_up]
+        return sum(node.gpus for node in nodes if not (node.faulty or node.has(*node.faults))) >= self.plan.gpus
+
     def _save_before_restart(self, error):
         if is_last_resort(error):
             save_live_state(error)
@@ -202,8 +212,8 @@ class World:
     def _may_end_with(self, error):
         """Return whether the error may end the run.
 
-        Training ends only for bad samples, with its restarts used up, or without a checkpoint to restart from. A start,
-        a first weight update and a failed write end the run as they would without cells.
+        Training ends only for bad samples, with its restarts used up, or if it may not start over. A failed write, and
+        the start or the first weight update of an operator's launch, end the run as they would without cells.
         """
         if isinstance(error, SystemExit) and "--max-run-restarts" in str(error):
             self.counts["runs that used up their restarts"] += 1
@@ -221,9 +231,12 @@ class World:
             if "has had GPUs" in str(error) or is_all_faulty or keeps_ending:
                 self._repair()
         if isinstance(error, ConfigError | SystemExit):
-            return self.storage.newest is None or self.storage.has("absent") or self._log_was_behind
+            cannot_start_over = self.storage.newest is None and not self.recovery.must_start_over()
+            return cannot_start_over or self.storage.has("absent") or self._log_was_behind
         if isinstance(error, OSError) and self._phase == "launch":  # The log cannot be opened.
             return self.storage.has("log_unsynced")
+        if getattr(error, "actor_init_failed", False):
+            return not self.recovery.run_restarts and self._repair()
         if self._phase == "start" and not any(
             state.holds_state and not state.harmed for state in self.cell_states.values()
         ):
@@ -251,6 +264,7 @@ class World:
         generation = None
         while True:
             self._update(group, manager)
+            self.recovery.note_rollout(rollout)
             self._enter("generate")
             if generation is None:
                 self._generate(manager, rollout)
@@ -307,13 +321,18 @@ class World:
 
     def _start(self, args):
         plan = self.plan
-        placement = self.cluster.placement_group([{"GPU": 1}] * plan.gpus)
+        drivers = self.counts["drivers"]
+        choice = random.Random(f"placement {self._seed} {drivers}") if drivers > 1 else None  # At first, all are alike.
+        placement = launcher.reserve_gpus(
+            args, plan.gpus, lambda: self.cluster.reserve_for_framework(plan.gpus, choice)
+        )
         while len(placement.places) < plan.gpus:
             kernel.sleep(10.0)
         manager = None
         handle = None
         if plan.servers:
             self.servers = servers.Servers(self, placement)
+            self.servers.start_in_framework()
             manager = Manager(args, self)
             self.supervisor = manager._service.policy
             handle = SimpleNamespace(

@@ -1,0 +1,179 @@
+"""Keep a restarted run off the nodes on which it has failed, as far as other nodes are free.
+
+The frameworks reserve all GPUs in one placement group, and start their servers there before any cell exists. So the
+nodes are chosen in that call. The failed nodes' GPUs are reserved until Ray has placed the group. A label selector on the
+group itself would also apply when Ray replaces a lost node, and could then leave the run without GPUs that work.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+import re
+import time
+from argparse import Namespace
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from megatron_rollout.patches import Original, require, wrapper_of
+from megatron_rollout.ray_utils import ray
+from trainer_hooks.cells.supervision.hardware import live_nodes
+from trainer_hooks.cells.supervision.health import first_line, node_of_actor
+from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
+from trainer_hooks.frameworks.checkpoints.restart import RestartFailed, fatal_loss, is_restart
+from trainer_hooks.frameworks.driver.run import Run, run_of
+from trainer_hooks.ledger import MEMORY_S, Ledger
+from trainer_hooks.log import Event
+
+logger = logging.getLogger(__name__)
+
+#: Ray frees the GPUs of the previous driver node by node. That is over once its count has not changed for `_SETTLE_S`.
+_SETTLE_S = 2.0
+_SETTLE_ROUNDS = 15
+#: Seconds after which a placement group that should fit counts as pending.
+_PLACEMENT_S = 15.0
+
+
+def failed_nodes(events: Iterable[Event], now: float) -> list[str]:
+    """Return the IDs of the nodes that a restart should avoid, the worst first.
+
+    Nodes with a confirmed GPU fault come first. The others are ranked by the number of launches of the last day in which
+    they have failed, then by the latest such launch, and then by their failures. A failure on N nodes counts 1/N for each.
+    Counting launches keeps the many retries of one outage from outweighing a node that ends every launch.
+    """
+    ledger = Ledger()
+    launch = 0
+    by_launch: dict[str, dict[int, float]] = defaultdict(dict)
+    failures: dict[str, float] = defaultdict(float)
+    for event in events:
+        ledger.see(event)
+        launch += event.kind == "run_started"
+        nodes = _suspects_in(event) if event.time > now - MEMORY_S else []
+        for node in nodes:
+            by_launch[node][launch] = max(by_launch[node].get(launch, 0.0), 1 / len(nodes))
+            failures[node] += 1 / len(nodes)
+    rank = {node: (sum(shares.values()), max(shares), failures[node]) for node, shares in by_launch.items()}
+    rank |= {node: (math.inf, 0, count) for node, count in Counter(node for node, _ in ledger.excluded_gpus).items()}
+    return sorted(rank, key=rank.__getitem__, reverse=True)
+
+
+def _suspects_in(event: Event) -> list[str]:
+    if event.kind == "place" and event["outcome"] in ("failed", "cut_off", "unreachable"):
+        return list(dict.fromkeys(node for node, _ in event["places"]))
+    return list(event["nodes"]) if event.kind == "nodes_suspected" else []
+
+
+def nodes_to_avoid(suspects: Sequence[str], gpus: Mapping[str, int], free: Mapping[str, int], needed: int) -> list[str]:
+    """Return as many of the `suspects`, in their order, as the run can do without.
+
+    Args:
+        gpus: The number of GPUs of each live node, and `free` the number that nothing has reserved.
+        needed: The run's GPUs.
+    """
+    # The frameworks expect whole nodes, so the rest of one that another job uses is no substitute.
+    whole = min(needed, max((gpus.get(node, 0) for node in suspects), default=0))
+    room = {node: count for node, count in free.items() if count >= whole}
+    avoided = []
+    for node in suspects:
+        if free.get(node) and sum(room.values()) - room.get(node, 0) >= needed:
+            avoided.append(node)
+            room.pop(node, None)
+    return avoided
+
+
+def place_beside(suspects: Sequence[str], needed: int, create: Callable[[], Any]) -> Any:
+    """Return the placement group of `needed` GPUs that `create` requests, on other nodes than `suspects` if it fits."""
+    gpus = {node["NodeID"]: int(node["Resources"].get("GPU", 0)) for node in ray.nodes() if node["Alive"]}
+    if not nodes_to_avoid(suspects, gpus, gpus, needed):
+        return create()
+    if "bundle_label_selector" not in inspect.signature(ray.util.placement_group).parameters:
+        logger.warning(
+            "The run may return to the nodes on which it has failed, because this Ray has no label selectors."
+        )
+        return create()
+    free = _settled_free_gpus(needed)
+    avoided = nodes_to_avoid(suspects, gpus, free, needed)
+    blockers = [
+        ray.util.placement_group([{"GPU": free[node]}], bundle_label_selector=[{"ray.io/node-id": node}])
+        for node in avoided
+    ]
+    try:
+        _await_placement(blockers)
+        group = create()
+        if avoided and _await_placement([group]):
+            addresses = live_nodes()
+            names = ", ".join(addresses.get(node, node) for node in avoided)
+            logger.warning("The run avoids the nodes %s, because it has failed there.", names)
+        return group
+    finally:
+        for blocker in blockers:
+            ray.util.remove_placement_group(blocker)
+
+
+def _settled_free_gpus(needed: int) -> dict[str, int]:
+    """Return the free GPUs of each node, after a bounded wait for Ray to release those of the previous driver."""
+    resources = require("ray._private.state", "available_resources_per_node", reason="A restart counts the free nodes.")
+    free: dict[str, int] = {}
+    for _ in range(_SETTLE_ROUNDS):
+        previous, free = free, {node: int(amounts.get("GPU", 0)) for node, amounts in resources().items()}
+        if free == previous and sum(free.values()) >= needed:
+            break
+        time.sleep(_SETTLE_S)
+    return free
+
+
+def _await_placement(groups: Sequence[Any]) -> bool:
+    """Wait up to `_PLACEMENT_S`, and return whether Ray has placed all these groups."""
+    deadline = time.monotonic() + _PLACEMENT_S
+    while any(ray.util.placement_group_table(group)["state"] != "CREATED" for group in groups):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.1)
+    return True
+
+
+def suspects_of(args: Namespace) -> list[str]:
+    """Return `failed_nodes` of the run in --output-dir, including its launches before a start-over."""
+    log = Path(args.output_dir, "events.jsonl")
+    return failed_nodes(readable_events([*earlier_logs(log), log]), time.time())
+
+
+def avoid_failed_nodes(framework: str, args: Namespace) -> None:
+    """If the run in --output-dir has had failures, make the framework reserve its GPUs on other nodes."""
+    if not (suspects := suspects_of(args)):
+        return
+
+    @wrapper_of(f"{framework}.ray.placement_group", "placement_group")
+    def placement_group(original: Original, bundles: Sequence[Mapping[str, float]], **options: object) -> Any:
+        """Restart on other nodes than those that have failed."""
+        ray.get_runtime_context()  # This connects to Ray, as the original would.
+        needed = math.ceil(sum(bundle.get("GPU", 0) for bundle in bundles))
+        return place_beside(suspects, needed, lambda: original(bundles, **options))
+
+
+def note_failed_start(args: Namespace, error: Exception) -> Exception:
+    """If the script has raised `error` while the run was starting, log the node of the actor that has failed.
+
+    Returns:
+        A `RestartFailed` if the launcher itself had restarted the run, so that another restart may help. Otherwise `error`.
+    """
+    if (Run.current is not None and Run.current.has_begun) or not ray.is_initialized():
+        return error
+    # Ray nests the errors of actors that have called each other, so the last one is the first that has failed.
+    actors = re.findall(r"actor_id[=:] ?([0-9a-f]{32})", str(error))
+    if actors and (is_restart() or Path(args.output_dir, "events.jsonl").exists()):
+        run = Run.current or run_of(args.output_dir, args.num_trainer_cells, args.check_weights, ())
+        run.relocation.suspect([node_of_actor(actors[-1])])
+    if not is_restart():
+        return error
+    failure = RestartFailed(fatal_loss(error) or f"its restart could not start ({_innermost_line(error)})")
+    failure.__cause__ = error
+    return failure
+
+
+def _innermost_line(error: Exception) -> str:
+    """Return the line of an error that names its cause. An actor whose constructor has failed quotes a whole traceback."""
+    return str(error).strip().splitlines()[-1] if getattr(error, "actor_init_failed", False) else first_line(error)
