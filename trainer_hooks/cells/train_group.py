@@ -214,7 +214,7 @@ class TrainGroup(Membership):
             failure += f" (the error follows the samples {', '.join(map(str, samples))})"
         if decision.needs_restart:
             for cell in self.members:
-                self.suspect(cell, discard.death_of(cell).seen_in)
+                self.suspect(cell, *_first_to_fail(discard.votes[cell]))
             raise NoCellCanGoOn(failure)
         if decision.bad_shares:
             raise StepFailed(failure)
@@ -467,6 +467,12 @@ def _is_own_failure(vote: Vote) -> bool:
     A failure of the cross-cell link does not count, because all cells report that.
     """
     return bool(vote.cause) and not vote.link_failed
+
+
+def _first_to_fail(votes: Sequence[Vote]) -> list[int]:
+    """Return the ranks of a cell whose own gradients are not finite, or else those that have failed by themselves."""
+    signs = [(vote.nonfinite, _is_own_failure(vote)) for vote in votes]
+    return [rank for rank, sign in enumerate(signs) if sign == max(signs)]
 
 
 def _not_finite(votes: Mapping[Cell, list[Vote]]) -> list[int]:

@@ -18,7 +18,8 @@ class Work:
     def __init__(self, monkeypatch):
         self.now = 0.0
         monkeypatch.setattr(recovery_deadline, "time", SimpleNamespace(monotonic=lambda: self.now))
-        self.deadline = RecoveryDeadline(CellTimeouts(), "the step", cells=4)
+        self.deadline = RecoveryDeadline(CellTimeouts(), "the step", cells=4, can_restart=lambda: self.can_restart())
+        self.can_restart = lambda: True
 
     def attempt(self, seconds, *, fails, failing=(), has_death=False):
         self.deadline.begin_attempt()
@@ -84,7 +85,7 @@ def test_attempts_that_cost_a_cell_are_counted_and_not_timed(work):
 
 
 def test_a_run_that_cannot_restart_keeps_trying_for_four_hours(work, caplog):
-    work.deadline.can_restart = lambda: False
+    work.can_restart = lambda: False
     for _ in range(2):
         assert work.fail_until_timeout(100.0)[1] == 1900.0 + 4 * HOUR
         work.attempt(60.0, fails=False)
@@ -92,7 +93,7 @@ def test_a_run_that_cannot_restart_keeps_trying_for_four_hours(work, caplog):
 
 
 def test_a_run_stops_trying_once_it_can_restart(work):
-    work.deadline.can_restart = lambda: work.now > 2 * HOUR
+    work.can_restart = lambda: work.now > 2 * HOUR
     assert work.fail_until_timeout(100.0)[1] == 2 * HOUR
 
 

@@ -154,13 +154,39 @@ def test_a_run_whose_latest_checkpoint_was_removed_resumes_from_the_one_before(t
 
 
 @pytest.mark.parametrize("save", ["save", "second"])
-def test_a_run_whose_only_checkpoint_was_removed_returns_to_its_origin(tmp_path, save):
+def test_a_run_whose_checkpoints_are_out_of_sight_is_refused_and_resumes_once_they_are_back(tmp_path, save):
+    script = Script(tmp_path)
+    script.run_alone(2)
+    script.options["save"] = f"{tmp_path}/{save}"
+    script.run_in_cells(2)
+    checkpoint = path_of(tmp_path / save, 3)
+    checkpoint.rename(tmp_path / "away")
+    log = (tmp_path / "output/events.jsonl").read_bytes()
+    with pytest.raises(ConfigError, match="latest checkpoint, of rollout 3, .* add --ckpt-step 1 to roll the run back"):
+        script.run_in_cells(2)
+    assert (tmp_path / "output/events.jsonl").read_bytes() == log
+    (tmp_path / "away").rename(checkpoint)
+    assert resumes_after(script) == 3
+
+
+@pytest.mark.parametrize("save", ["save", "second"])
+def test_a_run_whose_only_checkpoint_was_removed_returns_to_its_origin_on_request(tmp_path, save):
     script = Script(tmp_path)
     script.run_alone(2)
     script.options["save"] = f"{tmp_path}/{save}"
     script.run_in_cells(2)
     shutil.rmtree(path_of(tmp_path / save, 3))
+    assert resumes_after(script, "--ckpt-step 1") == 1
+
+
+@pytest.mark.parametrize("use_critic", [False, True])
+def test_a_resume_from_an_older_checkpoint_names_the_missing_one(tmp_path, caplog, use_critic):
+    script = Script(tmp_path, use_critic=use_critic)
+    script.run_in_cells(4)
+    assert resumes_after(script) == 3 and "cannot find" not in caplog.text
+    shutil.rmtree(missing := path_of(tmp_path / "save", 3))
     assert resumes_after(script) == 1
+    assert f"has saved {missing}, but cannot find it" in caplog.text
 
 
 def test_a_run_without_any_checkpoint_left_does_not_start_over(tmp_path):

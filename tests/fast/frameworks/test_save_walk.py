@@ -1,8 +1,8 @@
 """A randomized stateful test of saves and resumes, beside a twin that runs the framework alone.
 
 It draws kills, failed writes, rollbacks that may be undone, changed options, new, copied and restored directories, edited
-tracker files, removed and archived checkpoints, reused output directories, second stages from rollout 0, launches without
-cells, custom data sources and LoRA. Set SAVE_WALK_SEEDS=FIRST:END for other seeds in the slow test.
+tracker files, removed, archived and unmounted checkpoints, reused output directories, second stages from rollout 0, launches
+without cells, custom data sources and LoRA. Set SAVE_WALK_SEEDS=FIRST:END for other seeds in the slow test.
 """
 
 import os
@@ -14,6 +14,7 @@ import pytest
 from checked_script import CheckedScript
 from saving_runs import rollouts_in, weights_file, weights_in
 
+from megatron_rollout.config import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of, tracked, tracker_of
 from trainer_hooks.log import read_events
 
@@ -120,6 +121,26 @@ class Walk(CheckedScript):
                     path.unlink()
                 shutil.rmtree(path, ignore_errors=True)
         self.counts["removed checkpoints"] += 1
+
+    def unmount_checkpoints(self):
+        """The run is requeued while the folders of one role's checkpoints are out of sight. Afterwards they return."""
+        if self.is_disturbed or self.hidden or self.record.saved_in.get(self.newest) != self.options["save"]:
+            return
+        if any(self.has_point(other, self.newest) for other in self.saves if other != self.options["save"]):
+            return  # The run may go on from that copy.
+        directory = self.directories()[self.roles[self.launches % len(self.roles)]]
+        away = self.root / "unmounted"
+        away.mkdir()
+        for rollout in rollouts_in(directory):
+            path_of(directory, rollout).rename(path_of(away, rollout))
+        before = self.files()
+        with pytest.raises(ConfigError):
+            self.run_in_cells(1, self.record.options)
+        assert self.files() == before, "a refused launch has changed files"
+        for rollout in rollouts_in(away):
+            path_of(away, rollout).rename(path_of(directory, rollout))
+        away.rmdir()
+        self.counts["unmounted checkpoints"] += 1
 
     def hide_after(self, rollout):
         """The run must go on after `rollout`, if that is its own checkpoint and only --save has its later ones.
@@ -254,7 +275,7 @@ def walk(root, seed, launches=LAUNCHES):
     moves = {
         run.change_options: 6, run.roll_back: 5, run.move: 2, run.leave_and_return: 2, run.second_stage: 2,
         run.reuse_directories: 2, run.back_up: 4, run.restore: 3, run.undo_rollback: 3, run.edit_tracker: 2,
-        run.remove_checkpoint: 2, run.archive_checkpoint: 3, run.copy_whole_run: 2, lambda: None: 3,
+        run.remove_checkpoint: 2, run.archive_checkpoint: 3, run.copy_whole_run: 2, run.unmount_checkpoints: 3,
     }  # fmt: skip
     for _ in range(launches):
         run.rng.choices(list(moves), list(moves.values()))[0]()
@@ -273,6 +294,7 @@ def test_the_files_of_the_framework_alone_stay_and_every_resume_finds_the_newest
             raise
     moves = "rollbacks", "interrupted rollbacks", "moves", "runs alone", "second stages", "reuses", "restores", "lora"
     moves += "undone rollbacks", "edited tracker files", "removed checkpoints", "archived checkpoints", "copied runs"
+    moves += ("unmounted checkpoints",)
     results = (
         "same choice",
         "due saves",

@@ -23,7 +23,7 @@ class Hosts(Sender):
 
     group_name = "test"
 
-    def __init__(self, cells, servers, cuts, is_independent=True):
+    def __init__(self, cells, servers, cuts, is_independent=True, can_restart=True):
         self.is_independent = is_independent
         self.cell_hosts, self.server_hosts, self.cuts = cells, servers, cuts.split()
         self.handles = [MagicMock() for _ in servers]
@@ -31,6 +31,7 @@ class Hosts(Sender):
         self.dropped = []
         self.cells = MagicMock(version=1, live=[Cell(index, state=State.READY) for index in range(len(cells))])
         self.cells.timeouts = CellTimeouts()
+        self.cells.can_restart = lambda: can_restart
         self.pool = MagicMock(engines=self.engines, drop=self.drop)
         for name in ("call", "command", "await_death", "has_lost_a_server"):
             getattr(self.pool, name).return_value = None
@@ -83,6 +84,36 @@ def test_a_bad_server_that_always_returns_extends_the_recovery_timeout_only_twic
     with pytest.raises(RecoveryTimeout, match="failed 5 times in 2000 s"):
         hosts.update.send(0)
     assert hosts.failed_attempts == 4 + 5
+
+
+def test_an_update_that_keeps_failing_goes_on_for_four_more_hours_if_the_run_cannot_restart(monkeypatch):
+    """Each failed attempt takes an hour, so the timeout is three hours, and the fifth after the second drop exceeds it."""
+    hosts = Hosts(cells="AB", servers="BC", cuts="BC", can_restart=False)
+    hosts.pool.drop = lambda number, error: hosts.dropped.append(number)
+    monkeypatch.setattr(recovery_deadline, "time", MagicMock(monotonic=lambda: 3600.0 * hosts.failed_attempts))
+    with pytest.raises(RecoveryTimeout):
+        hosts.update.send(0)
+    assert hosts.failed_attempts == 4 + 5 + 4
+
+
+def test_attempts_at_an_update_that_cost_a_cell_do_not_use_up_the_recovery_timeout(monkeypatch):
+    """Eight senders die one after the other, each after 500 s."""
+    hosts = Hosts(
+        cells="ABCDEFGHI", servers="S", cuts=" ".join(f"{host}S" for host in "ABCDEFGH"), is_independent=False
+    )
+    send = hosts.send
+
+    def send_and_die(version, assigned, reconnect):
+        checksums, failed = send(version, assigned, reconnect)
+        for cell in assigned if failed else ():
+            cell.state = State.DEAD
+        hosts.cells.live = [cell for cell in hosts.cells.live if cell.alive]
+        return checksums, failed
+
+    hosts.send = send_and_die
+    monkeypatch.setattr(recovery_deadline, "time", MagicMock(monotonic=lambda: 500.0 * hosts.failed_attempts))
+    hosts.update.send(0)
+    assert (hosts.failed_attempts, hosts.update.version) == (8, 2)
 
 
 @pytest.mark.parametrize(("servers", "dropped"), [("CD", [0]), ("CDCDCD", [])])

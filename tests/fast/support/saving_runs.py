@@ -358,6 +358,7 @@ def _without_cluster():
         mock.patch.object(state, "dist", SimpleNamespace(get_rank=lambda: 0)),
         mock.patch("os.fsync", lambda descriptor: None),
         mock.patch.dict(resume._resumed, clear=True),
+        mock.patch.object(Run, "current", None),
         mock.patch.dict(cell_group.live_groups, clear=True),
     ):
         yield

@@ -152,10 +152,10 @@ class Fleet:
         """Name the hardware of some ranks of a cell (default: all) for an operator."""
         return self._places.describe(cell, ranks)
 
-    def suspect(self, cell: Cell, rank: int | None) -> None:
-        """Log that the node of the cell's first failed rank, or else any of its nodes, may have caused a failure."""
-        slots = self.hardware.slots_of(cell.index)
-        self._relocation.suspect(slot.node for slot in (slots if rank is None else slots[rank : rank + 1]))
+    def suspect(self, cell: Cell, *ranks: int | None) -> None:
+        """Log the nodes of the ranks that have failed first as suspects, or all of the cell's if those are unknown."""
+        nodes = {rank: slot.node for rank, slot in enumerate(self.hardware.slots_of(cell.index))}
+        self._relocation.suspect([nodes[rank] for rank in nodes.keys() & ranks] or nodes.values())
 
     def settle(self) -> None:
         """Wait until the processes of all dead cells have been killed."""

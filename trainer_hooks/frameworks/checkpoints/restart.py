@@ -96,7 +96,7 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
     is_failed_recovery = isinstance(error, RecoveryTimeout | UpdateKeepsFailing | RestartFailed)
     restarts = _restarts_in_a_row(rollout, is_failed_recovery)
     if restarts >= args.max_run_restarts:
-        how = "in a row, and has only reached" if is_failed_recovery else "from"
+        how = "in a row, and has only reached" if is_failed_recovery and rollout >= 0 else "from"
         raise SystemExit(
             f"error: {failure} It was restarted {restarts} times {how} {origin}, the limit of --max-run-restarts. To "
             f"{'start over' if rollout < 0 else 'resume'}, run the same command with --output-dir {args.output_dir}."

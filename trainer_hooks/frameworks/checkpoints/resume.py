@@ -78,19 +78,7 @@ def prepare_resume(args: Namespace) -> bool:
         has_progress = history.trained or any(map(history.has_saved_to, saves))
         if has_progress and not history.is_unsaved(args):
             raise ConfigError([f"{prefix}. {explain_loss(history, args)} {remedy}"])
-        # A job that is requeued before its first checkpoint starts over, as it would without cells.
-        has_unpaired_checkpoint = any(map(history.has_saved_to, saves)) and history.is_unsaved(args)
-        for role_args in roles.values():
-            if has_unpaired_checkpoint and history.saves_in_place(role_args):
-                _select_initial_weights(role_args)
-                role_args.start_rollout_id = 0
-        note_initial_weights(args, roles)
-        if has_unpaired_checkpoint:  # Only this log says that the run may overwrite that checkpoint.
-            _use_selection(args, roles)
-            logger.warning("%s, so the run starts over. %s", prefix, explain_loss(history, args))
-        elif has_progress:
-            set_aside(path)
-            logger.warning("%s, so the run starts over in a new event log. %s", prefix, explain_loss(history, args))
+        _start_over(args, roles, history, has_progress=bool(has_progress))
         _warn_about_other_runs(roles, history)
         return False
     try:
@@ -115,6 +103,30 @@ def prepare_resume(args: Namespace) -> bool:
     _announce(args, rollout, sources["actor"], option(roles["actor"], "save"))
     args.load = position_dir
     return True
+
+
+def _start_over(args: Namespace, roles: Mapping[str, Namespace], history: History, *, has_progress: bool) -> None:
+    """Let a run without a checkpoint begin anew, as a requeued job does without cells. Raises ConfigError.
+
+    It gets a new event log, unless one role has saved. Only the present log says that the run may overwrite that checkpoint.
+    """
+    saves = [option(role_args, "save") for role_args in roles.values()]
+    has_unpaired_checkpoint = has_progress and any(map(holds_checkpoints, saves))
+    for role_args in roles.values() if has_unpaired_checkpoint else ():
+        is_in_place = history.saves_in_place(role_args) or any(
+            is_same_directory(role_args.load, path) for path in saves
+        )
+        if is_in_place or history.saves_in_place(args):  # A role inherits how to load from the command line.
+            _select_initial_weights(role_args, None if is_in_place else role_args.load)
+            role_args.start_rollout_id = 0
+    note_initial_weights(args, roles)
+    message = "--output-dir %s cannot be resumed, so the run starts over%s. %s"
+    if has_unpaired_checkpoint:
+        logger.warning(message, args.output_dir, "", explain_loss(history, args))
+        _use_selection(args, roles)
+    elif has_progress:
+        logger.warning(message, args.output_dir, " in a new event log", explain_loss(history, args))
+        set_aside(Path(args.output_dir, "events.jsonl"))
 
 
 def _use_selection(args: Namespace, roles: Mapping[str, Namespace]) -> None:
@@ -256,9 +268,9 @@ def _select_checkpoint(
             args.ckpt_step = option(args, "ref_ckpt_step")
 
 
-def _select_initial_weights(args: Namespace) -> None:
-    """Make one role load what the frameworks load when --load has no checkpoint."""
-    args.load = args.ref_load or option(args, "hf_checkpoint")
+def _select_initial_weights(args: Namespace, load: str | None = None) -> None:
+    """Make one role load only weights, from `load` or else as the frameworks do when --load has no checkpoint."""
+    args.load = load or args.ref_load or option(args, "hf_checkpoint")
     args.ckpt_step = args.ref_ckpt_step
     args.finetune = True
     args.no_load_optim = True

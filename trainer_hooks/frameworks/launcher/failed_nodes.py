@@ -23,7 +23,7 @@ from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import live_nodes
 from trainer_hooks.cells.supervision.health import first_line, node_of_actor
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
-from trainer_hooks.frameworks.checkpoints.restart import RestartFailed, fatal_loss, is_restart
+from trainer_hooks.frameworks.checkpoints.restart import RestartFailed, is_restart
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.ledger import MEMORY_S, Ledger
 from trainer_hooks.log import Event
@@ -106,7 +106,7 @@ def place_beside(suspects: Sequence[str], needed: int, create: Callable[[], Any]
         if avoided and _await_placement([group]):
             addresses = live_nodes()
             names = ", ".join(addresses.get(node, node) for node in avoided)
-            logger.warning("The run avoids the nodes %s, because it has failed there.", names)
+            logger.warning("The run avoids the nodes on which it has failed: %s.", names)
         return group
     finally:
         for blocker in blockers:
@@ -169,7 +169,7 @@ def note_failed_start(args: Namespace, error: Exception) -> Exception:
         run.relocation.suspect([node_of_actor(actors[-1])])
     if not is_restart():
         return error
-    failure = RestartFailed(fatal_loss(error) or f"its restart could not start ({_innermost_line(error)})")
+    failure = RestartFailed(f"it did not come up after its restart ({_innermost_line(error)})")
     failure.__cause__ = error
     return failure
 

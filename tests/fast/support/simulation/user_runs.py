@@ -162,7 +162,8 @@ def play(seed, plan, show=None):
     if world.ending:  # Only a checkpoint is left of it.
         trained = [] if world.storage.newest is None else [world.storage.newest]
     times = [event.time for event in commits]
-    problems = [problem for logged in (*earlier_logs, events) for problem in audit(logged, unfinished=True).problems]
+    logs = filter(None, (*earlier_logs, events))  # A run that starts over has no log while it waits for GPUs.
+    problems = [problem for logged in logs for problem in audit(logged, unfinished=True).problems]
     return {
         "seed": seed,
         "rollouts": trained[-1] + 1 if trained else 0,

@@ -1,0 +1,122 @@
+"""Simulated runs whose whole recovery is a restart: beside a broken node, and before the first checkpoint."""
+
+import math
+from dataclasses import replace
+
+import pytest
+from simulation import cluster, launcher
+from simulation.patching import simulated
+from simulation.plan import Fault
+from simulation.user_plans import HOUR, MINUTE, draw_user_plan, user_plan
+from simulation.user_runs import play
+
+from trainer_hooks.cells.supervision.fleet import Fleet
+
+pytestmark = pytest.mark.e2e
+
+GPU_BREAKS = Fault("cuda_error", "train", 2, 60.0, math.inf, 0.0)
+SERVER_BREAKS = Fault("server_starts_fail", "generate", 2, 60.0, math.inf, 0.0)
+REQUEUED = Fault("driver_killed", "train", 2, HOUR, 0.0, 0.0)
+FOUR_NODES = dict(cells=1, servers=1, size=4, gpus_per_node=1, colocate=True, spares=1)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def simulation():
+    with simulated():
+        yield
+
+
+def run(*faults, seed=0, **layout):
+    """Without a fault, the run trains 14 rollouts."""
+    times = dict(hours=4, step_s=5 * MINUTE, generate_s=10 * MINUTE, start_s=5 * MINUTE)
+    return play(seed, user_plan(*faults, **dict(times, spares=2) | layout))
+
+
+def assert_goes_on(result, restarts, rollouts=12):
+    assert (result["violation"], result["ending"], result["restarts"]) == ("", "", restarts)
+    assert result["rollouts"] >= rollouts
+
+
+@pytest.mark.parametrize("is_proven", [True, False])
+@pytest.mark.parametrize(
+    ("faults", "layout", "restarts"),
+    [
+        ([GPU_BREAKS], dict(cells=1, servers=1, colocate=True), 1),
+        ([GPU_BREAKS], dict(cells=1, servers=1), 1),
+        ([GPU_BREAKS, REQUEUED], dict(cells=2, servers=2, colocate=True), 0),
+        ([SERVER_BREAKS, REQUEUED], dict(cells=2, servers=2), 0),
+    ],
+    ids=["colocated", "separate", "two cells, requeued", "a server, requeued"],
+)
+def test_a_restart_avoids_a_broken_gpu(faults, layout, restarts, is_proven):
+    for seed in range(2):  # Ray's choice of nodes depends on it.
+        assert_goes_on(run(*faults, seed=seed, proves_gpu_faults=is_proven, **layout), restarts)
+
+
+@pytest.mark.parametrize("kind", ["cuda_error", "nan", "steps_crash"])
+@pytest.mark.parametrize("target", [0.0, 0.25, 0.5, 0.75])
+def test_a_cell_of_four_nodes_gives_its_one_spare_to_the_rank_that_has_failed(kind, target):
+    fault = replace(GPU_BREAKS, kind=kind, target=target)
+    assert_goes_on(run(fault, proves_gpu_faults=False, **FOUR_NODES), restarts=1)
+
+
+def test_blaming_all_nodes_of_a_cell_alike_needs_more_restarts(monkeypatch):
+    suspect = Fleet.suspect
+    monkeypatch.setattr(Fleet, "suspect", lambda self, cell, *ranks: suspect(self, cell))
+    faults = [replace(GPU_BREAKS, target=target) for target in (0.0, 0.25, 0.5, 0.75)]
+    assert max(run(fault, proves_gpu_faults=False, **FOUR_NODES)["restarts"] for fault in faults) > 1
+
+
+@pytest.mark.parametrize("colocate", [True, False], ids=["a server", "a rank"])
+def test_a_spare_that_cannot_start_costs_another_restart(monkeypatch, colocate):
+    """The first spare that Ray chooses has a broken GPU too."""
+    reserve, drivers = cluster.Cluster.reserve_for_framework, []
+
+    def reserve_a_broken_spare(self, gpus, rng=None):
+        drivers.append(group := reserve(self, gpus, rng))
+        if len(drivers) == 2:
+            node, gpu = group.places[0]
+            node.faulty[gpu] = "cuda_error"
+        return group
+
+    monkeypatch.setattr(cluster.Cluster, "reserve_for_framework", reserve_a_broken_spare)
+    layout = dict(cells=1, servers=int(colocate), colocate=colocate, proves_gpu_faults=False)
+    assert_goes_on(run(GPU_BREAKS, **layout), restarts=2)
+
+
+@pytest.mark.parametrize("seed", [280736, 280772, 280805, 281027, 9120521, 9120636])
+def test_a_restart_leaves_the_node_of_a_weight_update_that_keeps_failing(seed):
+    assert_goes_on(play(seed, draw_user_plan(seed)), restarts=1, rollouts=7)
+
+
+def test_a_run_that_returns_to_its_broken_node_breaks_a_rule(monkeypatch):
+    monkeypatch.setattr(launcher.failed_nodes, "failed_nodes", lambda events, now: [])
+    result = run(GPU_BREAKS, proves_gpu_faults=False, **FOUR_NODES)
+    assert "the run ends although its nodes could carry it" in result["violation"]
+
+
+def test_without_a_spare_a_restart_neither_waits_nor_reserves_anything_else(monkeypatch):
+    monkeypatch.setattr(launcher.failed_nodes, "_settled_free_gpus", None)
+    assert_goes_on(run(Fault("kill", "train", 2, 60.0, 0.0, 0.0), cells=1, servers=1, spares=0), restarts=1)
+
+
+def test_an_avoided_node_replaces_one_that_is_lost_later():
+    crashes = [Fault("kill", "train", 2, 60.0, 0.0, target) for target in (0.0, 0.9)]
+    lost = Fault("node_lost", "train", 5, 60.0, math.inf, 0.0)
+    result = run(*crashes, lost, cells=2, spares=2)
+    assert_goes_on(result, restarts=1)
+    assert result["rollouts"] >= run(*crashes, cells=2, spares=2)["rollouts"] - 1
+
+
+@pytest.mark.parametrize("kind", ["kill", "cuda_error", "node_lost"])
+def test_a_run_starts_over_before_its_first_checkpoint(kind):
+    result = run(replace(GPU_BREAKS, kind=kind), cells=1, servers=1, colocate=True, save_interval=20)
+    assert_goes_on(result, restarts=1, rollouts=10)
+    assert result["start_overs"] == 1
+
+
+def test_live_cells_are_not_given_up_for_a_start_over():
+    """The links stall for longer than --recovery-timeout in the second step of a rollout, when the cells cannot save."""
+    outage = Fault("fabric_stalls", "train", 2, 7 * MINUTE, HOUR, 0.0)
+    result = run(outage, cells=2, steps=2, save_interval=20, on_cell_failure="wait")
+    assert_goes_on(result, restarts=0, rollouts=6)

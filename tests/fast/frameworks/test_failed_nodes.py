@@ -1,0 +1,63 @@
+"""Which nodes a restart avoids. `cells/test_restarts.py` has whole runs, and `tests/hosts/test_failed_nodes.py` real Ray."""
+
+import random
+
+import pytest
+
+from trainer_hooks.frameworks.launcher.failed_nodes import failed_nodes, nodes_to_avoid
+from trainer_hooks.log import Event
+
+DAY = 24 * 3600.0
+CELL = dict(side="trainer", cell=0, incarnation=1, gpus="")
+
+
+def ranking(*launches, now=1.0, first=()):
+    """Each launch is a string with one word per failure, whose letters are its nodes."""
+    entries = list(first)
+    for failures in launches:
+        entries += [("run_started", {}), *(("nodes_suspected", {"nodes": list(word)}) for word in failures.split())]
+    return "".join(failed_nodes([Event(seq, 1.0, *entry) for seq, entry in enumerate(entries)], now))
+
+
+@pytest.mark.parametrize(
+    ("launches", "expected"),
+    [
+        (["b b a"], "ba"),
+        (["a", "b"], "ba"),
+        (["a", "a", "b"], "ab"),
+        (["a a a a a a", "b"], "ba"),  # The retries of one outage do not outweigh the failure that ended the run.
+        (["abcd c"], "cabd"),
+        (["ab", "bc"], "bca"),  # The node that is in every failed cell stands out.
+    ],
+)
+def test_nodes_are_ranked_by_the_launches_in_which_they_have_failed(launches, expected):
+    assert ranking(*launches) == expected
+
+
+def test_only_a_confirmed_fault_is_remembered_after_a_day_and_until_it_is_lifted():
+    excluded = ("gpus_excluded", dict(CELL, cause="", places=[["x", 3]]))
+    assert ranking("a", "a", first=[excluded]) == "xa"
+    assert ranking("a", "a", first=[excluded], now=2 + DAY) == "x"
+    assert ranking("a", first=[excluded, ("cell_resumed", dict(CELL, places=[["x", 3]]))]) == "a"
+
+
+@pytest.mark.parametrize(("outcome", "expected"), [("failed", "a"), ("unreachable", "a"), ("stopped", "")])
+def test_the_ledgers_entries_count_too(outcome, expected):
+    assert ranking(first=[("place", dict(CELL, outcome=outcome, places=[["a", 0], ["a", 1]]))]) == expected
+
+
+def test_the_rest_of_nodes_that_another_job_uses_replaces_no_node():
+    gpus = dict.fromkeys("abc", 8)
+    assert nodes_to_avoid("a", gpus, dict(a=8, b=4, c=4), needed=8) == []
+    assert nodes_to_avoid("a", gpus, dict(a=8, b=4, c=0), needed=4) == ["a"]
+
+
+def test_the_worst_nodes_are_avoided_as_long_as_the_others_can_carry_the_run():
+    rng = random.Random(0)
+    for _ in range(300):
+        gpus = dict.fromkeys("abcdefgh"[: rng.randint(1, 8)], 8)
+        free = {node: rng.choice((8, 8, 8, 3, 0)) for node in gpus}
+        suspects = rng.sample([node for node in gpus if free[node] == 8], k=min(3, list(free.values()).count(8)))
+        needed = 8 * rng.randint(1, 6)
+        spare_nodes = max(0, list(free.values()).count(8) - needed // 8)
+        assert nodes_to_avoid(["lost", *suspects], gpus, free, needed) == suspects[:spare_nodes]

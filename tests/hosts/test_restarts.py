@@ -1,0 +1,118 @@
+"""Runs with one cell, whose whole recovery is a restart: beside a broken GPU, and before the first checkpoint."""
+
+import contextlib
+
+import pytest
+import ray
+import torch
+from broken_gpu import BUSY, ECC, RunOnBrokenGpus
+from framework_runs import LIMIT_S, forks
+from killed_runs import KilledRun
+
+from megatron_rollout.placement import start_ray
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.job import make_job
+from trainer_hooks.chaos.testbed.nodes import local_nodes
+from trainer_hooks.chaos.testbed.ray_node import add_node
+from trainer_hooks.frameworks.launcher import failed_nodes
+from trainer_hooks.log import read_events
+
+pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(LIMIT_S)]
+
+
+@pytest.fixture
+def nodes(monkeypatch):
+    for name, value in forks().variables.items():
+        monkeypatch.setenv(name, value)
+    with local_nodes(gpus=1) as nodes:
+        yield nodes
+
+
+@contextlib.contextmanager
+def run_until_its_second_rollout(tmp_path, nodes, *options):
+    run = RunOnBrokenGpus(make_job(tmp_path / "job", rollouts=1), tmp_path, nodes, *options)
+    try:
+        run.until(lambda: len(run.events("accepted")) == 2)
+        yield run
+    finally:
+        run.driver.kill()
+    assert audit(read_events(run.output / "events.jsonl")).problems == []
+
+
+def test_a_colocated_run_resumes_on_a_spare_after_its_gpu_has_broken(tmp_path, nodes):
+    with run_until_its_second_rollout(tmp_path, nodes, "--save-interval", "1") as run:
+        spare = run.add_spare()
+        run.break_node(nodes.cluster.head_node, ECC)
+        assert run.finish() == {spare.node_id}
+    assert [event["checkpoint"] for event in run.events("restored")] == ["iter_0000000"]
+
+
+@pytest.mark.slow
+def test_a_run_without_a_checkpoint_starts_over_although_its_first_spare_is_broken_too(tmp_path, nodes):
+    with run_until_its_second_rollout(tmp_path, nodes, "--save-interval", "20") as run:
+        broken_spare = run.add_spare()
+        for node in (nodes.cluster.head_node, broken_spare):
+            run.break_node(node, BUSY)
+        run.until(lambda: "The run avoids the nodes" in run.log.read_text())
+        spare = run.add_spare()
+        assert run.finish() == {spare.node_id}
+    assert [event["nodes"] for event in run.events("nodes_suspected")] == [[broken_spare.node_id]]
+    assert len(run.events("accepted", "events.jsonl.1")) == 2 and len(run.events("accepted")) == 3
+    assert "Starting over from the initial weights (restart 2 of 3)" in run.log.read_text()
+
+
+@pytest.mark.slow
+def test_a_ppo_run_starts_over_if_only_one_role_has_saved(tmp_path, nodes):
+    """The critic saves first for recovery, and the actor first for the script. --load names the actor's --save."""
+    job, roles = make_job(tmp_path / "job", rollouts=2), ("actor", "critic")
+
+    def ppo(name, *options):
+        in_place = ["--load", str(tmp_path / name / "actor"), "--ref-load", str(job / "iter_0000000")]
+        return KilledRun(job, tmp_path / name, nodes.environment, roles, "--num-rollout", "2", *in_place, *options)
+
+    calm = ppo("calm", "--save-interval", "2")
+    calm.start()
+    calm.finish()
+
+    critic_first = ppo("critic-first", "--save-interval", "2", "--recovery-save-interval", "1")
+    critic_first.start("--enable-fault-injection", "--inject-fault", "before_vote:SIGKILL:trainer:0@0")
+    assert critic_first.driver.wait(LIMIT_S) == 1
+    assert "Starting over from the initial weights (restart 1 of 20)" in critic_first.log.read_text()
+
+    actor_first = ppo("actor-first", "--save-interval", "1")
+    (obstacle := actor_first.directory / "critic/iter_0000000").parent.mkdir()
+    obstacle.touch()
+    actor_first.start()
+    assert actor_first.driver.wait(LIMIT_S) == 1
+    obstacle.unlink()
+
+    for run, saver in ((critic_first, "critic"), (actor_first, "actor")):
+        assert {role for event in run.events("checkpoint") for role in event["steps"]} == {saver}
+        run.start()
+        run.finish()
+        assert audit(read_events(run.directory / "events.jsonl")).problems == []
+        for role in roles:
+            expected, weights = (one.tensors(role, 1) for one in (calm, run))
+            assert expected and all(torch.equal(expected[name], weights[name]) for name in expected)
+
+
+def test_ray_places_the_group_beside_a_failed_node_only_if_it_fits_there(nodes, monkeypatch):
+    monkeypatch.setattr(failed_nodes, "_PLACEMENT_S", 3.0)
+    failed = nodes.cluster.head_node.node_id
+    spare = add_node(nodes.cluster, "127.0.0.1", temp_dir=nodes._directory, num_cpus=1, num_gpus=1).node_id
+
+    def place(*cpus):
+        bundles = [{"GPU": 1, "CPU": count} for count in cpus]
+        group = failed_nodes.place_beside([failed], len(bundles), lambda: ray.util.placement_group(bundles, "PACK"))
+        assert group.wait(60)
+        chosen = set(ray.util.placement_group_table(group)["bundles_to_node_id"].values())
+        ray.util.remove_placement_group(group)
+        return chosen
+
+    start_ray(address=nodes.cluster.address)
+    try:
+        assert [place(1) for _ in range(3)] == [{spare}] * 3
+        assert place(2) == {failed}, "the spare has too few CPUs"
+        assert place(1, 1) == {failed, spare}
+    finally:
+        ray.shutdown()
