@@ -57,7 +57,7 @@ def add_engine_arguments(
 def add_skipping_argument(parser: argparse.ArgumentParser) -> None:
     """Add `--skip-zero-advantages`, which the training loop has to implement."""
     skip = "Do not compute samples whose advantage is zero. The gradient stays the same"
-    option_group(parser, "Samples without a gradient")(SKIP, None, skip)
+    option_group(parser, "Work without a gradient")(SKIP, None, skip)
 
 
 def ahead_problems(args: argparse.Namespace) -> list[str]:

@@ -1,24 +1,27 @@
-"""The parts of `--skip-zero-advantages` that all trainers share: correcting mean metrics, and recommending the option."""
+"""What all trainers share of leaving out work without a gradient: the corrected means, and the hint that advises it."""
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
 logger = logging.getLogger(__name__)
 
 SKIP = "--skip-zero-advantages"
+LEAN = "--lean-steps"
 #: The metric for the fraction of a rollout's tokens that are in samples whose advantage is zero.
 SHARE = "rollout/zero_advantage_share"
+#: With --lean-steps, this ends the name of a metric that covers only the trained samples.
+OF_TRAINED = "_of_trained"
 
 #: A step's metrics that do not depend on whether samples with zero advantage are trained.
 _UNCHANGED = ("loss", "pg_loss", "grad_norm", "lr")
-#: The advice averages this many rollouts.
+#: The hint averages this many rollouts.
 _ROLLOUTS = 3
-#: The option is recommended if it would save more than this fraction of a step.
+#: The hint is logged if its options would together save more than this fraction of a step.
 _WORTHWHILE = 0.1
 #: Smaller savings are not reported, because the time of such short passes hardly depends on the samples.
 _LEAST_SAVED_S = 1.0
@@ -37,73 +40,75 @@ def means_of_trained(metrics: Mapping[str, float], trained_share: float) -> dict
     }
 
 
+def named_of_trained(metrics: Mapping[str, float], trained_share: float) -> dict[str, float]:
+    """Add `OF_TRAINED` to the names of a step's metrics that depend on which samples are trained.
+
+    Those metrics are left out if `trained_share` is 0.
+    """
+    return {
+        name if name in _UNCHANGED else name + OF_TRAINED: value
+        for name, value in metrics.items()
+        if trained_share or name in _UNCHANGED
+    }
+
+
 class StepTimes(NamedTuple):
     """The durations of one rollout, in seconds.
 
     `step_s` is the whole iteration, and `generation_s` its generation. `passes_s` covers the trainer's forward and
-    backward passes, and includes the reference model's pass, `reference_s`.
+    backward passes, and includes `reference_s` and `old_logprobs_s`. `offload_s` moves the trainer off the GPU and back.
     """
 
     step_s: float
     generation_s: float
     passes_s: float
     reference_s: float
+    old_logprobs_s: float = 0.0
+    offload_s: float = 0.0
 
-    def saved_s(self, seconds: float) -> float:
-        """Return how much shorter the step gets if the trainer saves `seconds`.
 
-        The step cannot get shorter than its generation, for which an asynchronous script still waits.
-        """
-        return max(0.0, min(seconds, self.step_s - self.generation_s))
+class Saving(NamedTuple):
+    """A change of options, the seconds that it saves in the trainer, and why the run can have it."""
+
+    change: str
+    seconds: float
+    reason: str
 
 
 class SavingAdvice:
-    """Logs two hints on saving training time, each at most once.
-
-    One says how much time `--skip-zero-advantages` would save. The other says what the reference model's forward pass
-    costs, if that pass does not affect the gradient.
+    """Logs one hint, at most once, with the changes of options that would shorten the run's steps.
 
     Args:
-        can_skip: Returns whether the run could turn the option on. It is called at most once.
-        has_idle_reference: Whether the reference model's logprobs serve only a metric.
+        savings: Returns the possible changes, given the recent rollouts' mean times and mean fraction of zero-advantage
+            tokens. Each one's seconds must exclude those that the earlier ones save.
     """
 
-    def __init__(self, can_skip: Callable[[], bool], has_idle_reference: bool) -> None:
-        self._can_skip: Callable[[], bool] | None = can_skip
-        self._has_idle_reference = has_idle_reference
+    def __init__(self, savings: Callable[[StepTimes, float], Iterable[Saving]]) -> None:
+        self._savings = savings
         self._is_first = True
+        self._is_logged = False
         self._rollouts: deque[tuple[StepTimes, float]] = deque(maxlen=_ROLLOUTS)
 
     def note_rollout(self, times: StepTimes, share: float) -> None:
-        """Record a rollout's times and its fraction of zero-advantage tokens, and log any hint that is due.
+        """Record a rollout's times and its fraction of zero-advantage tokens, and log the hint if it is due.
 
         The first rollout after a launch is ignored, because it compiles kernels.
         """
         if not self._is_first and times.step_s > 0:
             self._rollouts.append((times, share))
         self._is_first = False
-        if len(self._rollouts) == _ROLLOUTS:
-            step_s = fmean(times.step_s for times, _ in self._rollouts)
-            self._advise_skipping(step_s)
-            self._advise_on_reference(step_s)
+        if len(self._rollouts) == _ROLLOUTS and not self._is_logged:
+            all_times, shares = zip(*self._rollouts, strict=True)
+            means = StepTimes(*map(fmean, zip(*all_times, strict=True)))
+            self._advise(means, [saving for saving in self._savings(means, fmean(shares)) if saving.seconds > 0])
 
-    def _advise_skipping(self, step_s: float) -> None:
-        saved_s = fmean(times.saved_s(share * times.passes_s) for times, share in self._rollouts)
-        if self._can_skip is None or saved_s <= max(_WORTHWHILE * step_s, _LEAST_SAVED_S):
-            return
-        can_skip, self._can_skip = self._can_skip, None
-        if can_skip():
+    def _advise(self, times: StepTimes, savings: Sequence[Saving]) -> None:
+        # A step cannot get shorter than its generation, for which an asynchronous script still waits.
+        saved_s = min(sum(saving.seconds for saving in savings), times.step_s - times.generation_s)
+        if saved_s > max(_WORTHWHILE * times.step_s, _LEAST_SAVED_S):
+            self._is_logged = True
+            changes = " ".join(f"{change} to save up to {seconds:.1f} s: {why}." for change, seconds, why in savings)
             logger.warning(
-                "In the last %d rollouts, %.0f %% of the tokens were in samples whose advantage is zero. %s gives the "
-                "same gradient without training them, and would save up to %.0f %% of a step.",
-                _ROLLOUTS, 100 * fmean(share for _, share in self._rollouts), SKIP, 100 * saved_s / step_s,
-            )  # fmt: skip
-
-    def _advise_on_reference(self, step_s: float) -> None:
-        reference_s = fmean(times.reference_s for times, _ in self._rollouts)
-        if self._has_idle_reference and reference_s:
-            self._has_idle_reference = False
-            logger.warning(
-                "The reference model's pass takes %.1f s of a step of %.1f s. With --kl-loss-coef 0 it only gives a "
-                "metric, so you get the same gradient without --use-kl-loss.", reference_s, step_s,
+                "A step takes %.1f s, and could be up to %.0f %% shorter with the same gradient. %s",
+                times.step_s, 100 * saved_s / times.step_s, changes,
             )  # fmt: skip

@@ -21,7 +21,7 @@ from trainer_hooks.chaos.slime import weights
 from trainer_hooks.chaos.testbed.job import ANSWERS
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
 from trainer_hooks.log import read_events
-from trainer_hooks.zero_advantages import SHARE, SKIP
+from trainer_hooks.zero_advantages import LEAN, SHARE, SKIP
 
 slime = pytest.mark.only("slime")
 
@@ -186,7 +186,8 @@ def test_a_run_without_the_option_says_once_what_it_could_save(dense, tmp_path, 
     with cells_of(job, tmp_path, "--use-kl-loss", "--ref-load", f"{job}/hf", cells=1, rollouts=5) as (group,):
         for rollout in range(5):
             group.async_train(rollout, [SimpleNamespace(inner=whole_batch(group, 0))])
-    assert [sum(words in text for text in caplog.messages) for words in (SKIP, "reference model's pass")] == [1, 1]
+    (hint,) = (text for text in caplog.messages if "A step takes" in text)
+    assert re.search(rf"Add {LEAN} .* the reference pass, and the samples whose advantage is zero \(\d\d%", hint)
     assert "samples skipped" not in audit(read_events(tmp_path / "events.jsonl")).counts
 
 

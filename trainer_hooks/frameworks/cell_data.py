@@ -6,7 +6,9 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 
+from megatron_rollout.sharding import BATCH_WIDE
 from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.zero_advantages import OF_TRAINED
 
 #: A mean, or (sum, count).
 type Metric = float | tuple[float, float]
@@ -30,7 +32,7 @@ class CellPlace:
 
 @dataclass(frozen=True)
 class Skipped:
-    """The samples that --skip-zero-advantages leaves out of a rollout. It is the same for all cells.
+    """The samples with zero advantage that are left out of a rollout. It is the same for all cells.
 
     Attributes:
         rows: The skipped samples' rows in each step.
@@ -39,6 +41,7 @@ class Skipped:
         trained_shares: For each step, the fraction of its tokens or episodes that is not skipped.
         episodes: The number of episodes in all steps, of which `trained_episodes` are not skipped.
         statistics: The rewards and lengths of all samples, by the names under which the framework logs them.
+        renames_means: Whether the means over only the trained samples get their own names, as with --lean-steps.
     """
 
     rows: Sequence[Sequence[int]]
@@ -47,6 +50,7 @@ class Skipped:
     episodes: int
     trained_episodes: int
     statistics: Mapping[str, float]
+    renames_means: bool = False
 
     def correct(self, log: Mapping[str, Metric], has_samples: bool = True) -> dict[str, Metric]:
         """Correct one rank's part of the framework's `rollout/` or `multi_turn/` metrics for the skipped samples.
@@ -55,16 +59,19 @@ class Skipped:
         there are none. A rank that has only padding passes `has_samples=False`.
         """
         corrected: dict[str, Metric] = {}
+        suffix = OF_TRAINED if self.renames_means else ""
         for name, value in log.items():
             if name in self.statistics:
                 corrected[name] = self.statistics[name]
             elif isinstance(value, tuple) and isinstance(value[1], float):
                 # The count is this rank's part of all episodes.
                 if self.trained_episodes:
-                    corrected[name] = value[0], value[1] * self.trained_episodes / self.episodes
+                    corrected[name + suffix] = value[0], value[1] * self.trained_episodes / self.episodes
             elif isinstance(value, tuple) and name in _UNMASKED_MEANS:
                 if self.trained_episodes:
-                    corrected[name] = value if has_samples else (0.0, 0)
+                    corrected[name + suffix] = value if has_samples else (0.0, 0)
+            elif isinstance(value, tuple) and name not in BATCH_WIDE:  # A further column of this rank's samples.
+                corrected[name + suffix] = value
             else:
                 corrected[name] = value
         return corrected
@@ -83,6 +90,7 @@ class CellData:
             micro-batches per cell. This weights auxiliary losses, which are averaged over micro-batches.
         micro_batches: The rows of each micro-batch by data-parallel rank, if `boxes` does not contain them.
         skipped: The samples that no cell trains, if there are any.
+        is_lean: Whether --lean-steps omits the idle passes of this rollout.
     """
 
     boxes: Sequence[object]
@@ -91,3 +99,4 @@ class CellData:
     parts: Sequence[float] = ()
     micro_batches: Sequence[Sequence[Sequence[int]]] = ()
     skipped: Skipped | None = None
+    is_lean: bool = False

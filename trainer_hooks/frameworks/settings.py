@@ -100,6 +100,8 @@ class Settings:
     #: The --save of each role.
     save_directories: tuple[str, ...] = ()
     server_awaits_weights = False
+    #: Whether --lean-steps supports the installed version of the framework.
+    supports_lean_steps = False
     tracks_drawn_groups = False
 
     def __init__(self, args: object) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from trainer_hooks.trainer.data import PromptData, Sample, prompt_ids, response_text
 from trainer_hooks.trainer.options import skip_problems
 from trainer_hooks.trainer.rewards import by_type
-from trainer_hooks.zero_advantages import SavingAdvice, StepTimes
+from trainer_hooks.zero_advantages import SKIP, Saving, SavingAdvice, StepTimes
 
 logger = logging.getLogger(__name__)
 
@@ -80,9 +80,18 @@ def warn_about_prompts(args: argparse.Namespace, tokenizer: Any, data: PromptDat
 
 
 def saving_advice(args: argparse.Namespace) -> SavingAdvice:
-    """Return the `SavingAdvice` of this run, which logs hints about forward and backward passes that could be skipped."""
+    """Return the `SavingAdvice` of this run, which logs a hint about forward and backward passes that could be skipped."""
     can_skip = not (getattr(args, "skip_zero_advantages", False) or any(skip_problems(args)))
-    return SavingAdvice(lambda: can_skip, args.use_kl_loss and not (args.kl_loss_coef or args.kl_coef))
+    has_idle_reference = args.use_kl_loss and not (args.kl_loss_coef or args.kl_coef)
+
+    def savings(times: StepTimes, zero_share: float) -> Iterator[Saving]:
+        idle_s = times.reference_s if has_idle_reference else 0.0
+        yield Saving("Leave out --use-kl-loss", idle_s, "with --kl-loss-coef 0, the reference pass only gives a metric")
+        if can_skip:
+            reason = f"{zero_share:.0%} of the tokens were in samples whose advantage is zero"
+            yield Saving(f"Add {SKIP}", zero_share * (times.passes_s - idle_s), reason)
+
+    return SavingAdvice(savings)
 
 
 def step_times(row: Mapping[str, float]) -> StepTimes:

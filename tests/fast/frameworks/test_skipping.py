@@ -1,6 +1,5 @@
-"""What --skip-zero-advantages accepts in slime and Miles, and when a run recommends it."""
+"""What --skip-zero-advantages accepts in slime and Miles, and which samples it finds."""
 
-import logging
 from argparse import Namespace
 from types import SimpleNamespace
 
@@ -8,11 +7,11 @@ import pytest
 
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
 from trainer_hooks.frameworks.driver.tracking import RunTracker
-from trainer_hooks.frameworks.launcher.zero_advantages import has_idle_reference, model_skip_problems, skip_problems
+from trainer_hooks.frameworks.launcher.zero_advantages import model_skip_problems, skip_problems
 from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import EventLog
-from trainer_hooks.zero_advantages import SHARE, SKIP, SavingAdvice, StepTimes
+from trainer_hooks.zero_advantages import SHARE, SKIP
 
 PLAIN = dict(num_trainer_cells=1, advantage_estimator="grpo", loss_type="policy_loss", n_samples_per_prompt=2)
 PLAIN |= dict(use_kl_loss=True, kl_loss_coef=0.0, kl_coef=0.0)
@@ -78,12 +77,6 @@ def test_mtp_layers_are_rejected_wherever_they_have_a_loss(monkeypatch):
     assert len(skip_problems(options(mtp_num_layers=1, enable_mtp_training=True))) == 1
 
 
-def test_a_reference_is_idle_only_if_nothing_can_read_it():
-    assert has_idle_reference(options())
-    for given in (dict(use_kl_loss=False), dict(kl_loss_coef=0.1), dict(custom_advantage_function_path="mine.f")):
-        assert not has_idle_reference(options(**given))
-
-
 def test_only_numbers_of_a_group_estimator_are_taken_for_advantages():
     batch = dict(rollout_ids=[0, 1, 2, 2, 3], rewards=[0.0, 1e-9, 0.0, 0.5, [0.0]], raw_reward=[{"a": 1}, 1, 1, 1, 1])
     assert zero_advantage_rows(options(), batch) == {0}
@@ -92,35 +85,12 @@ def test_only_numbers_of_a_group_estimator_are_taken_for_advantages():
     assert zero_advantage_rows(options(loss_type="sft_loss"), batch) == set()
 
 
-def said(caplog, shares, times=(100, 60, 40, 10), can_skip=True, has_idle_reference=False):
-    advice = SavingAdvice(lambda: can_skip, has_idle_reference)
-    caplog.clear()
-    with caplog.at_level(logging.WARNING):
-        for share in shares:
-            advice.note_rollout(StepTimes(*times), share)
-    return caplog.messages
-
-
-def test_the_option_is_recommended_once_when_it_would_save_a_tenth(caplog):
-    (text,) = said(caplog, [0.0] * 10 + [0.5] * 10)
-    assert SKIP in text and "33 % of the tokens" in text and "13 % of a step" in text
-    assert said(caplog, [0.24] * 10) == said(caplog, [0.5] * 10, can_skip=False) == []
-    assert said(caplog, [0.9] * 10, times=(1.0, 0.5, 0.4, 0)) == [], "fixed costs fill such short passes"
-    assert said(caplog, [1.0, 0.2, 0.2, 0.2]) == [], "the first rollout does not count"
-    assert said(caplog, [0.5] * 10, times=(100, 95, 80, 0)) == [], "an asynchronous script waits for its generation"
-    assert said(caplog, [0.5] * 10, times=(0, 0, 0, 0), has_idle_reference=True) == [], "nothing was timed"
-
-
-def test_the_cost_of_an_idle_reference_is_said_once(caplog):
-    (text,) = said(caplog, [0.0] * 10, has_idle_reference=True)
-    assert "10.0 s of a step of 100.0 s" in text and "--use-kl-loss" in text
-
-
 def test_the_frameworks_times_reach_the_driver_and_the_share_reaches_the_trackers(tmp_path):
     sent = []
     rank = RankTracker(lambda args, metrics, key: sent.append(metrics))
     rank.record(0, {"train/loss": 1.0}, "train/step")
-    rank.record(0, {"perf/step_time": 9, "perf/ref_log_probs_time": 1, "perf/actor_train_time": 3}, "rollout/step")
+    times = dict(step=9, ref_log_probs=1, actor_train=3, sleep=0.5, wake_up=0.25)
+    rank.record(0, {f"perf/{name}_time": seconds for name, seconds in times.items()}, "rollout/step")
     actor = SimpleNamespace(exchange_metrics=SimpleNamespace(remote=lambda *given: rank.exchange(None, *given)))
     cell = SimpleNamespace(index=0)
     group = SimpleNamespace(role="actor", live=[cell], timeouts=SimpleNamespace(progress_s=1))
@@ -130,4 +100,4 @@ def test_the_frameworks_times_reach_the_driver_and_the_share_reaches_the_tracker
         log.append("generation_ended", rollout_id=0, evaluation=False, seconds=4.0, at=0.0)
         log.append("accepted", rollout_id=0, samples=[], roles=["actor"], zero_advantage_share=0.25)
         tracker.report(group, 0)
-    assert tracker.step_times() == (9, 4, 4, 1) and [metrics[SHARE] for metrics in sent] == [0.25]
+    assert tracker.step_times() == (9, 4, 4, 1, 0, 0.75) and [metrics[SHARE] for metrics in sent] == [0.25]

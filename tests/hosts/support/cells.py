@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -32,12 +32,13 @@ from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import ROLLOUTS
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.launcher.args import add_launcher_arguments, smallest_cell
+from trainer_hooks.frameworks.launcher.lean_steps import use_lean_steps
 from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
 from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.rank.train_actor import cell_actor
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport
 from trainer_hooks.log import read_events
-from trainer_hooks.zero_advantages import SKIP
+from trainer_hooks.zero_advantages import LEAN, SKIP
 
 
 @dataclass
@@ -142,6 +143,7 @@ def cells_of(
     wait: bool = False,
     manager: Manager | None = None,
     actor: type | None = None,
+    prepare: Callable[[argparse.Namespace], None] = lambda args: None,
 ) -> Iterator[list[Any]]:
     """Provide the framework's train groups for the job in `directory`, with the actor's first.
 
@@ -152,6 +154,7 @@ def cells_of(
         faults: Faults in the format of --inject-fault.
         without: A hook to disable (see `_without`).
         wait: Whether training waits for dead cells to be replaced.
+        prepare: Changes the options, as further parts of the launcher would.
     """
     sizes = "--actor-num-gpus-per-node", str(cells * size), "--num-trainer-cells", str(cells)
     host = Harness(directory, *more, *sizes, add=add_launcher_arguments)
@@ -160,7 +163,7 @@ def cells_of(
     injected = [word for fault in faults for word in ("--inject-fault", fault)]
     given = ["--num-trainer-cells", str(cells), "--output-dir", str(output), *injected]
     given += ["--on-cell-failure", "wait"] if wait else []
-    given += [switch for switch in (SKIP, LOW_MEMORY) if switch in more]
+    given += [switch for switch in (SKIP, LEAN, LOW_MEMORY) if switch in more]
     for name, value in vars(parser.parse_args(given)).items():
         setattr(args, name, value)
     args.world_size = cells * size
@@ -169,6 +172,8 @@ def cells_of(
     args.debug_train_only = manager is None
     module: Any = importlib.import_module(forked.CELLS_MODULE)
     use_memory_hooks(FRAMEWORK, args, is_tested=True)
+    prepare(args)
+    use_lean_steps(FRAMEWORK, args, is_tested=True)
     module.use_trainer_cells(args)
     places = (None, list(range(cells * size)), list(range(cells * size)))
     groups: list[Any] = []

@@ -43,16 +43,15 @@ from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, 
 from trainer_hooks.frameworks.driver.last_save import can_restart, live_groups
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
-from trainer_hooks.frameworks.driver.skipping import SKIPPED, token_share, without, zero_advantage_rows
+from trainer_hooks.frameworks.driver.skipping import IS_LEAN, SKIPPED, Omissions, longest_trained, zero_share
+from trainer_hooks.frameworks.driver.step_advice import StepSavings
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
-from trainer_hooks.frameworks.launcher.args import raise_if
-from trainer_hooks.frameworks.launcher.zero_advantages import has_idle_reference
 from trainer_hooks.frameworks.settings import option, roles_in
 from trainer_hooks.frameworks.step_plan import plan_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
-from trainer_hooks.zero_advantages import SKIP, SavingAdvice
+from trainer_hooks.zero_advantages import SavingAdvice
 
 
 @renamed_method(old="start_host", new="start_actors")
@@ -91,8 +90,8 @@ class FrameworkCells:
         #: The last rollout that these cells have finished, and its last step.
         self.trained: int | None = None
         self._last_step: Position | None = None
-        self._skips = bool(option(args, "skip_zero_advantages"))
-        self._advice = SavingAdvice(lambda: not (self._skips or self._skip_problems()), has_idle_reference(args))
+        self._omissions = Omissions(args, self.role, self._skip_problems)
+        self._advice = SavingAdvice(StepSavings(args, self._omissions.omittable, lambda: self._all("gpu_memory")))
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
         """Start all cells, and return the first rollout ID of each rank."""
@@ -122,8 +121,7 @@ class FrameworkCells:
         if self.role == "actor" and args.control_port is not None:
             self.run.start_control_api(args)
         self._config = self._one("parallel_config")[0]
-        if self._skips:
-            raise_if(self._skip_problems(), SKIP)
+        self._omissions.check_model()
         report_memory(self.role, self.cells.on_all(lambda actor: actor.memory_use.remote(), self.timeouts.progress_s))
         self._check_state()
         self._give_gpus_back()
@@ -141,7 +139,7 @@ class FrameworkCells:
             self._all("check_state")
 
     def _skip_problems(self) -> list[str]:
-        """Return the reasons why --skip-zero-advantages cannot be used, as seen by the ranks with their role's options."""
+        """Return why samples with zero advantage must be trained, as seen by the ranks with their role's options."""
         with self.run.trainers:
             return list(dict.fromkeys(chain(*self._one("skip_problems"))))
 
@@ -257,17 +255,12 @@ class FrameworkCells:
         batch = self.store(self.fetch(rollout_data_ref))
         self.run.faults.point("convert")
         steps = plan_of(self.args, batch).rows
-        zeros = zero_advantage_rows(self.args, batch)
-        zero_share = token_share(batch, zeros)
         if (rollout_id, self.role) not in self.run.accepted:
-            self._accept(rollout_id, [row for rows in steps for row in rows], batch, zero_share)
-        skipped = zeros if self._skips else frozenset()
-        batch = without(self.args, batch, steps, skipped, self.timeouts.progress_s)
+            self._accept(rollout_id, [row for rows in steps for row in rows], batch)
+        batch = self._omissions.mark(rollout_id, batch, steps, self.timeouts.progress_s)
         if self.args.offload_train:  # Offloaded ranks have left the cross-cell process group.
             self.cells.disconnect()
-        self.cells.pace.begin_batch(
-            max(len(tokens) * (row not in skipped) for row, tokens in enumerate(batch["tokens"]))
-        )
+        self.cells.pace.begin_batch(longest_trained(batch))
         self.cells.train(
             [Step(self.role, rollout_id, index) for index in range(len(steps))],
             (rollout_id, batch),
@@ -284,7 +277,7 @@ class FrameworkCells:
         self._give_gpus_back()
         if self.role == "actor":
             self.run.advisor.note_rollout(self.args, len(self.run.groups))
-            self._advice.note_rollout(self.run.tracker.step_times(), zero_share)
+            self._advice.note_rollout(self.run.tracker.step_times(), zero_share(self.args, batch, exactly=True))
         return publish_values(self.cells.results, *filler_rows(batch))
 
     def fetch(self, rollout_data_ref: Any) -> Batch:
@@ -306,13 +299,13 @@ class FrameworkCells:
                 if not self.cells.coming(soon=True):
                     self.run.may_start[self.role].clear()
 
-    def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch, zero_share: float) -> None:
+    def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch) -> None:
         roles = list(roles_in(self.args, rollout_id))
         columns = {"reward": batch.get("raw_reward", ()), "response_length": batch["response_lengths"]}
         # Custom rewards need not be numbers.
         numbers = {name: [x for x in column if isinstance(x, Real) and isfinite(x)] for name, column in columns.items()}
         means = {name: fmean(column) for name, column in numbers.items() if column}
-        means["zero_advantage_share"] = zero_share
+        means["zero_advantage_share"] = zero_share(self.args, batch)
         self.run.log.append("accepted", rollout_id=rollout_id, samples=_ids(rollout_id, rows), roles=roles, **means)
         if dropped := sorted(set(range(len(batch["tokens"]))) - set(rows)):
             cause = "the framework drops rollouts that fill no step"
@@ -346,7 +339,8 @@ class FrameworkCells:
             samples = [_ids(rollout_id, rows) for rows in steps]
             tokens = sum(len(batch["tokens"][row]) for row in shard[PARTITION])
             stop_points = count_stop_points(self.args, cell_data.counts)
-            shares.append(Share(replace(cell_data, skipped=skipped), samples, tokens, stop_points))
+            cell_data = replace(cell_data, skipped=skipped, is_lean=IS_LEAN in batch)
+            shares.append(Share(cell_data, samples, tokens, stop_points))
         shares[0] = replace(shares[0], skipped=[_ids(rollout_id, rows) for rows in skipped_rows])
         return _with_loss_weights(shares)
 

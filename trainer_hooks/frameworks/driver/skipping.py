@@ -1,10 +1,12 @@
-"""Find the samples with zero advantage for `--skip-zero-advantages`, and compute what the ranks need to skip them."""
+"""Decide what the cells omit of a rollout with `--skip-zero-advantages` and `--lean-steps`, and tell their ranks."""
 
 from __future__ import annotations
 
+import functools
+import logging
 from argparse import Namespace
 from collections import Counter
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from dataclasses import replace
 from numbers import Real
 from statistics import fmean
@@ -13,25 +15,87 @@ import ray
 import torch
 
 from trainer_hooks.frameworks.cell_data import Skipped
+from trainer_hooks.frameworks.launcher.args import raise_if
+from trainer_hooks.frameworks.launcher.lean_steps import Work, flags_in, is_lean, needs_of, omitted
 from trainer_hooks.frameworks.launcher.rules import GROUP_ESTIMATORS
-from trainer_hooks.frameworks.settings import option
+from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.stored_batch import MASK_SUMS, STORED
 from trainer_hooks.frameworks.trainer_protocols import Batch
+from trainer_hooks.zero_advantages import LEAN, SKIP
 
-#: The entry of a stored batch that holds its `Skipped`.
-SKIPPED = "skipped_samples"
+logger = logging.getLogger(__name__)
+
+#: The entries of a stored batch that hold its `Skipped`, and whether its rollout is lean.
+SKIPPED, IS_LEAN = "skipped_samples", "is_lean"
 #: The frameworks add this to a group's standard deviation.
 _EPSILON = 1e-6
 
 
-def zero_advantage_rows(args: Namespace, batch: Batch) -> frozenset[int]:
-    """Return the batch's rows that belong to episodes whose advantages are all zero."""
+class Omissions:
+    """Decides what one role's cells omit of each rollout, so that a replacement does the same as the other cells.
+
+    Args:
+        model_problems: Returns the ranks' reasons against skipping samples. They know the model's own configuration.
+    """
+
+    def __init__(self, args: Namespace, role: str, model_problems: Callable[[], list[str]]) -> None:
+        self._args = args
+        self._model_problems = functools.cache(model_problems)
+        self._always_skips = bool(option(args, "skip_zero_advantages"))
+        self._has_lean_rollouts = bool(option(args, "lean_steps")) and role == "actor"
+        self._skips_if_lean = False
+        self._first_rollout_id: int | None = None
+
+    def check_model(self) -> None:
+        """Ask the started ranks whether samples may be skipped. Raises ConfigError only for --skip-zero-advantages."""
+        if self._always_skips:
+            raise_if(self._model_problems(), SKIP)
+        elif self._has_lean_rollouts and Work.ZEROS in self._omittable_by_options():
+            self._skips_if_lean = not self._model_problems()
+            if not self._skips_if_lean:
+                logger.warning(
+                    "%s keeps %s after all, because the model's own configuration has %s.",
+                    LEAN, Work.ZEROS.value, " and ".join(flags_in(self._model_problems())),
+                )  # fmt: skip
+
+    def omittable(self) -> list[Work]:
+        """Return the work that --lean-steps omits in this run, or would omit."""
+        return [work for work in self._omittable_by_options() if work is not Work.ZEROS or not self._model_problems()]
+
+    def _omittable_by_options(self) -> list[Work]:
+        settings = Settings(self._args)
+        return omitted(needs_of(settings.framework, self._args)) if settings.supports_lean_steps else []
+
+    def mark(self, rollout_id: int, batch: Batch, steps: Sequence[Sequence[int]], timeout_s: float) -> Batch:
+        """Return the stored `batch` with its entries `IS_LEAN` and `SKIPPED`. `steps` holds the rows of each step."""
+        if self._first_rollout_id is None:
+            self._first_rollout_id = rollout_id
+        if self._has_lean_rollouts and is_lean(rollout_id, self._first_rollout_id):
+            batch = batch | {IS_LEAN: True}
+        if self._always_skips or (self._skips_if_lean and IS_LEAN in batch):
+            rows = zero_advantage_rows(self._args, batch, exactly=not self._always_skips)
+            return without(self._args, batch, steps, rows, timeout_s)
+        return batch
+
+
+def longest_trained(batch: Batch) -> int:
+    """Return the number of tokens in the longest sample of a marked batch that is not skipped."""
+    skipped = {row for step in batch[SKIPPED].rows for row in step} if SKIPPED in batch else set()
+    return max(len(tokens) * (row not in skipped) for row, tokens in enumerate(batch["tokens"]))
+
+
+def zero_advantage_rows(args: Namespace, batch: Batch, *, exactly: bool = False) -> frozenset[int]:
+    """Return the batch's rows that belong to episodes whose advantages are all zero.
+
+    Unless `exactly` is set, the rounding errors in a group with equal rewards count as zero.
+    """
     advantages, episodes = batch.get("rewards", ()), batch["rollout_ids"]
     has_advantages = option(args, "loss_type") == "policy_loss" and len(advantages) == len(episodes)
     if not has_advantages or option(args, "advantage_estimator") not in GROUP_ESTIMATORS:
         return frozenset()
     # A custom reward need not be a number, and a custom conversion need not keep it.
-    rewards = {row: float(reward) for row, reward in enumerate(batch.get("raw_reward", ())) if isinstance(reward, Real)}
+    raw_rewards = () if exactly else batch.get("raw_reward", ())
+    rewards = {row: float(reward) for row, reward in enumerate(raw_rewards) if isinstance(reward, Real)}
     size = args.n_samples_per_prompt
     zeros = {
         reward: _rounded_zeros(reward, size) for reward, count in Counter(rewards.values()).items() if count >= size > 1
@@ -58,11 +122,12 @@ def _rounded_zeros(reward: float, group_size: int) -> tuple[float, ...]:
     return 0, float(residue), *divided
 
 
-def token_share(batch: Batch, rows: Set[int]) -> float:
-    """Return the fraction of the batch's tokens that are in `rows`.
+def zero_share(args: Namespace, batch: Batch, *, exactly: bool = False) -> float:
+    """Return the fraction of the batch's tokens that are in its `zero_advantage_rows`.
 
     Prompt tokens count, as the trainer computes them too.
     """
+    rows = zero_advantage_rows(args, batch, exactly=exactly)
     return sum(len(batch["tokens"][row]) for row in rows) / max(1, sum(map(len, batch["tokens"])))
 
 
@@ -89,6 +154,7 @@ def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows:
         episodes=episodes(planned),
         trained_episodes=episodes([row for row in planned if row not in rows]),
         statistics=_statistics(args, batch, planned),
+        renames_means=not option(args, "skip_zero_advantages"),
     )
     # The frameworks derive their TFLOPS and tokens per second from these lengths.
     stored = batch[STORED]

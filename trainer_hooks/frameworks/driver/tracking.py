@@ -86,8 +86,9 @@ class RunTracker:
 
     def step_times(self) -> StepTimes:
         """Return the durations of the last reported rollout's parts, from the framework's timers. Missing ones are 0."""
-        step_s, reference_s, *other_s = (self._times.get(name, 0.0) for name in TRAINER_TIMES)
-        return StepTimes(step_s, self._generation_s, reference_s + sum(other_s), reference_s)
+        step_s, reference_s, old_s, training_s, *offload_s = (self._times.get(name, 0.0) for name in TRAINER_TIMES)
+        passes_s = reference_s + old_s + training_s
+        return StepTimes(step_s, self._generation_s, passes_s, reference_s, old_s, sum(offload_s))
 
     def rollout_status(self) -> dict[str, Any]:
         """Return the servers' part of the control API's status. It is safe to call from any thread."""

@@ -21,6 +21,7 @@ from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, ad
 from trainer_hooks.frameworks.auth import NO_TOKEN, token_of
 from trainer_hooks.frameworks.launcher.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, option, roles
+from trainer_hooks.zero_advantages import LEAN
 
 if TYPE_CHECKING:
     from trainer_hooks.frameworks.server_protocols import ServerGroupConfig
@@ -37,6 +38,10 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     add_engine_arguments(parser, entry_point="launcher")
     add_cell_arguments(parser)
     add_skipping_argument(parser)
+    lean = (
+        "In nine of ten rollouts, omit the trainer's work that cannot change the gradient. Some metrics become sparse"
+    )
+    option_group(parser, "Work without a gradient")(LEAN, None, lean)
     for action in parser._actions:
         if getattr(action, "needs", "") == "--use-fault-tolerance":  # Here, trainer cells always replace what dies.
             action.needs = ""  # type: ignore[attr-defined]

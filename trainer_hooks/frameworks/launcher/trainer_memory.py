@@ -7,6 +7,7 @@ from argparse import Namespace
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.launcher.args import raise_if, wants_megatron
 from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY, rule_problems
+from trainer_hooks.frameworks.settings import option
 
 
 def low_memory_problems(framework: str, args: Namespace) -> list[str]:
@@ -15,6 +16,14 @@ def low_memory_problems(framework: str, args: Namespace) -> list[str]:
         rule_problems(args, LOW_MEMORY, "slime") if framework == "slime" else rule_problems(args, LOW_MEMORY, "miles")
     )
     return rule_problems(args, LOW_MEMORY) + of_framework
+
+
+def can_keep_activations(args: Namespace) -> bool:
+    """Return whether the run recomputes all layers, and could do without that if its memory allowed it."""
+    recomputes = option(args, "recompute_granularity"), option(args, "recompute_method")
+    always_recomputes = option(args, "true_on_policy")
+    has_graphs = option(args, "cuda_graph_impl") not in (None, "none")  # A graph's layers may have no hooks.
+    return recomputes == ("full", "uniform") and not (always_recomputes or has_graphs)
 
 
 def use_memory_hooks(framework: str, args: Namespace, is_tested: bool) -> None:

@@ -1,4 +1,4 @@
-"""Check whether `--skip-zero-advantages` is safe: samples with zero advantage must have no effect on the run.
+"""Check whether samples with zero advantage have no effect on a run, so that it can skip them.
 
 Estimators, losses and hooks are accepted only if they are known to be safe, so those that a later release of the
 framework adds are rejected.
@@ -45,14 +45,10 @@ def model_skip_problems(args: Namespace, config: object) -> list[str]:
     return [problem if problem in of_options else f"{problem.rpartition('; ')[0]}; {remedy}" for problem in problems]
 
 
-def has_idle_reference(args: Namespace) -> bool:
-    """Return whether the run computes the reference model's logprobs only for a metric."""
-    is_plain = option(args, "loss_type") == "policy_loss" and not any(_hook_problems(args))
-    return bool(is_plain and option(args, "use_kl_loss") and not args.kl_loss_coef and not args.kl_coef)
-
-
-def _hook_problems(args: Namespace) -> Iterator[str]:
+def trainer_functions(args: Namespace) -> dict[str, str]:
+    """Return the script's own functions that run in the trainer's step, by their option."""
     settings = Settings(args)
+    functions = {}
     # Where the launcher has replaced the script's function with one of ours, check the script's function.
     replaced = {
         "custom_megatron_init_path": settings.given_megatron_init_path,
@@ -64,7 +60,13 @@ def _hook_problems(args: Namespace) -> Iterator[str]:
         if name in replaced and str(path).startswith("trainer_hooks.frameworks."):
             path = replaced[name]
         if path and not _SAFE_FUNCTION.fullmatch(str(path)):
-            yield f"{_flag(name)} {path}: it may use those samples; leave out one of the two options"
+            functions[_flag(name)] = path
+    return functions
+
+
+def _hook_problems(args: Namespace) -> Iterator[str]:
+    for flag, path in trainer_functions(args).items():
+        yield f"{flag} {path}: it may use those samples; leave out one of the two options"
 
 
 def _coefficient_problems(args: Namespace) -> Iterator[str]:

@@ -31,8 +31,10 @@ from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace, Metric, Skipped
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
+from trainer_hooks.frameworks.launcher.trainer_memory import can_keep_activations
 from trainer_hooks.frameworks.launcher.zero_advantages import model_skip_problems
 from trainer_hooks.frameworks.phases import PHASES
+from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory, GpuMeter
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.rank.state import StatefulRank
@@ -125,6 +127,9 @@ class FrameworkRank(StatefulRank):
             chunk.ddp_config.check_for_nan_in_grad = False  # It would raise on one rank and hang the others.
             self.watch_model(chunk, lockstep=True)
             self.padding.watch(chunk)
+        self._gpu_meter = GpuMeter()
+        if role == "actor" and can_keep_activations(args) and not place.is_replacement:
+            self._gpu_meter.watch(self.model)
         return start
 
     def train_cell(
@@ -177,7 +182,7 @@ class FrameworkRank(StatefulRank):
         return self.train_parallel_config
 
     def skip_problems(self) -> list[str]:
-        """Return the reasons why --skip-zero-advantages would change this model's training.
+        """Return the reasons why skipping the samples with zero advantage would change this model's training.
 
         The model's own configuration counts, because a bridge sets up its losses regardless of the options.
         """
@@ -186,6 +191,10 @@ class FrameworkRank(StatefulRank):
         if self.args.calculate_per_token_loss and not config.calculate_per_token_loss:
             problems.append("--calculate-per-token-loss: this model averages each micro-batch by itself; leave it out")
         return problems
+
+    def gpu_memory(self) -> GpuMemory | None:
+        """Stop measuring this rank's GPU memory, and return the result."""
+        return self._gpu_meter.finish()
 
     def forget_attempt(self) -> None:
         """Clear the gradients, router counts and MTP metrics that an aborted attempt left in the model."""
@@ -260,11 +269,11 @@ class FrameworkRank(StatefulRank):
 
     @property
     def skipped_samples(self) -> Skipped | None:
-        """The samples that --skip-zero-advantages leaves out of the current rollout, or None."""
+        """The samples with zero advantage that are left out of the current rollout, or None."""
         return None if self.data is None else self.data.skipped
 
     def correct_log(self, log: dict[str, Metric]) -> dict[str, Metric]:
-        """Correct the rollout metrics for the samples that --skip-zero-advantages left out. See `Skipped.correct`."""
+        """Correct the rollout metrics for the samples that were left out. See `Skipped.correct`."""
         if self.data is None or self.data.skipped is None:
             return log
         rank = mpu.get_data_parallel_rank(with_context_parallel=False)

@@ -1,0 +1,145 @@
+"""What --lean-steps omits with which options, in which rollouts, and what it says. tests/hosts compares the weights."""
+
+import sys
+from argparse import Namespace
+from types import SimpleNamespace
+
+import pytest
+
+from trainer_hooks.cells.supervision.limits import MEMORY
+from trainer_hooks.frameworks.cell_data import Skipped
+from trainer_hooks.frameworks.driver import skipping
+from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions
+from trainer_hooks.frameworks.launcher import lean_steps
+from trainer_hooks.frameworks.launcher.lean_steps import COMPLETE_EVERY, Work, needs_of, use_lean_steps
+from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.zero_advantages import named_of_trained
+
+REFERENCE, OLD, ZEROS = Work
+STOCK = dict(lean_steps=True, skip_zero_advantages=False, num_trainer_cells=1, compute_advantages_and_returns=True)
+STOCK |= dict(advantage_estimator="grpo", loss_type="policy_loss", use_kl_loss=True, kl_loss_coef=0.0, kl_coef=0.0)
+STOCK |= dict(rollout_batch_size=1, n_samples_per_prompt=8, global_batch_size=8, keep_old_actor=False)
+STOCK |= dict.fromkeys(("use_rollout_logprobs", "get_mismatch_metrics", "use_routing_replay"), False)
+
+
+def options(**given):
+    return Namespace(**STOCK | given)
+
+
+@pytest.fixture
+def miles(monkeypatch):
+    """Miles' module of options, with a check that words its assertions as the real one does."""
+
+    def validate(args):
+        if args.keep_old_actor:
+            raise AssertionError("--skip-actor-forward-only is incompatible with: --keep-old-actor, --use-opd")
+
+    module = SimpleNamespace(validate_skip_actor_forward_only=validate)
+    monkeypatch.setitem(sys.modules, "miles.utils.arguments", module)
+    monkeypatch.setattr(lean_steps, "is_package", lambda: not vars(module))
+    return module
+
+
+@pytest.mark.parametrize(
+    ("given", "needs"),
+    [
+        ({}, {REFERENCE: [], ZEROS: []}),
+        (dict(use_kl_loss=False, kl_loss_coef=0.1), {ZEROS: []}),
+        (dict(kl_loss_coef=0.1), {REFERENCE: ["--kl-loss-coef"], ZEROS: ["--kl-loss-coef"]}),
+        (dict(use_kl_loss=False, kl_coef=0.1), dict.fromkeys(Work, ["--kl-coef"])),
+        (dict(entropy_coef=0.1), {REFERENCE: [], ZEROS: ["--entropy-coef"]}),
+        (dict(global_batch_size=4), {REFERENCE: [], OLD: ["--global-batch-size"], ZEROS: []}),
+        (dict(global_batch_size=4, use_rollout_logprobs=True), {REFERENCE: [], ZEROS: []}),
+        (dict(num_trainer_cells=None), {REFERENCE: [], ZEROS: ["the missing --num-trainer-cells"]}),
+        (dict(skip_zero_advantages=True), {REFERENCE: []}),
+        (dict(compute_advantages_and_returns=False, loss_type="sft_loss"), {ZEROS: ["--loss-type"]}),
+        (dict(custom_rm_path="mine.reward"), {REFERENCE: [], ZEROS: []}),
+        (dict(custom_tis_function_path="mine.tis"), {REFERENCE: [], ZEROS: ["--custom-tis-function-path"]}),
+    ],
+)
+def test_work_is_kept_for_the_options_that_need_it(given, needs):
+    assert needs_of("slime", options(**given)) == needs
+
+
+@pytest.mark.parametrize(
+    ("given", "flag"),
+    [
+        (dict(fp8="e4m3", fp8_recipe="delayed"), "--fp8-recipe delayed"),
+        (dict(save_debug_train_data="dump.pt"), "--save-debug-train-data"),
+        (dict(train_backend="fsdp"), "--train-backend"),
+        (dict(indep_dp=True), "--indep-dp"),
+        (dict(custom_advantage_function_path="mine.f"), "--custom-advantage-function-path"),
+        (dict(rollout_data_postprocess_path="mine.f"), "--rollout-data-postprocess-path"),
+        (dict(custom_hook_of_a_later_release_path="mine.f"), "--custom-hook-of-a-later-release-path"),
+    ],
+)
+def test_some_options_keep_everything(miles, given, flag):
+    assert needs_of("miles", options(**given)) == dict.fromkeys(Work, [flag])
+
+
+def test_miles_own_check_decides_about_its_old_logprobs(miles):
+    assert needs_of("miles", options())[OLD] == []
+    assert needs_of("miles", options(keep_old_actor=True))[OLD] == ["--keep-old-actor", "--use-opd"]
+    assert needs_of("miles", options(custom_tis_function_path="mine.tis"))[OLD] == ["--custom-tis-function-path"]
+    assert OLD not in needs_of("miles", options(skip_actor_forward_only=True))
+    miles.validate_skip_actor_forward_only = lambda args: args.an_option_of_another_megatron
+    assert "an_option_of_another_megatron" in needs_of("miles", options())[OLD][0]
+    del miles.validate_skip_actor_forward_only
+    needs = needs_of("miles", options(use_critic=True))
+    assert (needs[OLD], needs[REFERENCE]) == (["this version of Miles"], ["--advantage-estimator ppo"])
+
+
+def test_the_launcher_says_what_it_omits_and_what_needs_the_rest(capsys):
+    use_lean_steps("slime", args := options(global_batch_size=4, keep_old_actor=True), is_tested=True)
+    assert capsys.readouterr().err == (
+        "--lean-steps omits the reference pass and the samples whose advantage is zero in 9 of 10 rollouts. "
+        "It keeps the old-logprob pass because of --global-batch-size and --keep-old-actor.\n"
+    )
+    assert needs_of("slime", args)[REFERENCE] == [], "our own init hook is no custom function"
+
+
+def test_nothing_changes_without_the_option_or_in_an_untested_version(capsys):
+    use_lean_steps("slime", without := options(lean_steps=False), is_tested=True)
+    assert capsys.readouterr().err == ""
+    use_lean_steps("slime", untested := Namespace(lean_steps=True), is_tested=False)
+    assert "omits nothing" in capsys.readouterr().err and not untested.lean_steps
+    assert Settings(without).init_hooks == Settings(untested).init_hooks == ()
+    assert Omissions(untested, "actor", list).omittable() == []
+
+
+def marks(monkeypatch, rollouts, model_problems=(), role="actor", **given):
+    """Return the rollouts that are not lean, and the rows that the others skip. Rows 8 to 15 have a rounding error."""
+    monkeypatch.setattr(skipping, "without", lambda args, batch, steps, rows, timeout_s: batch | {"rows": rows})
+    error = skipping._rounded_zeros(0.1, 8)[2]
+    batch = dict(rollout_ids=range(16), raw_reward=[1.0] * 8 + [0.1] * 8, rewards=[0.0] * 8 + [error] * 8)
+    use_lean_steps("slime", args := options(**given), is_tested=True)
+    omissions = Omissions(args, role, lambda: list(model_problems))
+    omissions.check_model()
+    marked = {rollout: omissions.mark(rollout, batch, [range(16)], 1.0) for rollout in rollouts}
+    complete = [rollout for rollout in rollouts if IS_LEAN not in marked[rollout]]
+    return complete, [len(marked[rollout].get("rows", ())) for rollout in rollouts[:2]]
+
+
+def test_every_tenth_rollout_of_a_launch_is_complete_and_the_others_skip_only_exact_zeros(monkeypatch):
+    assert marks(monkeypatch, range(7, 30)) == ([7, 17, 27], [0, 8])
+    assert marks(monkeypatch, range(3), lean_steps=False) == marks(monkeypatch, range(3), role="critic")
+    assert marks(monkeypatch, range(3), lean_steps=False) == ([0, 1, 2], [0, 0])
+    assert marks(monkeypatch, range(3), skip_zero_advantages=True) == ([0], [16, 16])
+    assert marks(monkeypatch, range(3), save_debug_train_data="dump.pt")[1] == [0, 0]
+    assert COMPLETE_EVERY < MEMORY
+
+
+def test_a_loss_that_only_the_model_shows_keeps_the_samples_with_a_warning(monkeypatch, caplog):
+    assert marks(monkeypatch, range(3), ["--moe-aux-loss-coeff 0.1: a bridge sets this"]) == ([0], [0, 0])
+    (warning,) = caplog.messages
+    assert "keeps the samples" in warning and warning.endswith("has --moe-aux-loss-coeff.")
+
+
+def test_only_the_metrics_of_the_trained_samples_are_renamed():
+    step = {"loss": 1.0, "pg_loss": 1.0, "entropy_loss": 2.0}
+    assert named_of_trained(step, 0.5) == {"loss": 1.0, "pg_loss": 1.0, "entropy_loss_of_trained": 2.0}
+    assert named_of_trained(step, 0.0) == {"loss": 1.0, "pg_loss": 1.0}
+    skipped = Skipped([[0]], [1], [0.5], 2, 1, {"rewards": 0.25}, renames_means=True)
+    log = {"rewards": (1, 1), "raw_reward": (1, 2), "pass@1": 0.5, "returns": (3.0, 2.0), "kl": (0, 1), "mine": (7, 1)}
+    renamed = {"returns_of_trained": (3.0, 1.0), "kl_of_trained": (0, 1), "mine_of_trained": (7, 1)}
+    assert skipped.correct(log) == {"rewards": 0.25, "raw_reward": (1, 2), "pass@1": 0.5, **renamed}

@@ -1,0 +1,172 @@
+"""Decide which work `--lean-steps` omits in a run, and in which rollouts.
+
+The option rejects no script: work that another option needs is kept. `rank/lean_steps.py` omits the forward passes, and
+`driver/skipping.py` the samples.
+"""
+
+from __future__ import annotations
+
+import enum
+import importlib
+import re
+import sys
+from argparse import Namespace
+from collections.abc import Iterable, Mapping
+
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.init_hooks import add_init_hook
+from trainer_hooks.frameworks.launcher.delayed_scaling import uses_delayed_scaling
+from trainer_hooks.frameworks.launcher.rules import CELLS
+from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems, trainer_functions
+from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.zero_advantages import LEAN, SKIP
+
+#: One in so many rollouts is complete. It must stay below `limits.MEMORY`, so that the hang timeouts remember one.
+COMPLETE_EVERY = 10
+#: The functions of these options get neither the reference model's logprobs nor the batch.
+_BLIND_TO_REFERENCE = ("--custom-tis-function-path", "--custom-pg-loss-reducer-function-path")
+_FLAG = re.compile(r"--[\w-]+")
+
+
+class Work(enum.Enum):
+    """The trainer's work that may have no effect on the gradient."""
+
+    REFERENCE = "the reference pass"
+    OLD_LOGPROBS = "the old-logprob pass"
+    ZEROS = "the samples whose advantage is zero"
+
+
+#: Each kind of work that a run has, with the options that need it. Lean rollouts omit the work that no option needs.
+type Needs = Mapping[Work, list[str]]
+
+
+def is_lean(rollout_id: int, first_rollout_id: int) -> bool:
+    """Return whether a rollout is lean, given the first rollout that the policy trains in this launch."""
+    return (rollout_id - first_rollout_id) % COMPLETE_EVERY != 0
+
+
+def omitted(needs: Needs) -> list[Work]:
+    """Return the work that lean rollouts omit."""
+    return [work for work, options in needs.items() if not options]
+
+
+def needs_of(framework: str, args: Namespace) -> Needs:
+    """Return the `Needs` of a run, given the options of its policy."""
+    needs = {}
+    if option(args, "compute_advantages_and_returns"):
+        if args.use_kl_loss or args.kl_coef:
+            needs[Work.REFERENCE] = _needing_reference(framework, args)
+        if _has_old_logprob_pass(framework, args):
+            needs[Work.OLD_LOGPROBS] = _needing_old_logprobs(framework, args)
+    if not option(args, "skip_zero_advantages"):
+        has_cells = option(args, "num_trainer_cells") is not None
+        needs[Work.ZEROS] = flags_in(skip_problems(args)) if has_cells else [f"the missing {CELLS}"]
+    everything = _needing_everything(args)
+    return {work: everything or options for work, options in needs.items()}
+
+
+def flags_in(problems: Iterable[str]) -> list[str]:
+    """Return the option with which each of these error messages begins."""
+    return list(dict.fromkeys(problem.split()[0].rstrip(":") for problem in problems))
+
+
+def _given(flags: Mapping[str, object]) -> list[str]:
+    return [flag for flag, is_given in flags.items() if is_given]
+
+
+def _needing_everything(args: Namespace) -> list[str]:
+    return _given(
+        {
+            "--fp8-recipe delayed": uses_delayed_scaling(args),  # Every forward pass moves the scales.
+            "--qk-clip": option(args, "qk_clip"),  # Every forward pass records its attention logits.
+            "--save-debug-train-data": option(args, "save_debug_train_data"),
+            "--ci-test": option(args, "ci_test"),
+            "--indep-dp": option(args, "indep_dp"),  # Miles' own replacements could disagree about a rollout.
+            "--train-backend": option(args, "train_backend") not in (None, "megatron"),
+        }
+    )
+
+
+def _needing_reference(framework: str, args: Namespace) -> list[str]:
+    readers = {
+        "--kl-coef": args.kl_coef,
+        "--kl-loss-coef": args.use_kl_loss and args.kl_loss_coef,
+        "--loss-type": args.loss_type != "policy_loss",
+        # The critic of miles-rl waits for these logprobs.
+        "--advantage-estimator ppo": option(args, "use_critic") and framework == "miles" and is_package(),
+    }
+    return _given(readers) + [flag for flag in trainer_functions(args) if flag not in _BLIND_TO_REFERENCE]
+
+
+def _has_old_logprob_pass(framework: str, args: Namespace) -> bool:
+    if args.use_rollout_logprobs and not args.get_mismatch_metrics:
+        return False
+    if framework == "slime":
+        return bool(_against_slimes_reuse(args))
+    return not option(args, "skip_actor_forward_only")
+
+
+def _against_slimes_reuse(args: Namespace) -> list[str]:
+    """Return the options with which slime does not reuse the training pass's logprobs on its own."""
+    steps = args.rollout_batch_size * args.n_samples_per_prompt // args.global_batch_size
+    return _given(
+        {
+            "--global-batch-size": steps > 1,
+            "--loss-type": args.loss_type != "policy_loss",
+            "--kl-coef": args.kl_coef,
+            "--get-mismatch-metrics": args.get_mismatch_metrics,
+            f"--advantage-estimator {args.advantage_estimator}": args.advantage_estimator in ("ppo", "gspo"),
+            "--keep-old-actor": args.keep_old_actor,
+            "--use-opd": option(args, "use_opd"),
+            "--use-routing-replay": args.use_routing_replay and not args.use_rollout_routing_replay,
+        }
+    )
+
+
+def _needing_old_logprobs(framework: str, args: Namespace) -> list[str]:
+    if framework == "slime":
+        return _against_slimes_reuse(args)
+    arguments = importlib.import_module("miles.utils.arguments")
+    if not hasattr(arguments, "validate_skip_actor_forward_only"):
+        return ["this version of Miles"]
+    if not __debug__:  # Miles' check consists of assertions.
+        return ["PYTHONOPTIMIZE"]
+    flags = list(trainer_functions(args))
+    try:
+        arguments.validate_skip_actor_forward_only(args)
+    except (AssertionError, AttributeError) as error:  # It reads options that only Miles' fork of Megatron has.
+        # An assertion names --skip-actor-forward-only, and then the obstacles.
+        flags += _FLAG.findall(str(error))[1:] or [f"Miles' check ({error})"]
+    return list(dict.fromkeys(flags))
+
+
+def describe(needs: Needs) -> str:
+    """Return the sentences that tell the user what lean rollouts omit, and why they keep the rest."""
+    sentences = [f"{LEAN} omits nothing in this run."]
+    if omitted_work := _listed([work.value for work in omitted(needs)]):
+        sentences = [f"{LEAN} omits {omitted_work} in {COMPLETE_EVERY - 1} of {COMPLETE_EVERY} rollouts."]
+    sentences += [f"It keeps {work.value} because of {_listed(options)}." for work, options in needs.items() if options]
+    return " ".join(sentences)
+
+
+def _listed(names: list[str]) -> str:
+    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
+
+
+def use_lean_steps(framework: str, args: Namespace, is_tested: bool) -> None:
+    """With --lean-steps, say what the run omits, and add the train actors' hook."""
+    Settings(args).supports_lean_steps = is_tested  # The hint of a run without the option reads this too.
+    if not args.lean_steps or option(args, "debug_rollout_only"):
+        return
+    if not is_tested:
+        args.lean_steps = False
+        print(
+            f"{LEAN} omits nothing, because it has not been tested with this version of {framework}.", file=sys.stderr
+        )
+        return
+    announcement = describe(needs_of(framework, options_by_role(args)["actor"]))
+    if args.skip_zero_advantages:
+        announcement += f" {SKIP} omits its samples in every rollout."
+    print(announcement, file=sys.stderr)
+    add_init_hook(framework, args, "trainer_hooks.frameworks.rank.lean_steps.install")
