@@ -55,6 +55,7 @@ from trainer_hooks.frameworks.launcher.args import (
 )
 from trainer_hooks.frameworks.launcher.delayed_scaling import warn_about_delayed_scaling
 from trainer_hooks.frameworks.launcher.failed_nodes import avoid_failed_nodes, note_failed_start
+from trainer_hooks.frameworks.launcher.lean_steps import use_lean_steps
 from trainer_hooks.frameworks.launcher.nccl import check_nccl
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
@@ -221,6 +222,7 @@ def install(framework: Framework) -> None:
         if args.scratch_dir and is_tested:
             add_init_hook(framework.name, args, "trainer_hooks.frameworks.rank.step_lines.install")
         use_memory_hooks(framework.name, args, is_tested)
+        use_lean_steps(framework.name, args, is_tested)
         if args.true_on_policy:
             use_exact_training(framework.name, args)
         elif wants_megatron(args) and has_engines:
