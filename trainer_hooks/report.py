@@ -29,6 +29,7 @@ from trainer_hooks.failures import reject
 from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE, TRUE_ON_POLICY
 from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER
 from trainer_hooks.log import Event, read_events
+from trainer_hooks.zero_advantages import OF_TRAINED
 
 PASSED, FAILED, NOT_RUN, NOT_APPLICABLE = "passed", "**failed**", "not run", "does not apply"
 #: The trial's runs with their steps, ordered by how closely their layout matches that of the real run.
@@ -230,9 +231,10 @@ def _shared_cause(death: Event) -> str:
 def check_logprobs(trial: Path) -> Result:
     """Require SGLang's mismatch in the first step, and the live run's in every step. It must start low and stay low."""
     metric = "train_rollout_logprob_abs_diff"
-    sglang, live = _logged(trial, "plain", metric), _logged(trial, "live", metric)
+    sglang = _logged(trial, "plain", metric)
+    live = _logged(trial, "live", metric + OF_TRAINED) | _logged(trial, "live", metric)
     events = _events(trial, "live")
-    steps = sorted(step for step in _committed_steps(events) if step[0] == "actor")
+    steps = sorted(step for step in _committed_steps(events, with_samples=True) if step[0] == "actor")
     repeat = "Read the ends of `plain.log` and `live.log`, and repeat the run that lacks steps."
     if not (steps and steps[0] in sglang and steps[0] in live and math.isfinite(sglang[steps[0]][0])):
         finding = "a run has no logprob difference for its first step"
@@ -267,15 +269,19 @@ def _trainer_cells(events: Sequence[Event]) -> int:
     return next((int(event["trainer_cells"]) for event in events if event.kind == "run_started"), 0)
 
 
-def _committed_steps(events: Sequence[Event]) -> set[_Step]:
-    """Return a run's committed steps, with the numbers under which the frameworks log them."""
-    indices = defaultdict(set)
+def _committed_steps(events: Sequence[Event], *, with_samples: bool = False) -> set[_Step]:
+    """Return a run's committed steps, with the numbers under which the frameworks log them.
+
+    `with_samples` leaves out the steps whose samples were all skipped, which log no means.
+    """
+    indices: dict[tuple[str, int], dict[int, bool]] = defaultdict(dict)
     for event in events:
         if event.kind == "committed":
-            indices[event["role"], event["rollout_id"]].add(event["step_index"])
+            is_empty = event.get("skipped") and not event["samples"]
+            indices[event["role"], event["rollout_id"]][event["step_index"]] = not (with_samples and is_empty)
     steps: set[_Step] = set()
     for (role, rollout), of_rollout in indices.items():
-        steps.update((role, rollout * len(of_rollout) + index) for index in of_rollout)
+        steps.update((role, rollout * len(of_rollout) + index) for index, counts in of_rollout.items() if counts)
     return steps
 
 

@@ -84,6 +84,18 @@ def write_events(run, kill=False, finished=True, trains_twice=False, cells=(0, 1
             say("run_finished", rollouts=3)
 
 
+def skip_all_samples(run, rollout):
+    """Make a rollout of a written run one whose samples were all skipped."""
+    events = log.read_events(run / "events.jsonl")
+    (run / "events.jsonl").unlink()
+    with log.EventLog(run / "events.jsonl") as output:
+        for event in events:
+            is_skipped = event.kind == "committed" and event["rollout_id"] == rollout
+            output.append(
+                event.kind, **event.fields | ({"samples": [], "skipped": event["samples"]} if is_skipped else {})
+            )
+
+
 def add_events(run, *added):
     """Insert events, each a kind and its fields, before the end of a finished run."""
     *events, end = [(event.kind, event.fields) for event in log.read_events(run / "events.jsonl")]
@@ -421,3 +433,14 @@ def test_repeating_a_step_removes_its_own_scratch_directory_and_nothing_else(tmp
     script = f'{stubs}\n{function}\nTRIAL="$PWD/my trial"\n{call}'
     output = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True).stdout
     assert output.splitlines() == (["-rf", str(tmp_path / removed)] if removed else [])
+
+
+@pytest.mark.parametrize(("difference", "status"), [(0.04, report.PASSED), (0.07, report.FAILED)])
+def test_lean_steps_count_with_the_mismatch_of_their_trained_samples(trial, difference, status):
+    """The second step is lean, and the third has trained no sample."""
+    write_output(trial / "live.log", differences=[0.03, difference])
+    text = (trial / "live.log").read_text()
+    (trial / "live.log").write_text(text.replace(f"abs_diff': {difference}", f"abs_diff_of_trained': {difference}"))
+    assert report.check_logprobs(trial).status == (report.NOT_RUN if status == report.PASSED else status)
+    skip_all_samples(trial / "live", 2)
+    assert report.check_logprobs(trial).status == status
