@@ -116,6 +116,7 @@ def test_the_live_run_keeps_its_logprobs_and_shows_its_generation(trial):
     trial.step(5)
     rows = [json.loads(line) for line in (trial.scratch / "live/metrics.jsonl").read_text().splitlines()]
     assert len(rows) == 10 and max(row["train/train_rollout_logprob_abs_diff"] for row in rows) < 1e-5
+    assert [row["rollout_id"] for row in rows if "train/kl_loss" in row] == [0]
     events = [event for event in read_events(trial.scratch / "live/events.jsonl") if not event.get("evaluation")]
     kinds = ("generation_began", "generation_ended", "accepted")
     assert [event.kind for event in events if event.kind in kinds] == [*kinds] * 10
@@ -237,14 +238,15 @@ def test_a_correct_run_with_the_readmes_options_prints_only_advice(trial, tmp_pa
         script.write_text(scripts[0].read_text().replace("--scratch-dir", "--output-dir"))
         launch, scripts = LAUNCH_SLIME.replace("trial.sh", script.name), [script, *scripts]
     run, log = tmp_path / "run", tmp_path / "output.log"
-    options = "--rollout-backend megatron --rollout-python $ROLLOUT_PYTHON --num-trainer-cells 2"
+    options = "--rollout-backend megatron --rollout-python $ROLLOUT_PYTHON --num-trainer-cells 2 --lean-steps"
     options += f" --load {run}/checkpoints --save {run}/checkpoints --num-rollout 5"
     with trial.terminal.run(f"{launch}launch {run} {options}", scripts, log) as process:
         status = process.wait()
     output = log.read_text()
     assert status == 0, f"{log} ends with:\n{output[-3000:]}"
     warnings = our_warnings(output)
-    advice = "--recovery-save-interval|the same gradient without --use-kl-loss"
+    advice = "--recovery-save-interval"
     assert warnings and [line for line in warnings if not re.search(advice, line)] == []
+    assert output.count("--lean-steps omits the reference pass") == 1
     assert output.count("Speculative decoding with n-gram drafts is on") == 1
     assert output.count(f"megatron-rollout view {run}\n") == 1
