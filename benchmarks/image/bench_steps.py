@@ -1,29 +1,46 @@
 """Whole steps of unmodified slime with SGLang and with our servers. Run it with the Python of slime's image, on idle GPUs.
 
     python3 -m benchmarks.image.bench_steps --rollout-python /opt/rollout/bin/python
-    python3 -m benchmarks.image.bench_steps --rollout-python PYTHON --hf-checkpoint DIR --gpus 8 -- [options of slime]
+    python3 -m benchmarks.image.bench_steps --hf-checkpoint DIR --prompt-data FILE -- [options of slime]
     python -m benchmarks.image.bench_steps --quick    # on a CPU in slime's test environment, with a tiny random model
 
-By default, --model is embedded in Qwen3-4B's shapes (`inflated_model.py`), so that it writes real text at that model's cost.
-This needs about 130 GB on one GPU; with less, add GPUs or `-- --offload-train --sglang-mem-fraction-static 0.7`. A step has
-32 step-by-step questions with 8 answers each, which end by themselves or are cut at 2,048 tokens. The run is colocated,
-keeps the trainer on the GPU, and has no cells and no reference model. Options after `--` replace ours in all runs, such as
-your --prompt-data, or the MODEL_ARGS and --load of a model that is not a Llama, Qwen2 or Qwen3.
+The default workload, `stock`, is one GPU's share of slime's run-qwen3-4B.sh: for each GPU, 4 prompts with 8 answers of up
+to 8,192 tokens, the script's reward, a reference pass, full recomputation and an offloaded trainer. It downloads that
+script's model and prompts unless you give local ones. A prompt file has the keys `prompt` and `label`, and the reward is
+0 for an answer without `</think>`. One GPU holds the whole optimizer, so Qwen3-4B needs an H200, and offloading takes
+longer than on eight.
 
-| Engine | Servers | Figures, as ratios over `sglang` |
-| --- | --- | --- |
-| `sglang` | slime alone, with CUDA graphs for 256 requests | |
-| `ours` | Our defaults, with n-gram drafts | `rollout_ratio`, `step_ratio` |
-| `plain` | With --no-rollout-drafts | `plain_rollout_ratio`, `plain_step_ratio` |
-| `exact` | With --true-on-policy | `exact_rollout_ratio`, `exact_step_ratio` |
+`--workload short` embeds --model in Qwen3-4B's shapes (`inflated_model.py`), so that it writes real text at that model's
+cost. A step has 32 step-by-step questions with 8 answers of up to 2,048 tokens. It keeps the trainer on the GPU, which
+needs about 130 GB, and has no reference model and no equal rewards.
 
-Speeds are generated tokens per second of slime's own `rollout_time` and `step_time`. The first step compiles kernels, and is
-left out. Each engine runs once, so a few percent are noise. `logprob_diff` is the mean difference between the rollout's and
-the trainer's logprobs. A rollout ends with its longest samples, so `longest_tokens_per_step` says what speculative decoding
-gains for the longest twentieth. Samples that reach the limit often repeat themselves, which favors drafts.
+Options after `--` replace ours in all runs, such as the MODEL_ARGS and --load of a model that is not a Llama, Qwen2 or
+Qwen3.
 
---output is written after each engine, and keeps the other engines' runs with the same machine and settings. The last line is
-that JSON object. The exit status is 1 if a run fails.
+| Row | What runs | Its ratio of whole steps | Over |
+| --- | --- | --- | --- |
+| `sglang` | slime alone | | |
+| `ours` | Our engine's defaults, with n-gram drafts | `step_ratio` | `sglang` |
+| `lean` | The same with one cell and --lean-steps | `lean_step_ratio` | `sglang` |
+| `sglang-tuned` | slime alone, without the reference model and with --tuning | `sglang_tuned_step_ratio` | `sglang` |
+| `ours-tuned` | `ours` with the same changes | `tuned_step_ratio` | `sglang-tuned` |
+| `lean-tuned` | `lean` with the same changes | `lean_tuned_step_ratio` | `sglang-tuned` |
+| `plain` | `ours` with --no-rollout-drafts | `plain_step_ratio` | `sglang` |
+| `exact` | `ours` with --true-on-policy | `exact_step_ratio` | `sglang` |
+
+Each row also has a `rollout_ratio`. Speeds are generated tokens per second of slime's own `rollout_time` and `step_time`.
+The first step compiles kernels, so it is left out, and in `stock` it is short. All rows get the same prompts. In the lean
+rows, the last step is made a complete rollout, and their ratio weights that step by a tenth, also in the baseline. Each
+row runs once, and samples its own answers, so with four prompts a step the ratios are noisy: compare the steps in
+`each_step`, which also has each phase's seconds.
+
+`zero_advantage_share` is the fraction of the trainer's tokens in groups with equal rewards. `logprob_diff` is the mean
+difference between the rollout's and the trainer's logprobs. `tokens_per_step` counts a sample's tokens per decode step. A
+rollout ends with its longest samples, so `longest_tokens_per_step` has that for the longest twentieth. Samples that reach
+the limit often repeat themselves, which favors drafts.
+
+--output is written after each row, and keeps the other rows with the same machine and settings. The last line is that
+JSON object. The exit status is 1 if a run fails.
 """
 
 from __future__ import annotations
@@ -35,10 +52,7 @@ import os
 import random
 import sys
 import tempfile
-from collections import defaultdict
 from pathlib import Path
-from statistics import mean
-from typing import Any
 
 from benchmarks import ROOT
 
@@ -47,97 +61,70 @@ sys.path.insert(0, str(ROOT / "plugins"))  # The jobs run this checkout too, whi
 from benchmarks.drafts.bench_real_text import _MODEL, _write_models, question
 from benchmarks.drafts.inflated_model import read_config
 from benchmarks.image.jobs import Image, Job, Run, Unusable
-from benchmarks.image.options import FAMILIES, grpo_options, model_options, write_prompts
+from benchmarks.image.options import FAMILIES, PARITY_REWARD, grpo_options, model_options, write_prompts
 from benchmarks.image.rehearsal import Rehearsal
+from benchmarks.image.step_figures import TUNED, Figures, headline, read_steps, summary
 from benchmarks.result_file import commit, machine, write_json
+from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 
-Figures = dict[str, Any]
-
+_STOCK_MODEL, _STOCK_PROMPTS = "Qwen/Qwen3-4B", "zhuzilin/dapo-math-17k"
 _OURS = "--rollout-backend megatron"
 _ENGINES = {
-    "sglang": "--sglang-cuda-graph-max-bs-decode 256",
+    "sglang": "",
     "ours": _OURS,
+    "lean": f"{_OURS} --num-trainer-cells 1 --lean-steps",
     "plain": f"{_OURS} --no-rollout-drafts",
     "exact": f"{_OURS} --true-on-policy",
 }
-_COMMON = """--colocate --no-offload-train --sglang-mem-fraction-static 0.3 --apply-chat-template
-    --custom-rollout-log-function-path benchmarks.image.sample_log.log_samples"""
-_SIZES = {"groups": 32, "answers": 8, "longest": 2048}
-_QUICK_SIZES = {"groups": 1, "answers": 2, "longest": 8}
-#: By the name of each step's figure, the kind of line in which the run logs it, and its key there.
-_LOGGED = {
-    "tokens": ("samples", "tokens"),
-    "rollout_s": ("perf", "perf/rollout_time"),
-    "step_s": ("perf", "perf/step_time"),
-    "train_s": ("perf", "perf/train_time"),
-    "update_s": ("perf", "perf/update_weights_time"),
-    "logprob_diff": ("step", "train/train_rollout_logprob_abs_diff"),
-    "tokens_per_step": ("samples", "tokens_per_step"),
-    "longest_tokens_per_step": ("samples", "longest_tokens_per_step"),
+_ROWS = [*_ENGINES, *(engine + TUNED for engine in ("sglang", "ours", "lean"))]
+_DEFAULT_ROWS = {
+    "stock": ["sglang", "ours", "lean", "sglang-tuned", "lean-tuned"],
+    "short": ["sglang", "ours", "plain", "exact"],
 }
+_COMMON = "--colocate --apply-chat-template --custom-rollout-log-function-path benchmarks.image.sample_log.log_samples"
+_RESIDENT = "--no-offload-train --sglang-mem-fraction-static 0.3"
+_WORKLOADS = {
+    "stock": """--rollout-shuffle --sglang-mem-fraction-static 0.7
+        --rollout-function-path benchmarks.image.sample_log.generate_rollout""",
+    "short": _RESIDENT,
+}
+_REFERENCE = "--use-kl-loss --kl-loss-coef 0.00 --kl-loss-type low_var_kl"
+_TUNING = f"--recompute-method block --recompute-num-layers 0 {_RESIDENT}"
 
 
-def read_steps(run: Run) -> list[Figures]:
-    """Return the figures of each step of a run."""
-    steps: dict[int, Figures] = defaultdict(dict)
-    for name, (kind, key) in _LOGGED.items():
-        for step, logged in run.logged(kind):
-            if key in logged:
-                steps[step][name] = float(f"{logged[key]:.6g}")
-    return [steps[step] for step in sorted(steps)]
-
-
-def summary(steps: list[Figures]) -> Figures:
-    """Return the figures of a run from those of its steps, without the first."""
-    counted = steps[1:]
-    tokens = sum(step["tokens"] for step in counted)
-    figures = {
-        "steps": len(counted),
-        "rollout_tokens_per_s": round(tokens / sum(step["rollout_s"] for step in counted), 1),
-        "step_tokens_per_s": round(tokens / sum(step["step_s"] for step in counted), 1),
-    }
-    for name in ("logprob_diff", "tokens_per_step", "longest_tokens_per_step"):
-        if name in counted[0]:
-            figures[name] = float(f"{mean(step[name] for step in counted):.4g}")
-    return figures | {"each_step": steps}
-
-
-def headline(runs: dict[str, Figures]) -> Figures:
-    """Return the top-level figures. Those of `ours` have no prefix."""
-    figures = {}
-    for engine in filter(runs.__contains__, ("ours", "plain", "exact", "sglang")):
-        run, prefix = runs[engine], "" if engine == "ours" else f"{engine}_"
-        if engine != "sglang" and "sglang" in runs:
-            for part in ("rollout", "step"):
-                speed = f"{part}_tokens_per_s"
-                figures[f"{prefix}{part}_ratio"] = round(run[speed] / runs["sglang"][speed], 2)
-        for name in ("logprob_diff", "longest_tokens_per_step"):
-            if name in run:
-                figures[f"{prefix}{name}"] = run[name]
-    return figures
-
-
-def _parse() -> argparse.Namespace:
+def parse(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--rollout-python", default=os.environ.get("ROLLOUT_PYTHON"), help="default: $ROLLOUT_PYTHON")
+    add("--workload", choices=_WORKLOADS, help="default: stock, or short with --model")
     models = parser.add_mutually_exclusive_group()
-    models.add_argument("--model", help=f"the small Llama to embed, as a Hub name or a folder (default: {_MODEL})")
-    models.add_argument("--hf-checkpoint", type=Path, help="the folder of a model to train as it is")
-    add("--engines", nargs="+", choices=_ENGINES, default=list(_ENGINES))
+    models.add_argument("--hf-checkpoint", help=f"a Hub name or a folder (default of stock: {_STOCK_MODEL})")
+    models.add_argument("--model", help=f"the small Llama to embed, as a Hub name or a folder (short: {_MODEL})")
+    add("--prompt-data", help=f"a JSONL file, or a Hub data set OWNER/NAME with NAME.jsonl (stock: {_STOCK_PROMPTS})")
+    add("--engines", nargs="+", choices=_ROWS, metavar="ROW", help=f"default: {_DEFAULT_ROWS}")
+    add("--tuning", default=_TUNING, help=f"slime's options in the tuned rows (default: --tuning='{_TUNING}')")
     add("--gpus", type=int, default=1)
     add("--steps", type=int, help="how many to count after the first (default: 3)")
     add("--timeout", type=float, default=1800, help="the seconds after which a run fails (default: 1800)")
-    add("--output", type=Path, help="default: runs/steps/steps.json; the logs go beside it")
+    add("--output", type=Path, help="default: runs/steps/steps.json, or short.json; the logs go beside it")
     add("--quick", action="store_true")
     add("more", nargs="*", metavar="-- OPTION", help="further options of slime")
-    if parser.parse_args().quick:
-        parser.set_defaults(steps=1, output=ROOT / "runs/steps-quick/steps.json")
-    else:
-        parser.set_defaults(steps=3, output=ROOT / "runs/steps/steps.json", model=_MODEL)
-    args = parser.parse_args()
+    args = parser.parse_args(argv)
+    args.workload = args.workload or ("short" if args.model else "stock")
+    args.engines = args.engines or _DEFAULT_ROWS[args.workload]
+    is_stock, has_lean_row = args.workload == "stock", any(row.startswith("lean") for row in args.engines)
+    folder = ROOT / "runs" / ("steps-quick" if args.quick else "steps")
+    args.output = args.output or folder / ("steps.json" if is_stock else "short.json")
+    if args.steps is None:
+        args.steps = 2 if args.quick else 3
     if min(args.gpus, args.steps) < 1:
         parser.error(f"--gpus and --steps must be at least 1, got {args.gpus} and {args.steps}")
+    if has_lean_row and args.steps < 2:
+        parser.error("--steps 1: a lean row needs a lean and a complete step; use 2 or more")
+    if is_stock and not args.quick:
+        args.prompt_data = args.prompt_data or _STOCK_PROMPTS
+    if not (args.quick or args.model or args.hf_checkpoint):
+        args.hf_checkpoint, args.model = (_STOCK_MODEL, None) if is_stock else (None, _MODEL)
     args.shape = "qwen3-4b"
     return args
 
@@ -151,18 +138,71 @@ def _find_image(args: argparse.Namespace) -> Image:
     return image
 
 
-def _common_options(args: argparse.Namespace, directory: Path) -> list[str]:
-    """Write the model and the prompts, and return the options of all engines. Raises ValueError or OSError."""
-    model = args.hf_checkpoint.resolve() if args.hf_checkpoint else _write_models(args, directory)[1]
-    config, rng = read_config(model), random.Random(11)
+def _prompt_file(args: argparse.Namespace, directory: Path) -> Path:
+    """Return the file of --prompt-data, which may be downloaded, or else write questions. Raises OSError."""
+    if not args.prompt_data:
+        rng = random.Random(11)
+        questions = (question(rng)[: 8 if args.quick else None] for _ in range(2000))
+        return write_prompts(directory / "prompts.jsonl", questions)
+    if Path(args.prompt_data).is_file():
+        return Path(args.prompt_data).absolute()  # The target of a link may lack the suffix that slime needs.
+    remedy = "pass a local JSONL file with the keys prompt and label"
+    if not is_hub_name(args.prompt_data) or args.prompt_data.endswith((".jsonl", ".parquet")):
+        raise OSError(f"--prompt-data {args.prompt_data}: no such file; {remedy}")
+    from huggingface_hub import hf_hub_download
+
+    try:
+        return Path(hf_hub_download(args.prompt_data, f"{Path(args.prompt_data).name}.jsonl", repo_type="dataset"))
+    except Exception as error:  # The Hub's client raises the errors of several libraries.
+        raise OSError(
+            f"--prompt-data {args.prompt_data}: the download failed ({type(error).__name__}); {remedy}"
+        ) from error
+
+
+def common_options(args: argparse.Namespace, directory: Path) -> list[str]:
+    """Fetch or write the model and the prompts, and return the options of all rows. Raises ValueError or OSError."""
+    prompts = _prompt_file(args, directory)
+    if args.hf_checkpoint:
+        model = Path(local_checkpoint(args.hf_checkpoint)).resolve()
+    else:
+        model = _write_models(args, directory)[1]
+    config = read_config(model)
     is_known = config["model_type"] in FAMILIES
     if not is_known and "--num-layers" not in args.more:
         raise ValueError(f"the model is a {config['model_type']}; pass the MODEL_ARGS of its script after --")
-    questions = (question(rng)[: 8 if args.quick else None] for _ in range(2000))
-    prompts = write_prompts(directory / "prompts.jsonl", questions)
-    options = grpo_options(model, prompts, rollouts=args.steps + 1, **_QUICK_SIZES if args.quick else _SIZES)
-    options += model_options(config) if is_known else []
-    return [*options, "--load", str(model), "--actor-num-gpus-per-node", str(args.gpus), *_COMMON.split()]
+    if args.quick:  # The tiny model solves nothing.
+        groups, answers, longest, reward = 2, 2, 8, "--custom-rm-path benchmarks.image.options.half_equal_reward"
+    elif args.workload == "stock":
+        groups, answers, longest, reward = 4 * args.gpus, 8, 8192, "--rm-type deepscaler"
+    else:
+        groups, answers, longest, reward = 32, 8, 2048, PARITY_REWARD
+    sizes = dict(rollouts=args.steps + 1, groups=groups, answers=answers, longest=longest)
+    options = grpo_options(model, prompts, **sizes, reward=reward) + (model_options(config) if is_known else [])
+    options += ["--load", str(model), "--ref-load", str(model), "--actor-num-gpus-per-node", str(args.gpus)]
+    return [*options, *_COMMON.split(), *_WORKLOADS[args.workload].split()]
+
+
+def job_of(row: str, args: argparse.Namespace, common: list[str]) -> Job:
+    """Return the job of one row."""
+    engine, output = row.removesuffix(TUNED), args.output.resolve()
+    options = _ENGINES[engine]
+    if engine == "sglang" and args.workload == "short":
+        options = "--sglang-cuda-graph-max-bs-decode 256"
+    if row.endswith(TUNED):
+        options += f" {args.tuning}"
+    elif args.workload == "stock":
+        options += f" {_REFERENCE}"
+    directory = output.parent / f"{output.stem}-logs" / row
+    variables = {"BENCH_COMPLETE_EVERY": str(args.steps)}  # site/sitecustomize.py reads it.
+    return Job(directory, args.gpus, [*common, *options.split(), *args.more], engine != "sglang", variables)
+
+
+def _lean_failure(run: Run, steps: int) -> str:
+    """Return why a lean row's steps are not those that its ratio assumes, or ""."""
+    said = [line for line in run.text("driver.log").splitlines() if line.startswith("--lean-steps omits")]
+    if said and f" in {steps - 1} of {steps} rollouts" in said[0]:
+        return ""
+    return f"{run.directory.name} should have {steps - 1} lean steps and a complete one, but the launcher said {said}"
 
 
 def _earlier_runs(path: Path, about: Figures) -> dict[str, Figures]:
@@ -176,8 +216,12 @@ def _describe(args: argparse.Namespace, image: Image) -> Figures:
     """Return what all runs of one file share. Further options may name private paths, so only their hash is stored."""
     embedded = f"{Path(args.model or 'a random model').name} in {'larger' if args.quick else args.shape} shapes"
     return {
-        "model": args.hf_checkpoint.resolve().name if args.hf_checkpoint else embedded,
+        "workload": args.workload,
+        "model": Path(args.hf_checkpoint).resolve().name if args.hf_checkpoint else embedded,
+        "prompts": Path(args.prompt_data or "generated questions").name,
+        "steps": args.steps,
         "gpus": args.gpus,
+        "tuning": args.tuning,
         "further_options": hashlib.sha256(str(args.more).encode()).hexdigest()[:8] if args.more else "",
         "machine": machine(),
         "versions": image.versions(),
@@ -185,26 +229,25 @@ def _describe(args: argparse.Namespace, image: Image) -> Figures:
 
 
 def main() -> int:
-    args = _parse()
+    args = parse()
     output, failures = args.output.resolve(), []
     with tempfile.TemporaryDirectory(prefix="bench-steps-") as directory:
         try:
             image = _find_image(args)
             about = _describe(args, image)
             runs = _earlier_runs(output, about)
-            common = _common_options(args, Path(directory))
+            common = common_options(args, Path(directory))
         except (Unusable, ValueError, OSError) as error:
             raise SystemExit(f"error: {error}") from None
-        for engine in args.engines:
-            options = [*common, *_ENGINES[engine].split(), *args.more]
-            run = image.run(Job(output.parent / f"{output.stem}-logs" / engine, args.gpus, options, engine != "sglang"))
-            if run.failure:
-                failures.append(engine)
-                print(f"error: {run.failure}\nIts logs are in {run.directory}.", file=sys.stderr)
+        for row in args.engines:
+            run = image.run(job_of(row, args, common))
+            if failure := run.failure or (row.startswith("lean") and _lean_failure(run, args.steps)):
+                failures.append(row)
+                print(f"error: {failure}\nIts logs are in {run.directory}.", file=sys.stderr)
                 continue
-            runs[engine] = summary(read_steps(run)) | {"commit": commit()}
+            runs[row] = summary(read_steps(run)) | {"commit": commit()}
             write_json(output, headline(runs) | about | {"runs": runs})
-            print(engine, {name: value for name, value in runs[engine].items() if name != "each_step"}, flush=True)
+            print(row, {name: value for name, value in runs[row].items() if name != "each_step"}, flush=True)
     print(json.dumps(headline(runs) | about | {"runs": runs}))
     return int(bool(failures))
 

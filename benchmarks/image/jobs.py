@@ -12,8 +12,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks import ROOT
@@ -52,6 +52,8 @@ class Job:
     gpus: int
     options: Sequence[str]
     plugin: bool = True
+    #: Further environment variables.
+    variables: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -62,13 +64,14 @@ class Run:
     status: int | None
     seconds: int
 
-    def _text(self, name: str) -> str:
+    def text(self, name: str) -> str:
+        """Return one of the job's logs, or "" if it has not written that one."""
         path = self.directory / name
         return path.read_text(errors="replace") if path.exists() else ""
 
     def logged(self, kind: str) -> Iterator[tuple[int, dict[str, float]]]:
         """Yield the number and the values of each line of this kind, such as "step" or "perf", from all workers."""
-        for found, number, values in _LOGGED_LINE.findall(self._text("workers.log")):
+        for found, number, values in _LOGGED_LINE.findall(self.text("workers.log")):
             if found == kind:
                 yield int(number), {name: float(value) for name, value in _LOGGED_VALUE.findall(values)}
 
@@ -78,7 +81,7 @@ class Run:
         if self.status == 0:
             return ""
         how = "was stopped" if self.status is None else f"ended with status {self.status}"
-        last_lines = "\n".join(line[:300] for line in self._text("driver.log").splitlines()[-25:])
+        last_lines = "\n".join(line[:300] for line in self.text("driver.log").splitlines()[-25:])
         return f"{self.directory.name} {how} after {self.seconds} s. Its last lines were:\n{last_lines}"
 
 
@@ -175,7 +178,7 @@ class Image:
     def _environment(self, job: Job) -> dict[str, str]:
         inherited = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
         paths = [*self._paths(job), Path(__file__).with_name("site"), *inherited]
-        environment = os.environ | _VARIABLES | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
+        environment = os.environ | _VARIABLES | {**job.variables, "PYTHONPATH": os.pathsep.join(map(str, paths))}
         if self.shares_a_gpu(job) and (visible := os.environ.get("CUDA_VISIBLE_DEVICES")):
             # Ray wants a name for each of its GPUs, and CUDA ignores the names from the first unknown one on.
             unknown = map(str, range(100, 99 + job.gpus))

@@ -9,7 +9,8 @@ from typing import Any
 
 #: The values of `model_type` that `model_options` can describe.
 FAMILIES = ("llama", "qwen2", "qwen3", "qwen3_moe")
-_GRPO = f"""--input-key prompt --label-key label --custom-rm-path {__name__}.parity_reward --rollout-temperature 1
+PARITY_REWARD = f"--custom-rm-path {__name__}.parity_reward"
+_GRPO = """--input-key prompt --label-key label --rollout-temperature 1
     --actor-num-nodes 1 --balance-data --recompute-granularity full --recompute-method uniform --recompute-num-layers 1
     --use-dynamic-batch-size --max-tokens-per-gpu 9216 --advantage-estimator grpo --entropy-coef 0 --eps-clip 0.2
     --eps-clip-high 0.28 --optimizer adam --lr 1e-6 --lr-decay-style constant --weight-decay 0.1 --adam-beta1 0.9
@@ -22,16 +23,23 @@ async def parity_reward(args: Any, sample: Any, **_: Any) -> float | list[float]
     return [float(member.index % 2) for member in sample] if isinstance(sample, list) else float(sample.index % 2)
 
 
+async def half_equal_reward(args: Any, sample: Any, **_: Any) -> float:
+    """Return a reward that differs only within every second group."""
+    return float(sample.index % 2 and sample.group_index % 2)
+
+
 def write_prompts(path: Path, prompts: Iterable[str]) -> Path:
     path.write_text("".join(json.dumps({"prompt": prompt, "label": "0"}) + "\n" for prompt in prompts))
     return path
 
 
-def grpo_options(model: Path, prompts: Path, *, rollouts: int, groups: int, answers: int, longest: int) -> list[str]:
+def grpo_options(
+    model: Path, prompts: Path, *, rollouts: int, groups: int, answers: int, longest: int, reward: str = PARITY_REWARD
+) -> list[str]:
     """Return the options of a run with one optimizer step per rollout, without those of the model's architecture."""
     sizes = f"""--num-rollout {rollouts} --rollout-batch-size {groups} --n-samples-per-prompt {answers}
         --global-batch-size {groups * answers} --rollout-max-response-len {longest}"""
-    return ["--hf-checkpoint", str(model), "--prompt-data", str(prompts), *_GRPO.split(), *sizes.split()]
+    return ["--hf-checkpoint", str(model), "--prompt-data", str(prompts), *f"{_GRPO} {reward} {sizes}".split()]
 
 
 def model_options(config: dict[str, Any]) -> list[str]:

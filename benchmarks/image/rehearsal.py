@@ -12,17 +12,15 @@ import os
 import sys
 from argparse import Namespace
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from benchmarks import ROOT
 from benchmarks.image.jobs import Image, Job, Unusable
 from megatron_rollout.patches import Original, patch, patched, wrapper_of
-from trainer_hooks.frameworks.settings import load_function, option
+from trainer_hooks.frameworks.settings import option
 
-_INIT_OPTION, _INIT_VARIABLE = "--custom-megatron-init-path", "REHEARSAL_INIT_PATH"
-_ON_CPU = (
-    f"--distributed-backend gloo --attention-backend auto --no-persist-layer-norm {_INIT_OPTION} {__name__}.patch_actor"
-)
+_ON_CPU = "--distributed-backend gloo --attention-backend auto --no-persist-layer-norm"
 #: What every job would import beyond the testbed's usual libraries.
 _PRELOADED = (
     "torch._dynamo",
@@ -49,7 +47,9 @@ class Rehearsal(Image):
         except FileNotFoundError as error:
             raise Unusable(f"a rehearsal needs the framework's test environment: {error}") from None
         site = Path(__file__).with_name("site")  # The forks run only the sitecustomize of their server.
-        os.environ.update(TESTBED_BFLOAT16="1", PYTHONPATH=f"{site}{os.pathsep}{os.environ['PYTHONPATH']}")
+        os.environ.update(
+            TESTBED_BFLOAT16="1", IMAGE_REHEARSAL="1", PYTHONPATH=f"{site}{os.pathsep}{os.environ['PYTHONPATH']}"
+        )
         self._at_exit = contextlib.ExitStack()
         atexit.register(self._at_exit.close)
 
@@ -77,8 +77,6 @@ class Rehearsal(Image):
         from framework_runs import forks
 
         environment = super()._environment(job) | forks(*_PRELOADED).variables
-        if _INIT_OPTION in job.options:
-            environment[_INIT_VARIABLE] = job.options[job.options.index(_INIT_OPTION) + 1]
         return environment | (sglang_servers.job_variables() if _has_sglang(job) else {})
 
 
@@ -86,8 +84,18 @@ def _has_sglang(job: Job) -> bool:
     return not {"--rollout-backend", "--debug-train-only"} & set(job.options)
 
 
-def patch_actor(args: Namespace) -> None:
-    """Add what a train actor needs for some options, and then run the job's own hook."""
+def prepare_actors(actor: ModuleType) -> None:
+    """Patch each train actor as it starts. A --custom-megatron-init-path would make --lean-steps keep every pass."""
+
+    @wrapper_of(actor, "init")
+    def patch_and_initialize(original: Original, args: Namespace, *rest: object, **options: object) -> None:
+        """A rehearsal has no GPU."""
+        _patch_actor(args)
+        original(args, *rest, **options)
+
+
+def _patch_actor(args: Namespace) -> None:
+    """Add what a train actor needs for some options."""
     # The fake of Transformer Engine's kernels has set these in the fork server, whose variables a fork loses.
     os.environ.update(NVTE_MASKED_SOFTMAX_FUSION="0", NVTE_TORCH_COMPILE="0", TRITON_INTERPRET="1")
     args.moe_permute_fusion = False  # Its Triton kernels have no fake.
@@ -100,8 +108,6 @@ def patch_actor(args: Namespace) -> None:
             patch("transformer_engine.pytorch.distributed", name, lambda *_, **__: None, reason="There is no GPU.")
     if args.optimizer_cpu_offload:
         _offload_from_the_cpu()
-    if path := os.environ.get(_INIT_VARIABLE):
-        load_function(path)(args)
 
 
 def _offload_from_the_cpu() -> None:

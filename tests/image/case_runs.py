@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import checks
+import lean_checks
 import tiny_jobs
 from results import Outcome
 
@@ -44,6 +45,7 @@ class CaseRuns:
         for model in ("dense", "moe"):
             tiny_jobs.write_model(self._inputs / model, sizes.hidden, moe=model == "moe")
         tiny_jobs.write_recording(self._inputs, **self._batches)
+        tiny_jobs.write_recording(self._inputs / "half-equal", **self._batches, half_equal=True)
         self._prompts = write_prompts(self._inputs / "prompts.jsonl", tiny_jobs.random_prompts(64, sizes.longest))
         paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]  # The train actors import our hooks.
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
@@ -75,20 +77,25 @@ class CaseRuns:
             checks.check_logprobs(outcome, case, in_cells)
         if case.offloads:
             checks.check_memory_saver(outcome, in_cells, is_real=self._image.gpus > 0)
-        alone = self._image.run(self._alone_job(case, job.directory if case.servers else self._inputs))
+        alone = self._image.run(self._alone_job(case, job.directory if case.servers else self._recording(case)))
         if alone.failure:
             outcome.problems.append(alone.failure)
             return
         checks.check_gradients(outcome, case, in_cells, alone)
         checks.check_audit(outcome, events)
+        if case.lean:
+            lean_checks.check_omissions(outcome, in_cells, alone, events)
         if case.planted:
             checks.expect_divergence(outcome)
+
+    def _recording(self, case):
+        return self._inputs / "half-equal" if case.lean else self._inputs
 
     def _cells_job(self, case):
         directory, gpus = self._directory / "jobs" / case.name, case.cells * case.cell_gpus
         # A run of four small steps would end before a replacement that it does not wait for.
         plugin_options = f"--num-trainer-cells {case.cells} --output-dir {{run}}/run --on-cell-failure wait"
-        plugin_options += " --enable-fault-injection"
+        plugin_options += " --enable-fault-injection" + " --lean-steps" * case.lean
         plugin_options += "".join(f" --inject-fault {kill}" for kill in case.kills)
         if case.offloads or case.planted:
             hook = "omit_moments" if case.planted else "watch_memory_saver"
@@ -99,7 +106,7 @@ class CaseRuns:
         if case.servers:
             options += ["--save-debug-rollout-data", f"{directory}/{{rollout_id}}.pt"]
         else:
-            options += _replaying(self._inputs)
+            options += _replaying(self._recording(case))
         return Job(directory, gpus + case.server_gpus, options)
 
     def _alone_job(self, case, recording):

@@ -20,6 +20,7 @@ class Case:
     Attributes:
         options: For both runs.
         servers: The options of the run in cells that make it generate. Without them, it trains recorded samples.
+        lean: Give the run in cells --lean-steps, and a recording in which every second group has equal rewards.
         server_gpus: The GPUs of the servers, if they are not colocated.
         planted: Make heals omit the optimizer's moments. The case passes if the checks notice.
     """
@@ -34,6 +35,7 @@ class Case:
     kills: tuple[str, ...] = ("before_vote:SIGKILL:trainer:1@1",)
     frameworks: tuple[str, ...] = ("slime",)
     planted: bool = False
+    lean: bool = False
 
     @property
     def roles(self):
@@ -50,6 +52,7 @@ class Case:
 
 
 CASES = (
+    Case("recorded-lean-steps", "--use-kl-loss --kl-loss-coef 0", frameworks=_BOTH, lean=True),
     Case("recorded-fp8-parameters", f"{_FP8} --fp8-param-gather", frameworks=_BOTH),
     Case("live-sglang", servers=f"{_SGLANG} --colocate", frameworks=_BOTH),
     Case(

@@ -48,8 +48,9 @@ def random_prompts(count, longest):
     return ["".join(rng.choices(string.ascii_letters, k=rng.randint(2, longest))) for _ in range(count)]
 
 
-def write_recording(folder, *, rollouts, groups, answers, longest):
-    """Write random samples in the format of --load-debug-rollout-data."""
+def write_recording(folder, *, rollouts, groups, answers, longest, half_equal=False):
+    """Write random samples in the format of --load-debug-rollout-data. With `half_equal`, odd groups have no advantage."""
+    folder.mkdir(exist_ok=True)
     rng, batch = random.Random(1), groups * answers
     for rollout in range(rollouts):
         samples = []
@@ -59,6 +60,8 @@ def write_recording(folder, *, rollouts, groups, answers, longest):
             sample |= {"prompt": "p", "response": "r", "response_length": response}
             sample["tokens"] = [rng.randrange(3, 90) for _ in range(prompt + response)]
             sample["reward"] = float(rng.random() < 0.5) + 0.1 * (index % answers)
+            if half_equal and sample["group_index"] % 2:
+                sample["reward"] = 1.0
             sample["rollout_log_probs"] = [-4.6] * response
             samples.append(sample)
         torch.save({"rollout_id": rollout, "samples": samples}, folder / f"{rollout}.pt")

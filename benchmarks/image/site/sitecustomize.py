@@ -1,6 +1,7 @@
 """Keep jobs that run side by side from choosing the same port. Every Python process of a job runs this file.
 
-slime and Miles test whether a port is free, and bind it seconds later. Here that test also claims the port.
+slime and Miles test whether a port is free, and bind it seconds later. Here that test also claims the port. This file also
+patches the train actors of a rehearsal, and lets `bench_steps.py` choose which rollouts of --lean-steps are complete.
 """
 
 import importlib.machinery
@@ -20,6 +21,10 @@ def exec_module(loader, module, execute=importlib.machinery.SourceFileLoader.exe
     execute(loader, module)
     if module.__name__ in ("slime.utils.http_utils", "miles.utils.http_utils"):
         claim_tested_ports(module)
+    elif module.__name__.endswith(".backends.megatron_utils.actor") and "IMAGE_REHEARSAL" in os.environ:
+        importlib.import_module("benchmarks.image.rehearsal").prepare_actors(module)
+    elif module.__name__ == "trainer_hooks.frameworks.launcher.lean_steps" and "BENCH_COMPLETE_EVERY" in os.environ:
+        module.COMPLETE_EVERY = int(os.environ["BENCH_COMPLETE_EVERY"])
 
 
 importlib.machinery.SourceFileLoader.exec_module = exec_module

@@ -98,7 +98,9 @@ def test_true_on_policy_allows_no_difference(image, tmp_path):
 
 def test_the_benchmark_leaves_out_the_first_step_and_weighs_the_others_by_tokens(tmp_path, capsys):
     def sample(length, verified):
-        return SimpleNamespace(response_length=length, spec_info=SimpleNamespace(spec_verify_ct=verified))
+        sizes = dict(response_length=length, tokens=range(10 + length), group_index=verified > 0)
+        drafts = SimpleNamespace(spec_verify_ct=verified)
+        return SimpleNamespace(**sizes, spec_info=drafts, get_reward_value=lambda args: 1)
 
     lines = []
     for step, (longest, seconds) in enumerate([(20, 100.0), (20, 1.0), (50, 3.0)]):
