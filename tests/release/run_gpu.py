@@ -106,7 +106,8 @@ def _image_tests(framework: str, cases: str) -> Step:
 _ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs"
 _SPEED = "-m benchmarks.drafts.bench_speculation speed --output {out}/speculation.json --figures"
 _WHOLE_STEPS = (
-    "env {slime} -m benchmarks.image.bench_steps --rollout-python {python} --output {out}/../steps.json --engines"
+    "env {slime} -m benchmarks.image.bench_steps --rollout-python {python} --output {out}/../steps.json"
+    " --workload short --engines"
 )
 _NO_LOGPROBS = "--skip-logprobs"
 # The benchmarks need a GPU that nothing else uses. Their limits include writing the weights and compiling kernels.
