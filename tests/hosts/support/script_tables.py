@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from script_servers import on_hopper, options_of_server
 
@@ -14,6 +14,7 @@ from megatron_rollout.serve.args import _SGLANG_FRACTION, make_spec
 from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.memory import weight_bytes
 from megatron_rollout.serve.slowdowns import Server, slowdowns
+from trainer_hooks.frameworks.launcher.lean_steps import Needs, Work, omitted
 
 #: Approximate device memory in bytes, as CUDA reports it.
 GPUS = {"H100 80 GB": 79 * 2**30, "H200 141 GB": 139 * 2**30}
@@ -56,7 +57,7 @@ class Example:
 
     `inexact` lists the further problems with --true-on-policy. `cells` is the largest number of trainer cells, or the
     problems with a single one. `unskippable` lists the further problems with --skip-zero-advantages, and
-    `needs_logits` those with --low-memory-logprobs.
+    `needs_logits` those with --low-memory-logprobs. `needs` says what --lean-steps keeps, with a cell if it can have one.
     """
 
     script: str
@@ -68,6 +69,7 @@ class Example:
     cells: int | list[str] = 1
     unskippable: Sequence[str] = ()
     needs_logits: Sequence[str] = ()
+    needs: Needs = field(default_factory=dict)
 
 
 def estimate_memory(args):
@@ -111,6 +113,7 @@ def render(examples, framework, commit):
     serving = [one.memory for one in accepted if one.memory]
     drafts = Counter(memory.drafts for memory in serving)
     single = sum(one.cells == 1 for one in accepted)
+    lean = Counter(work for one in accepted for work in omitted(one.needs))
     fitting = " and ".join(
         f"**{sum(bool(m.caches[number]) for m in serving)}** on {gpu}" for number, gpu in enumerate(GPUS)
     )
@@ -146,6 +149,11 @@ and so [return to a checkpoint](../checkpoints.md#a-run-with-one-cell) when a tr
 but a model that a bridge builds, as with LoRA, is checked again when it has loaded, and may then be rejected.
 **{sum(not one.needs_logits for one in accepted)}** accept [`--low-memory-logprobs`](../long_samples.md).
 
+[`--lean-steps`](../zero_advantages.md) omits the reference pass in **{lean[Work.REFERENCE]}** scripts,
+and the old-logprob pass in **{lean[Work.OLD_LOGPROBS]}**, not counting those in which the framework already does.
+With cells, it omits the samples whose advantage is zero ("zeros") in **{lean[Work.ZEROS]}**.
+Its column also names the options for which it keeps a pass. The next column has the usual reasons for keeping the zeros.
+
 """
     header = [
         "Script",
@@ -159,13 +167,13 @@ but a model that a bridge builds, as with LoRA, is checked again when it has loa
     rows = [
         [
             *(one.script, one.model_type, _cells_column(one.cells), *_memory_columns(one.memory)),
-            *(_exact_column(one), _skip_column(one), _verdict(one.needs_logits), checked(one.script, framework)),
+            *(_exact_column(one), _lean_column(one.needs), _skip_column(one), _verdict(one.needs_logits)),
+            checked(one.script, framework),
         ]
         for one in accepted
     ]
-    text += _table(
-        [*header, "`--true-on-policy`", "`--skip-zero-advantages`", "`--low-memory-logprobs`", "Checked"], rows
-    )
+    options = "`--true-on-policy`", "`--lean-steps` omits", "`--skip-zero-advantages`", "`--low-memory-logprobs`"
+    text += _table([*header, *options, "Checked"], rows)
     if slower := [(one.script, *one.memory.slowdowns) for one in accepted if one.memory and one.memory.slowdowns[0]]:
         text += f"""
 ## Probably slower than with SGLang
@@ -217,6 +225,12 @@ def _exact_column(example):
         for p in example.inexact
     )
     return f"no: {'; '.join(names)}" if example.inexact else "yes"
+
+
+def _lean_column(needs):
+    names = {Work.REFERENCE: "reference", Work.OLD_LOGPROBS: "old logprobs", Work.ZEROS: "zeros"}
+    kept = [f"keeps {names[work]}: {', '.join(why)}" for work, why in needs.items() if why and work is not Work.ZEROS]
+    return "; ".join([", ".join(map(names.get, omitted(needs))) or "nothing", *kept])
 
 
 def _skip_column(example):

@@ -42,6 +42,7 @@ from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
 from trainer_hooks.frameworks.launcher.args import trainer_cell_problems  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
+from trainer_hooks.frameworks.launcher.lean_steps import needs_of  # noqa: E402
 from trainer_hooks.frameworks.launcher.trainer_memory import low_memory_problems  # noqa: E402
 from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems  # noqa: E402
 
@@ -345,8 +346,10 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             problems = [_short(line, directory) for line in ours]
             return Example(script, model["model_type"], problems, "" if problems else _describe(error))
         unskippable = skip_problems(argparse.Namespace(**vars(args) | {"num_trainer_cells": 1}))
-        found = estimate_memory(args), exact_problems(directory), most_cells(args), unskippable
-        return Example(script, model["model_type"], [], "", *found, low_memory_problems(FRAMEWORK, args))
+        memory, inexact, cells = estimate_memory(args), exact_problems(directory), most_cells(args)
+        in_cells = argparse.Namespace(**vars(args) | {"num_trainer_cells": 1 if isinstance(cells, int) else None})
+        savings = unskippable, low_memory_problems(FRAMEWORK, args), needs_of(FRAMEWORK, in_cells)
+        return Example(script, model["model_type"], [], "", memory, inexact, cells, *savings)
 
 
 def _raise_error(_: argparse.ArgumentParser, message: str) -> None:
