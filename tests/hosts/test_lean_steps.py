@@ -1,5 +1,6 @@
 """With --lean-steps, twelve rollouts give the weights and the metrics of the framework alone, with fewer passes."""
 
+import multiprocessing
 import random
 import re
 from typing import NamedTuple
@@ -48,7 +49,8 @@ def write_job(directory, experts=0):
                 sample["reward"] = float(row // ANSWERS % 2)
             if experts:
                 chosen = rng.random((len(sample["tokens"]) - 1, 2, experts)).argsort()[..., :2]
-                sample["rollout_routed_experts"] = torch.tensor(chosen, dtype=torch.int32)
+                chosen = chosen.astype(np.int32)
+                sample["rollout_routed_experts"] = torch.tensor(chosen) if FRAMEWORK == "slime" else chosen
         torch.save(saved, directory / f"{rollout}.pt")
     return directory
 
@@ -81,6 +83,10 @@ class Counting(TrainActor):
         metrics = {name: value for logged in self.logged for name, value in logged.items()}
         self.rollouts[rollout_id] = metrics | {"layer_runs": len(runs)}
         return result
+
+    def save_model(self, *arguments, **options):
+        multiprocessing.current_process().daemon = False  # Megatron's writer starts a process.
+        return super().save_model(*arguments, **options)
 
     def weights_and_rollouts(self):
         return self.weights(), self.rollouts
@@ -136,7 +142,7 @@ def in_cells(job, output, more, *, rollouts=range(ROLLOUTS), **options):
             group.save_model(rollouts[-1], force_sync=True)
         result = result_of(group._all("weights_and_rollouts"))
     report = audit(read_events(output / "events.jsonl"))
-    assert report.problems == []
+    assert len(report.problems) == (rollouts.stop < ROLLOUTS) == (not report.finished), report.problems
     return result, report.counts
 
 
@@ -155,7 +161,6 @@ def assert_same_meaning(expected, found, tolerance=1e-5):
     for rollout, metrics in found.rollouts.items():
         of_framework = expected.rollouts[rollout]
         names = [name for name in of_framework if name in metrics and not re.match("perf/|layer_runs", name)]
-        names = [name for name in names if name != "rollout/partition"]  # slime also logs the mean of the row numbers.
         assert {"train/loss", "train/grad_norm", "rollout/raw_reward", "rollout/response_lengths"} <= set(names)
         assert {name: metrics[name] for name in names} == pytest.approx(
             {name: of_framework[name] for name in names}, rel=tolerance, abs=tolerance

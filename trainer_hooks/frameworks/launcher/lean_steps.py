@@ -156,7 +156,8 @@ def _listed(names: list[str]) -> str:
 
 def use_lean_steps(framework: str, args: Namespace, is_tested: bool) -> None:
     """With --lean-steps, say what the run omits, and add the train actors' hook."""
-    Settings(args).supports_lean_steps = is_tested  # The hint of a run without the option reads this too.
+    if is_tested:  # The hint of a run without the option reads this too.
+        Settings(args).supports_lean_steps = True
     if not args.lean_steps or option(args, "debug_rollout_only"):
         return
     if not is_tested:
