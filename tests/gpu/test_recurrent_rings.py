@@ -8,13 +8,15 @@ import torch
 from gpu_ranks import rank_pool
 from recurrent_layers import LAYERS, random_weights
 from recurrent_load import WINDOW, compare_with_transformers, run_load, write_model
+from sizes import sized
 
 from megatron_rollout.engine.cache.state_ring import StateRing
 from megatron_rollout.engine.cache.state_writes import RingSize, StateWrites
 from megatron_rollout.model.recurrent_config import Mamba2Config
 
-#: The prompts' lengths. The first is shorter than the convolution's window.
-PROMPTS = np.array([1, 6, 11])
+#: The prompts' lengths. The first is shorter than the convolution's window. There are enough of them to make the programs of
+#: the decoding kernel loop, which takes only a few on the simulated GPU.
+PROMPTS = np.resize([1, 6, 11], sized(256, 3))
 TOKENS, SNAPSHOT_AT, TURNS = 48, 28, 80
 
 
@@ -105,9 +107,10 @@ def test_draft_tokens_and_the_times_of_writes_change_no_bit(name, dtype):
     layer, text = random_weights(LAYERS[name], dtype), torch.randn(len(PROMPTS), TOKENS, LAYERS[name].width).to(dtype)
     interval = LAYERS[name].write_interval
     plain = _decode(layer, text, 0, interval)
-    for result, expected in zip(plain, _prefill(layer, text), strict=True):  # The two kernels round differently.
+    for result, expected in zip(plain, _prefill(layer, text), strict=True):
         error = (result.float() - expected.float()).norm() / expected.float().norm()
-        assert error <= (2e-5 if dtype == torch.float32 else 1e-2)
+        mamba_tolerance = 2e-5 if dtype == torch.float32 else 1e-2  # Its two kernels round differently.
+        assert error <= (mamba_tolerance if name.startswith("mamba") else 0)
     for most_drafts, writes_every in ((0, 1), (3, interval), (8, interval)):
         for result, expected in zip(_decode(layer, text, most_drafts, writes_every), plain, strict=True):
             assert torch.equal(result, expected)

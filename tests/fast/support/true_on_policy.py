@@ -27,6 +27,7 @@ def _mend_interpreter() -> None:
     """Patch Triton's interpreter so that it runs our kernels.
 
     - Triton 3.6 calls int() on one-element arrays, which numpy 2.4 rejects.
+    - It cannot take an integer modulo a tensor's size.
     - It patches its language again for each launch, and computes overflow checks that it then ignores. Both take longer
       than the kernels.
     - On some CPUs, numpy's float32 matmul rounds a row differently depending on its position in the tile. Tensor cores
@@ -34,10 +35,12 @@ def _mend_interpreter() -> None:
     - So are exponentials and logarithms, which in float32 may depend on numpy's version.
     """
     import numpy as np
+    from triton.language import constexpr
     from triton.language.semantic import TritonSemantic
     from triton.runtime import interpreter
 
     TritonSemantic.binary_op_sanitize_overflow_impl = lambda *_: None
+    constexpr.__rmod__ = lambda self, other: other % self.value
 
     def dot(self: Any, a: Any, b: Any, d: Any, *_: Any) -> Any:
         product = np.matmul(a.data, b.data, dtype=np.float64).astype(d.data.dtype)
