@@ -129,6 +129,11 @@ SHAPES |= {
     ),
     "gemma-4-6-layers": SHAPES["gemma-4-26b-a4b"]
     | dict(num_hidden_layers=6, num_experts=16, sliding_window=128, vocab_size=8192),
+    "qwen3.5-4-layers": SHAPES["qwen3.5-4b"] | dict(num_hidden_layers=4, vocab_size=8192),
+    "qwen3.5-moe-4-layers": SHAPES["qwen3.5-4b"]
+    | dict(architectures=["Qwen3_5MoeForCausalLM"], model_type="qwen3_5_moe_text", num_hidden_layers=4, vocab_size=8192)
+    | dict(hidden_size=2048, num_key_value_heads=2, num_experts=16, num_experts_per_tok=8)
+    | dict(moe_intermediate_size=512, shared_expert_intermediate_size=512),
     # The experts are latent, as in Nemotron 3 Super.
     "nemotron-5-layers": SHAPES["nemotron-3-nano"]
     | dict(num_hidden_layers=5, hybrid_override_pattern="MEM*-", n_routed_experts=16, moe_latent_size=1024)

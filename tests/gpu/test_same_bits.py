@@ -30,7 +30,7 @@ def test_kernels_depend_neither_on_the_batch_nor_on_the_shards():
     for tokens, width, length in (*shapes, (130, 256, 512), (130, 256, 256)):  # A slice of these fits into one tile.
         exact_kernels.check_products(new, tokens, width, length)
     exact_kernels.check_experts(new, *sized((2048, 16, 2048, 768), (100, 16, 256, 96)))
-    for width in (64, 128):
+    for width in (64, 128, 256):
         exact_kernels.check_attention(new, sized(3000, exact_kernels.attention.SPLIT + 100), width)
     exact_kernels.check_logprobs(new, 151936)
 
@@ -105,6 +105,25 @@ def test_logprobs_of_ten_thousand_tokens_are_bitwise_equal(tmp_path, model, serv
         assert pool.run(_largest_differences, checkpoint, samples)[0] == [0.0, 0.0]
 
 
+@pytest.mark.parametrize(
+    ("model", "server", "trainer"),
+    [
+        ("qwen3.5-4-layers", 1, 1),
+        pytest.param("qwen3.5-4-layers", 2, 1, marks=pytest.mark.gpus(2)),
+        pytest.param("qwen3.5-moe-4-layers", 1, 2, marks=pytest.mark.gpus(2)),
+    ],
+)
+def test_logprobs_of_qwen3_5_are_bitwise_equal_with_drafts(tmp_path, model, server, trainer):
+    """The layers have the sizes of Qwen3.5-4B and 35B-A3B. Later requests repeat a prompt, and begin at its snapshot."""
+    checkpoint = str(write_checkpoint(model, tmp_path))
+    lengths, longest_prompt = sized(([100 + 3 * number for number in range(60)], 2600), ([12, 20, 9], 150))
+    with rank_pool(server) as pool:
+        samples = pool.run(_generate, checkpoint, SHAPES[model]["vocab_size"], True, lengths, longest_prompt)[0]
+    assert sorted(len(output) for _, output, _ in samples) == sorted(lengths)
+    with rank_pool(trainer) as pool:
+        assert pool.run(_largest_differences, checkpoint, samples)[0] == [0.0, 0.0]
+
+
 def _gradient_error(rank, world, checkpoint):
     found = []
     for exact in (True, False):
@@ -114,6 +133,7 @@ def _gradient_error(rank, world, checkpoint):
     return relative(*found)
 
 
-def test_the_option_changes_gradients_only_by_rounding(tmp_path):
+@pytest.mark.parametrize("model", ["small-cpu", "qwen3.5-4-layers"])
+def test_the_option_changes_gradients_only_by_rounding(tmp_path, model):
     with rank_pool(1) as pool:
-        assert pool.run(_gradient_error, str(write_checkpoint("small-cpu", tmp_path)))[0] < 0.05
+        assert pool.run(_gradient_error, str(write_checkpoint(model, tmp_path)))[0] < 0.05

@@ -1,4 +1,4 @@
-"""The decoder's forward pass for `--true-on-policy`: the layers of `model.exact` on the paged KV cache."""
+"""The decoder's forward pass for `--true-on-policy`: the layers of `model.exact` on the engine's cache."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from torch import Tensor
 
 from megatron_rollout.config import EngineConfig, raise_if
 from megatron_rollout.engine.attention.base import Rope
+from megatron_rollout.engine.attention.recurrent import side_by_side
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.kv_cache import KVCache
 from megatron_rollout.engine.forward import Forward
 from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.step_inputs import padded
 from megatron_rollout.kernels.exact.attention import plan_attention, plan_sizes, prefill_rows
-from megatron_rollout.kernels.exact.norms import add_norm
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import exact_problems
-from megatron_rollout.model.exact.layer import Step, rope_tables
+from megatron_rollout.model.exact.layer import Step, normed, rope_tables
 from megatron_rollout.model.exact.training import exact_layer
 
 
@@ -62,18 +62,25 @@ class InvariantForward(Forward):
         plan = plan_attention(batch.counts, lengths, rows * self.table_width, **tiling)
         return arrays | plan | {"visible": padded(visible, size)}
 
+    def _cache_of(self, number: int) -> tuple[Tensor, ...]:
+        if self.architecture.is_recurrent(number):
+            return *self.cache.recurrent[number], *self.cache.rings[number]
+        return self.cache.attention[number]
+
     def __call__(self, residual: Tensor, images: ImageTokens | None = None) -> Tensor:
         hidden = residual.view(len(residual), -1)
-        update = None
+        update, prefills = None, self.batch.has_prefill
         for number, layer in self._layers.items():
             tokens = len(hidden) * (layer.ranks.size if layer.ranks.sequence_parallel else 1)
-            step = Step(self.inputs, self.rope, decoded=min(tokens, self.config.max_decode_tokens))
-            update, chosen = layer(hidden, update, step, self.cache.attention[number])
+            decoded = min(tokens, self.config.max_decode_tokens)
+            requests = side_by_side(self.config, tokens, prefill=prefills)
+            step = Step(self.inputs, self.rope, decoded=decoded, side_by_side=requests, prefills=prefills)
+            update, chosen = layer(hidden, update, step, self._cache_of(number))
             if self.routing is not None and chosen is not None:
                 self.routing[:tokens, number] = layer.ranks.all_tokens(chosen)
             if images is not None:
                 images.add_deepstack(residual, number)
         if self.model.post_process:
             weight = self.model.decoder.final_layernorm.weight
-            return add_norm(hidden, update, weight, self.architecture.norm_eps)[:, None]
+            return normed(self.architecture, hidden, update, weight)[:, None]
         return (hidden + update)[:, None]

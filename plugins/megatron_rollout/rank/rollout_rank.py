@@ -154,7 +154,8 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         """
         from megatron_rollout.model.exact.probe import fingerprint
 
-        fingerprints = from_all_ranks(fingerprint(self.architecture, self.model.config.params_dtype), self.cell_group)
+        ours = fingerprint(self.architecture, self.model.config.params_dtype, tp=self.groups.tp.size())
+        fingerprints = from_all_ranks(ours, self.cell_group)
         for rank, rank_fingerprint in enumerate(fingerprints):
             require_same_bits("the server's rank 0", fingerprints[0], f"its rank {rank}", rank_fingerprint)
         compare_in_job("a rollout server", fingerprints[0])

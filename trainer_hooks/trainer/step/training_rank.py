@@ -93,7 +93,7 @@ class TrainerRank:
         if spec.true_on_policy and spec.role == "actor":
             from megatron_rollout.model.exact.probe import fingerprint
 
-            compare_in_job("a trainer rank", fingerprint(self.architecture, self.dtype))
+            compare_in_job("a trainer rank", fingerprint(self.architecture, self.dtype, tp=self.groups.tp.size()))
         self.weight_map = WeightMap.of(self.architecture, config, self.groups, value_head=spec.role == "critic")
         load_hf(self.model, self.weight_map, spec.hf_checkpoint)
         self.reference: torch.nn.Module | None = None

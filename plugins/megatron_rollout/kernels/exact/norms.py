@@ -13,7 +13,9 @@ def _rows_at_once(width: int, elements: int) -> int:
 
 
 @triton.jit(do_not_specialize=["rows", "adds"])
-def _add_norm(X, UPDATE, WEIGHT, OUT, rows, adds, eps, N: tl.constexpr, N_PAD: tl.constexpr, ROWS: tl.constexpr):
+def _add_norm(
+    X, UPDATE, WEIGHT, OUT, rows, adds, eps, N: tl.constexpr, N_PAD: tl.constexpr, ROWS: tl.constexpr, CENTERED: tl.constexpr
+):  # fmt: skip
     row = (tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS))[:, None]
     column = tl.arange(0, N_PAD)[None]
     at, real = row * N + column, (row < rows) & (column < N)
@@ -22,18 +24,23 @@ def _add_norm(X, UPDATE, WEIGHT, OUT, rows, adds, eps, N: tl.constexpr, N_PAD: t
     tl.store(X + at, x, mask=real & (adds != 0))
     x = x.to(tl.float32)
     weight = tl.load(WEIGHT + column, mask=column < N, other=0.0).to(tl.float32)
+    if CENTERED:
+        weight += 1
     scale = tl.rsqrt(tl.sum(x * x, 1) / N + eps)[:, None]
     tl.store(OUT + at, (x * scale * weight).to(OUT.dtype.element_ty), mask=real)
 
 
-def add_norm(x: Tensor, update: Tensor | None, weight: Tensor, eps: float) -> Tensor:
-    """Add `update`, if there is one, to `x` in place, and return the RMSNorm of `x`. Both are contiguous."""
+def add_norm(x: Tensor, update: Tensor | None, weight: Tensor, eps: float, *, centered: bool = False) -> Tensor:
+    """Add `update`, if there is one, to `x` in place, and return the RMSNorm of `x`. Both are contiguous.
+
+    A zero-`centered` norm multiplies by 1 + `weight`, in float32.
+    """
     out, width = torch.empty_like(x), x.shape[-1]
     rows, padded = x.numel() // width, triton.next_power_of_2(width)
     at_once = _rows_at_once(padded, 2048)
     _add_norm[(triton.cdiv(rows, at_once),)](
         x, x if update is None else update, weight, out, rows, int(update is not None), eps,
-        N=width, N_PAD=padded, ROWS=at_once, num_warps=8, enable_fp_fusion=False,
+        N=width, N_PAD=padded, ROWS=at_once, CENTERED=centered, num_warps=8, enable_fp_fusion=False,
     )  # fmt: skip
     return out
 
@@ -43,6 +50,7 @@ def _rotate(
     QKV, OUT, KEYS, VALUES, Q_NORM, K_NORM, COS, SIN, POSITIONS, PLACES, eps, q_scale,
     rows, kv_heads, group, block_size, c_block, c_place, c_head,
     D: tl.constexpr, D_PAD: tl.constexpr, HALF: tl.constexpr, INTERLEAVED: tl.constexpr, ROWS: tl.constexpr,
+    CENTERED: tl.constexpr,
 ):  # fmt: skip
     """Apply QK-norm and RoPE, and cache keys and values. A row is one head of one token, and cache strides count heads."""
     row = (tl.program_id(0) * ROWS + tl.arange(0, ROWS))[:, None]
@@ -61,8 +69,8 @@ def _rotate(
     x, partner = raw.to(tl.float32), tl.load(source + partners, mask=real, other=0.0).to(tl.float32)
     if Q_NORM is not None:
         scale = tl.rsqrt(tl.sum(x * x, 1) / D + eps)[:, None]
-        x *= scale * _norm_weight(Q_NORM, K_NORM, is_query, dims, D)
-        partner *= scale * _norm_weight(Q_NORM, K_NORM, is_query, partners, D)
+        x *= scale * _norm_weight(Q_NORM, K_NORM, is_query, dims, D, CENTERED)
+        partner *= scale * _norm_weight(Q_NORM, K_NORM, is_query, partners, D, CENTERED)
     angle += tl.load(POSITIONS + token, mask=there, other=0) * HALF
     cos = tl.load(COS + angle, mask=rotated, other=1.0).to(tl.float32)
     sin = tl.load(SIN + angle, mask=rotated, other=0.0).to(tl.float32)
@@ -76,9 +84,10 @@ def _rotate(
 
 
 @triton.jit
-def _norm_weight(Q_NORM, K_NORM, is_query, dims, D: tl.constexpr):
+def _norm_weight(Q_NORM, K_NORM, is_query, dims, D: tl.constexpr, CENTERED: tl.constexpr):
     of_query, of_key = tl.load(Q_NORM + dims, mask=dims < D), tl.load(K_NORM + dims, mask=dims < D)
-    return tl.where(is_query, of_query, of_key).to(tl.float32)
+    weight = tl.where(is_query, of_query, of_key).to(tl.float32)
+    return weight + 1 if CENTERED else weight
 
 
 def rotate_and_cache(
@@ -92,6 +101,7 @@ def rotate_and_cache(
     eps: float,
     interleaved: bool,
     query_scale: float,
+    centered: bool = False,
 ) -> Tensor:
     """Apply QK-norm and RoPE, write the keys and values into the KV cache, and return the queries [tokens, heads, width].
 
@@ -104,6 +114,7 @@ def rotate_and_cache(
         eps: The epsilon of these norms.
         interleaved: Whether RoPE rotates neighboring dimensions.
         query_scale: A factor on the rotated dimensions of the queries.
+        centered: Whether the norms multiply by 1 + their weight.
     """
     _, block_size, kv_heads, width = cache[0].shape
     rows, group, padded = qkv.numel() // width, qkv.shape[1] // (kv_heads * width) - 2, triton.next_power_of_2(width)
@@ -111,6 +122,7 @@ def rotate_and_cache(
     _rotate[(triton.cdiv(rows, at_once),)](
         qkv, out, *cache, *norms, *rope, positions, places, eps, query_scale, rows, kv_heads, group, block_size,
         *(stride // width for stride in cache[0].stride()[:3]),
-        D=width, D_PAD=padded, HALF=rope[0].shape[1], INTERLEAVED=interleaved, ROWS=at_once, enable_fp_fusion=False,
+        D=width, D_PAD=padded, HALF=rope[0].shape[1], INTERLEAVED=interleaved, ROWS=at_once, CENTERED=centered,
+        enable_fp_fusion=False,
     )  # fmt: skip
     return out

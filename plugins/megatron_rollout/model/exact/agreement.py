@@ -11,12 +11,12 @@ from collections.abc import Mapping
 
 #: The entries of a fingerprint that can explain a difference, and those that must be equal.
 _CAUSES = ("megatron-rollout", "dtype", "GPU", "Triton", "torch")
-_RESULTS = ("RoPE", "layer", "logprobs")
+_RESULTS = ("RoPE", "layer", "logprobs", "recurrence")
 
 
 def require_same_bits(name: str, ours: Mapping[str, str], other_name: str, theirs: Mapping[str, str]) -> None:
     """Raise RuntimeError, with the likely cause, if two processes got different results for the fixed probe batch."""
-    if differing := [result for result in _RESULTS if ours[result] != theirs[result]]:
+    if differing := [result for result in _RESULTS if ours.get(result) != theirs.get(result)]:
         causes = [f"{cause} {ours[cause]} against {theirs[cause]}" for cause in _CAUSES if ours[cause] != theirs[cause]]
         remedy = "Make these equal in both processes" if causes else "Install the same packages in both processes"
         raise RuntimeError(

@@ -16,14 +16,15 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.config import INVARIANT_TILE
-from megatron_rollout.kernels.exact.attention import attend, plan_attention, prefill_rows
+from megatron_rollout.kernels.exact.attention import apply_gates, attend, plan_attention, prefill_rows
 from megatron_rollout.kernels.exact.norms import add_norm, rotate_and_cache
 from megatron_rollout.kernels.exact.products import expert_outputs, product, sliced_product, weighted_sum
 from megatron_rollout.kernels.moe import choose
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import SLICES
+from megatron_rollout.model.exact.delta import DeltaHeads, plan_sequences
 from megatron_rollout.model.exact.ranks import Group, Ranks
-from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
+from megatron_rollout.model.exact.weights import Experts, Mlp, RecurrentWeights, Weights
 from megatron_rollout.model.rope_tables import frequencies
 from megatron_rollout.packing import zigzag_indices
 
@@ -48,6 +49,11 @@ def rope_tables(a: Architecture, positions: int, like: Tensor) -> tuple[Tensor, 
     return angles.cos().to(like.dtype), angles.sin().to(like.dtype)
 
 
+def normed(a: Architecture, x: Tensor, update: Tensor | None, weight: Tensor) -> Tensor:
+    """Add `update`, if there is one, to `x` in place, and return the model's RMSNorm of `x`."""
+    return add_norm(x, update, weight, a.norm_eps, centered=a.delta is not None)
+
+
 @dataclass(frozen=True)
 class Step:
     """The positions, KV cache slots and attention plan of the tokens in one forward pass.
@@ -55,10 +61,13 @@ class Step:
     Attributes:
         inputs: The `plan` of `attend`, and the `positions` and `places` of `rotate_and_cache`. With CP, `places`
             only counts this rank's tokens, and `gathered_places` has those of all ranks' tokens in the cache.
+            Gated DeltaNet adds the `plan` of `gated_delta`. With CP, that is for whole sequences: `gathered_order`
+            sorts all ranks' tokens into them, and `held` has the indices of this rank's tokens there.
         rope: The result of `rope_tables`.
         decoded: An upper bound on the tokens of decoding requests.
         batch: The number of padded sequences whose tokens alternate, as in megatron-core's [sequence, batch].
         blocks: The number of KV blocks that a pass without a cache needs.
+        side_by_side, prefills: The `rows` and `prefills` of `gated_delta`.
     """
 
     inputs: Mapping[str, Tensor]
@@ -66,6 +75,8 @@ class Step:
     decoded: int = 0
     batch: int = 1
     blocks: int = 0
+    side_by_side: int = 1
+    prefills: bool = True
 
     @classmethod
     def of_sequences(
@@ -82,18 +93,28 @@ class Step:
         offsets = np.array(firsts)
         positions = np.concatenate([np.arange(length) for length in lengths])
         slots = positions + offsets.repeat(counts) * INVARIANT_TILE
-        arrays = {"table": np.arange(blocks), "places": slots}
+        arrays = {"table": np.arange(blocks), "places": slots} | (plan_sequences(counts) if a.delta else {})
         if cp is not None:
             held = [zigzag_indices(lengths, cp.size(), rank).numpy() for rank in range(cp.size())]
             positions = positions[held[cp.rank()]]
             arrays |= {"places": np.arange(len(positions)), "gathered_places": slots[np.concatenate(held)]}
+            if a.delta:
+                arrays |= {"gathered_order": np.concatenate(held).argsort(), "held": held[cp.rank()]}
             counts = counts.repeat(2) // (2 * cp.size())
             offsets = offsets.repeat(2)
         arrays |= {"positions": positions, "visible": positions + 1}
         ends = arrays["visible"][counts.cumsum() - 1]
         arrays |= plan_attention(counts, ends, offsets, group=group, rows=prefill_rows(like))
         inputs = {name: torch.from_numpy(array.astype(np.int32)).to(like.device) for name, array in arrays.items()}
-        return cls(inputs, rope_tables(a, max(lengths), like), batch=batch, blocks=blocks)
+        return cls(inputs, rope_tables(a, max(lengths), like), batch=batch, blocks=blocks, side_by_side=len(lengths))
+
+    def by_sequence(self, x: Tensor) -> Tensor:
+        """Reorder the rows of `x` so that each sequence's tokens are consecutive, and make it contiguous."""
+        return x.unflatten(0, (-1, self.batch)).transpose(0, 1).flatten(0, 1).contiguous()
+
+    def by_position(self, x: Tensor) -> Tensor:
+        """Undo `by_sequence`."""
+        return x.unflatten(0, (self.batch, -1)).transpose(0, 1).flatten(0, 1)
 
 
 @dataclass(frozen=True)
@@ -101,7 +122,7 @@ class ExactLayer:
     """One rank's part of a decoder layer."""
 
     architecture: Architecture
-    weights: Weights
+    weights: Weights | RecurrentWeights
     ranks: Ranks
 
     @property
@@ -115,34 +136,45 @@ class ExactLayer:
     ) -> tuple[Tensor, Tensor | None]:
         """Add the previous layer's `update` and this layer's attention to `residual`, in place.
 
+        `cache` has the layer's keys and values, or is that of `DeltaHeads.mix`. Whole sequences need none.
+
         Returns:
             The MLP's update, and the experts [tokens, k] that this rank's tokens chose, if the layer has any.
         """
-        w, eps = self.weights, self.architecture.norm_eps
-        x = self.ranks.all_tokens(add_norm(residual, update, w.input_norm, eps))
-        attended = self._attention(product(x, w.qkv, w.qkv_bias), step, cache)
-        update = self._normed(self._project(attended, w.projection), w.after_attention)
-        x = add_norm(residual, update, w.mlp_norm, eps)
+        a, w = self.architecture, self.weights
+        x = self.ranks.all_tokens(normed(a, residual, update, w.input_norm))
+        if isinstance(w, RecurrentWeights):
+            update, after_mlp = self._recurrence(x, w.heads(self.ranks.rank, self.ranks.size), step, cache), None
+        else:
+            update, after_mlp = self._attention(x, w, step, cache), w.after_mlp
+        x = normed(a, residual, update, w.mlp_norm)
         if len(x) <= _MLP_TOKENS or self.ranks.ep is not None:  # Expert-parallel ranks would differ in their chunks.
             update, chosen = self._feed_forward(x)
         else:
             updates, choices = zip(*map(self._feed_forward, x.split(_MLP_TOKENS)), strict=True)
             update, chosen = torch.cat(updates), None if choices[0] is None else torch.cat(choices)
-        return self._normed(update, w.after_mlp), chosen
+        return self._normed(update, after_mlp), chosen
 
     def _normed(self, x: Tensor, weight: Tensor | None) -> Tensor:
-        return x if weight is None else add_norm(x, None, weight, self.architecture.norm_eps)
+        return x if weight is None else normed(self.architecture, x, None, weight)
 
     def _project(self, x: Tensor, weight: Tensor) -> Tensor:
         return self.ranks.sum(sliced_product(x, weight, len(self.ranks.slices)))
 
-    def _attention(self, qkv: Tensor, step: Step, cache: tuple[Tensor, ...] | None) -> Tensor:
-        a, (heads, kv_heads) = self.architecture, self.heads
-        if qkv.shape[1] != (heads + 2 * kv_heads) * a.head_dim:
-            qkv = self._own_heads(qkv)
+    def _recurrence(self, x: Tensor, heads: DeltaHeads, step: Step, cache: tuple[Tensor, ...] | None) -> Tensor:
+        """Run Gated DeltaNet. A token needs the state after all earlier ones, so every CP rank runs whole sequences."""
+        x, cp = step.by_sequence(x), self.ranks.cp
+        if cp is not None:
+            x = self.ranks.all_gather(x, cp)[step.inputs["gathered_order"]]
+        x = product(x, heads.in_proj)
+        x = heads.mix(x, cache or heads.empty_cache(1), step.inputs, step.side_by_side, prefills=step.prefills)
+        return self._project(step.by_position(x if cp is None else x[step.inputs["held"]]), heads.out_proj)
+
+    def _attention(self, x: Tensor, w: Weights, step: Step, cache: tuple[Tensor, ...] | None) -> Tensor:
+        a, (_, kv_heads) = self.architecture, self.heads
+        qkv, gates = self._own_heads(step.by_sequence(product(x, w.qkv, w.qkv_bias)), w)
         if cache is None:
             cache = qkv.new_empty(2, step.blocks, kv_heads, INVARIANT_TILE, a.head_dim).transpose(2, 3).unbind()
-        qkv = qkv.unflatten(0, (-1, step.batch)).transpose(0, 1).flatten(0, 1).contiguous()
         local_kv = None if self.ranks.cp is None else qkv.new_empty(len(qkv), 2, 1, kv_heads, a.head_dim)
         q = rotate_and_cache(
             qkv,
@@ -150,10 +182,11 @@ class ExactLayer:
             step.rope,
             step.inputs["positions"],
             step.inputs["places"],
-            norms=self.weights.qk_norms,
+            norms=w.qk_norms,
             eps=a.norm_eps,
             interleaved=a.family.interleaved_rope,
             query_scale=a.rotary_scale,
+            centered=a.delta is not None,
         )
         if local_kv is not None:
             slots = step.inputs["gathered_places"]
@@ -162,18 +195,30 @@ class ExactLayer:
             ):
                 full_cache[slots // INVARIANT_TILE, slots % INVARIANT_TILE] = gathered[:, 0]
         out = attend(q, cache, step.inputs, a.attention_scale * a.head_dim**-0.5, step.decoded)
-        return out.view(step.batch, -1, heads * a.head_dim).transpose(0, 1).flatten(0, 1)
+        if gates is not None:
+            apply_gates(out, gates)
+        return self._normed(self._project(step.by_position(out.flatten(1)), w.projection), w.after_attention)
 
-    def _own_heads(self, qkv: Tensor) -> Tensor:
-        """Gather the QKV projection from all TP ranks, and return this rank's query, key and value heads.
+    def _own_heads(self, projected: Tensor, w: Weights) -> tuple[Tensor, Tensor | None]:
+        """Return this rank's `qkv` for `rotate_and_cache`, and its output gates [tokens, KV heads, group, width], if any.
 
-        With more TP ranks than KV heads, megatron-core shards the projection's rows without regard to the heads.
+        With more TP ranks than KV heads, megatron-core shards the projection's rows without regard to the heads, so the
+        projection is first gathered from all TP ranks.
         """
-        a, ranks = self.architecture, self.ranks
-        groups = ranks.all_gather(qkv[None]).transpose(0, 1).reshape(len(qkv), a.num_kv_heads, -1, a.head_dim)
-        group, copy = divmod(ranks.rank, ranks.size // a.num_kv_heads)
-        queries = groups[:, group, :-2].split(self.heads[0], 1)[copy]
-        return torch.cat((queries, groups[:, group, -2:]), 1).flatten(1)
+        a, ranks, (heads, kv_heads) = self.architecture, self.ranks, self.heads
+        is_gated, members = a.delta is not None, slice(None)
+        if projected.shape[1] != ((1 + is_gated) * heads + 2 * kv_heads) * a.head_dim:
+            kv_head, copy = divmod(ranks.rank, ranks.size // a.num_kv_heads)
+            projected = ranks.all_gather(projected[None]).transpose(0, 1).flatten(1).chunk(a.num_kv_heads, 1)[kv_head]
+            members = slice(copy * heads, (copy + 1) * heads)
+        elif not is_gated:
+            return projected, None
+        queries, keys_and_values = projected.unflatten(1, (kv_heads, -1, a.head_dim)).tensor_split([-2], 2)
+        gates = None
+        if is_gated:
+            queries, gates = (queries[:, :, 0::2], queries[:, :, 1::2]) if w.paired_gates else queries.chunk(2, 2)
+            gates = gates[:, :, members]
+        return torch.cat((queries[:, :, members], keys_and_values), 2).flatten(1), gates
 
     def _feed_forward(self, x: Tensor) -> tuple[Tensor, Tensor | None]:
         w = self.weights.mlp

@@ -18,6 +18,7 @@ from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 from megatron_rollout.kernels.exact.products import expert_outputs, probed_product, product, tiles
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import SLICES
+from megatron_rollout.model.exact.delta import DeltaHeads, plan_sequences
 from megatron_rollout.model.exact.layer import ExactLayer, Step, rope_tables
 from megatron_rollout.model.exact.ranks import Ranks
 from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
@@ -43,7 +44,8 @@ def _layer(a: Architecture, fixed: Callable[..., Tensor]) -> tuple[ExactLayer, T
         mlp = Experts(e, fixed(8, hidden), lambda: bias, fixed(8, 128, hidden), fixed(8, hidden, 64), mlp)
     norms = (fixed(head, scale=1.0), fixed(head, scale=1.0)) if a.qk_norm else (None, None)
     norm = fixed(hidden, scale=1.0)
-    weights = Weights(norm, fixed(10 * head, hidden), None, norms, fixed(hidden, 8 * head), norm, mlp)
+    qkv = fixed((18 if a.delta else 10) * head, hidden)  # There are 8 queries, any gates, a key and a value.
+    weights = Weights(norm, qkv, None, norms, fixed(hidden, 8 * head), norm, mlp)
     tokens = 2 * attention.SPLIT + 40 if on_gpu() else 20  # Triton's interpreter is slow.
     layer = ExactLayer(replace(a, num_heads=8, num_kv_heads=1), weights, Ranks())
     return layer, fixed(tokens, hidden, scale=1.0), fixed(200, hidden)
@@ -77,9 +79,31 @@ def _decoding(step: Step, count: int) -> Step:
     return replace(step, inputs={**step.inputs, **inputs}, decoded=count)
 
 
+def _recurrence(a: Architecture, tp: int, fixed: Callable[..., Tensor]) -> str:
+    """Return a digest of the float32 outputs and states of the first and the last key head of Gated DeltaNet.
+
+    The kernels are compiled for a rank's number of heads, so the layer has that many. They all have the same weights and
+    inputs, so the digest must not depend on `tp`.
+    """
+    delta = a.delta
+    assert delta is not None
+    count, tokens = delta.key_heads // tp, 256 if on_gpu() else 8
+    conv = fixed(sum(delta.rows[:3]), 1, delta.window).repeat(count, 1, 1)
+    a_log, dt_bias = (fixed(delta.group, scale=2.0) - 2).repeat(count), fixed(delta.group).repeat(count)
+    x, unused = fixed(tokens, sum(delta.rows), scale=1.0).repeat(1, count), conv.new_empty(0)
+    heads = DeltaHeads(delta, a.norm_eps, unused, conv, a_log, dt_bias, fixed(delta.value, scale=1.0), unused)
+    plan = plan_sequences(np.array([tokens]), target=0)
+    inputs = {name: torch.from_numpy(array).to(device(), torch.int32) for name, array in plan.items()}
+    _, states, *_ = cache = heads.empty_cache(1)
+    out = heads.mix(x, cache, inputs, 1, precise=True)
+    return _digest(out.view(tokens, count, -1)[:, [0, -1]], states.view(count, -1)[[0, -1]])
+
+
 @torch.no_grad()
-def fingerprint(a: Architecture, dtype: torch.dtype) -> dict[str, str]:
+def fingerprint(a: Architecture, dtype: torch.dtype, *, tp: int = 1) -> dict[str, str]:
     """Return digests of this process's results for a fixed batch, with the versions and GPU that could affect them.
+
+    `tp` is the size of this process's TP group.
 
     Raises:
         RuntimeError: On this GPU, two tiles of a kernel, or decoding and prefill, give different bits.
@@ -105,6 +129,8 @@ def fingerprint(a: Architecture, dtype: torch.dtype) -> dict[str, str]:
     targets = torch.arange(len(x), device=x.device) % len(head)
     temperature = torch.full((len(x),), 0.7, device=x.device)
     record["logprobs"] = _digest(exact_logprobs(product(x, head), targets, temperature, len(head)))
+    if a.delta:
+        record["recurrence"] = _recurrence(a, tp, fixed)
 
     unequal = list(_unequal_products(fixed, experts=a.experts is not None))
     count = len(x) // 4

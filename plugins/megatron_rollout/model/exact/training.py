@@ -16,11 +16,10 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.config import raise_if
-from megatron_rollout.kernels.exact.norms import add_norm
 from megatron_rollout.kernels.exact.products import product
 from megatron_rollout.model.architecture import Architecture, MoEConfig
 from megatron_rollout.model.exact.coverage import exact_problems
-from megatron_rollout.model.exact.layer import ExactLayer, Step, inverse_frequencies
+from megatron_rollout.model.exact.layer import ExactLayer, Step, inverse_frequencies, normed
 from megatron_rollout.model.exact.ranks import Ranks
 from megatron_rollout.model.exact.weights import check_class, read_weights
 from megatron_rollout.patches import patch, patched
@@ -31,7 +30,7 @@ _TOLERANCE = 0.1
 
 def exact_layer(layer: Any, architecture: Architecture, tp: Any) -> ExactLayer:
     """Return the exact version of a megatron-core decoder layer whose TP group is `tp`."""
-    cp = layer.self_attention.pg_collection.cp if layer.config.context_parallel_size > 1 else None
+    cp = layer.pg_collection.cp if layer.config.context_parallel_size > 1 else None
     ranks = Ranks(tp, layer.config.sequence_parallel, getattr(layer.mlp, "ep_group", None), cp)
     return ExactLayer(architecture, read_weights(layer, architecture), ranks)
 
@@ -54,7 +53,7 @@ def make_exact(model: Any, architecture: Architecture, *, is_on: Callable[[], bo
         patch(layer, "forward", switched(layer.forward, exact), reason="Run the exact layer.")
     if (norm := decoder.final_layernorm) is not None:
         check_class(norm, "the final norm")
-        exact_norm = functools.partial(_final_norm, norm.forward, norm.weight, architecture.norm_eps)
+        exact_norm = functools.partial(_final_norm, norm.forward, norm.weight, architecture)
         patch(norm, "forward", switched(norm.forward, exact_norm), reason="Run the exact final norm.")
     if model.post_process:
         check_class(head := model.output_layer, "the output layer")
@@ -75,11 +74,12 @@ def _problems(model: Any, a: Architecture) -> Iterator[str]:
         "hidden_size": a.hidden_size,
         "num_attention_heads": a.num_heads,
         "kv_channels": a.head_dim,
-        "layernorm_zero_centered_gamma": False,
+        "layernorm_zero_centered_gamma": a.delta is not None,
+        "attention_output_gate": a.delta is not None,
     }
     for name, value in sizes.items():
-        if getattr(config, name) != value:
-            yield f"needs {name} {value}, as in --hf-checkpoint, but the trainer has {getattr(config, name)}"
+        if (given := getattr(config, name, False)) != value:  # An older megatron-core has no output gates.
+            yield f"needs {name} {value}, as in --hf-checkpoint, but the trainer has {given}"
 
 
 class _Recomputed(torch.autograd.Function):
@@ -201,10 +201,8 @@ def _given_routing(
     return torch.zeros_like(logits).scatter(1, chosen, scores), selected
 
 
-def _final_norm(ordinary: Callable[[Tensor], Tensor], weight: Tensor, eps: float, x: Tensor) -> Tensor:
-    return _recomputed(
-        lambda x: add_norm(x.contiguous(), None, weight, eps), lambda x, grad: ordinary(x).backward(grad), x
-    )
+def _final_norm(ordinary: Callable[[Tensor], Tensor], weight: Tensor, a: Architecture, x: Tensor) -> Tensor:
+    return _recomputed(lambda x: normed(a, x.contiguous(), None, weight), lambda x, grad: ordinary(x).backward(grad), x)
 
 
 def _logits(ordinary: Callable[..., Tensor], tp: Any, input: Tensor, weight: Tensor, **options: Any) -> Tensor:
