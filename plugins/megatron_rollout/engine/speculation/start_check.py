@@ -1,4 +1,4 @@
-"""Checks at an engine's start on a GPU: that speculative decoding fits into memory, and that sampling kernels are right.
+"""Checks at an engine's start on a GPU: that speculative decoding fits into memory, and that its kernels are right.
 
 A wrong sampler would be silent, because it would still report the right logprobs of its tokens. So every engine compares the
 kernels that choose and accept its tokens with torch, and refuses to start if they differ.
@@ -15,6 +15,7 @@ from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.distributed.parallel import engine_groups
+from megatron_rollout.engine.recurrent_check import require_sound_recurrence
 from megatron_rollout.engine.runner import ModelRunner
 from megatron_rollout.engine.sampler.memory import sampling_bytes
 from megatron_rollout.engine.sampler.sampler import (
@@ -77,7 +78,11 @@ def reason_to_drop_drafts(runner: ModelRunner) -> str:
 
 @torch.inference_mode()
 def require_sound_kernels(runner: ModelRunner) -> None:
-    """Raise RuntimeError unless the kernels with which a warmed-up runner samples and verifies agree with torch."""
+    """Raise RuntimeError unless the kernels with which a warmed-up runner samples and verifies agree with torch.
+
+    Those of its recurrent layers must agree with each other.
+    """
+    require_sound_recurrence(runner.forward, runner.groups.tp.size())
     if not on_gpu():
         return
     sampler, dtype = runner.sampler, runner.model.config.params_dtype
