@@ -9,8 +9,10 @@ import pytest
 import torch
 from engine_support import prompts
 from gpu_ranks import GPUS, rank_pool
+from image_scenarios import disturbed_rollout
 from megatron_ranks import build_rank
 from sizes import sized
+from tiny_vlms import make_vlm
 from value_model_support import batch, build, gradients, relative
 
 from benchmarks.shapes import SHAPES, write_checkpoint
@@ -122,6 +124,13 @@ def test_logprobs_of_qwen3_5_are_bitwise_equal_with_drafts(tmp_path, model, serv
     assert sorted(len(output) for _, output, _ in samples) == sorted(lengths)
     with rank_pool(trainer) as pool:
         assert pool.run(_largest_differences, checkpoint, samples)[0] == [0.0, 0.0]
+
+
+def test_a_server_with_the_option_gives_images_their_positions(world, tmp_path, monkeypatch):
+    """No trainer is exact for images, but every published Qwen3.5 takes them, and must not sample wrongly."""
+    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", False)
+    options = dict(max_sequence_length=256, max_tokens=48, block_size_tokens=64, true_on_policy=True)
+    assert disturbed_rollout(build_rank(make_vlm("qwen3_5", tmp_path), dtype="float32", **options)) < 1e-3
 
 
 def _gradient_error(rank, world, checkpoint):
