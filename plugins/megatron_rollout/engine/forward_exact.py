@@ -69,12 +69,12 @@ class InvariantForward(Forward):
 
     def __call__(self, residual: Tensor, images: ImageTokens | None = None) -> Tensor:
         hidden = residual.view(len(residual), -1)
-        update, prefills = None, self.batch.has_prefill
+        update, prefills, rope = None, self.batch.has_prefill, self.context.image_rope or self.rope
         for number, layer in self._layers.items():
             tokens = len(hidden) * (layer.ranks.size if layer.ranks.sequence_parallel else 1)
             decoded = min(tokens, self.config.max_decode_tokens)
             requests = side_by_side(self.config, tokens, prefill=prefills)
-            step = Step(self.inputs, self.rope, decoded=decoded, side_by_side=requests, prefills=prefills)
+            step = Step(self.inputs, rope, decoded=decoded, side_by_side=requests, prefills=prefills)
             update, chosen = layer(hidden, update, step, self._cache_of(number))
             if self.routing is not None and chosen is not None:
                 self.routing[:tokens, number] = layer.ranks.all_tokens(chosen)

@@ -29,6 +29,7 @@ CUTS = ({"micro_batch_size": 3}, {"micro_batch_size": 2, "qkv_format": "bshd"})
 SHAPES = {
     "qwen3": {"num_key_value_heads": 8},
     "qwen3_moe": {"num_key_value_heads": 4},
+    "qwen3_next": {"linear_num_key_heads": 4, "num_key_value_heads": 2},
     "glm4_moe": {"n_group": 1, "topk_group": 1},
 }
 
@@ -78,6 +79,7 @@ def _check_kernels(layout, seed):
     exact_kernels.check_products(new, 72, 24, 8 * 72)
     exact_kernels.check_experts(new, 20, 8, 32, 16)
     exact_kernels.check_attention(new, 270, 16)
+    exact_kernels.check_attention(new, 270, 200)  # Such a head has two programs, and is padded.
     exact_kernels.check_logprobs(new, 5000)
 
 
@@ -127,6 +129,9 @@ def _slow(*values):
         _slow("glm4_moe", "tp4", "tp1", 1),
         _slow("glm4-yarn", "tp1", "tp2", 6),
         _slow("llama-llama3", "pp2", "tp1", 5),
+        _slow("qwen3_5_text", "tp1", "tp2-sp", 1),
+        _slow("qwen3_5_moe_text", "tp2-sp", "pp2", 2),
+        _slow("qwen3_next", "tp4", "tp1", 3),
     ],
 )
 def test_training_and_rollout_logprobs_are_bitwise_equal(run, checkpoint, family, server, trainer, seed):
@@ -155,10 +160,11 @@ def _with_mtp_and_preemption(layout, path):
 
 @pytest.mark.interpreter
 @pytest.mark.slow
-def test_mtp_drafts_and_preemption_change_no_bit(run, tmp_path):
+@pytest.mark.parametrize("family", ["mimo", "qwen3_5_text"])
+def test_mtp_drafts_and_preemption_change_no_bit(run, tmp_path, family):
     from drafts import ModelWithHead
 
-    path = str(ModelWithHead("mimo", tmp_path).path)
+    path = str(ModelWithHead(family, tmp_path).path)
     samples = run("tp1", _with_mtp_and_preemption, path)[0]
     assert run("tp1", _score, path, samples, CUTS[0], True)[0] == [logprobs for *_, logprobs in samples]
 
@@ -181,7 +187,8 @@ def _gradient_error(layout, path):
 
 @pytest.mark.interpreter
 @pytest.mark.parametrize(
-    ("family", "layout"), [("qwen2_moe", "tp2-sp"), _slow("qwen3-tied", "pp2"), _slow("qwen3", "cp2")]
+    ("family", "layout"),
+    [("qwen2_moe", "tp2-sp"), _slow("qwen3-tied", "pp2"), _slow("qwen3", "cp2"), _slow("qwen3_next", "tp2-sp")],
 )
 def test_the_option_changes_gradients_only_by_rounding(run, checkpoint, family, layout):
     assert max(run(layout, _gradient_error, checkpoint(family))) < 1e-4
@@ -290,6 +297,25 @@ def test_kernels_for_hopper_do_not_spill_and_load_ahead():
         assert binary["spilled"] == 0 and min(binary["loads_in_flight"]) >= 2
         assert not binary["serialized"]
     assert all(len(binary["loads_in_flight"]) == 1 for binary in binaries["_product"]), "one loop covers all slices"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("model", ["qwen3.5-4b", "qwen3.5-35b-a3b"])
+def test_recurrent_kernels_for_hopper_add_only_pairs_and_all_kernels_fit(model):
+    """Each of four TP sizes has its own recurrent kernels, and all share the other kernels that reduce floats."""
+    binaries = _compiled(model)
+    for name in ("_token_scalars", "_delta_decode", "_delta_prefill", "_gated_norm"):
+        assert [binary["terms_of_sums"] for binary in binaries[name]] == [[2]] * 4
+    assert [binary["terms_of_sums"] for binary in binaries["_convolve"]] == [[]] * 4
+    assert [len(binaries[name]) for name in ("_add_norm", "_rotate", "_attend")] == [1, 1, 2]
+    assert all(binary["shared_kb"] <= 227 for found in binaries.values() for binary in found)
+    assert not any(binary["serialized"] for binary in binaries["_attend"])
+    assert sorted(binary["layouts"] for binary in binaries["_attend"]) == [
+        [[warps, 1, 16, 64, 16], [warps, 1, 16, 128, 16]] for warps in (4, 8)
+    ]
+    for binary in binaries["_delta_decode"]:  # With sums in the compiler's order, it has 1,304 instructions.
+        assert binary["registers"] <= 72 and binary["spilled"] == 0 and binary["instructions"] <= 1.05 * 1304
 
 
 @pytest.mark.e2e

@@ -16,6 +16,7 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import layout
 
 COVERED = ("llama", "qwen2", "qwen3", "qwen3-tied", "qwen3-yarn", "glm", "glm4", "qwen3_moe", "qwen2_moe", "mixtral")
+COVERED += ("qwen3_5_text", "qwen3_5_moe_text", "qwen3_next")
 
 
 @pytest.mark.parametrize("family", COVERED)
@@ -29,7 +30,6 @@ def test_covered_models(checkpoints, family):
     [
         ("deepseek_v3", "MLA"),
         ("deepseek_v32", "sparse attention"),
-        ("qwen3_next", "Gated DeltaNet"),
         ("nemotron_h", "Mamba-2"),
         ("glm4_moe", "group-limited routing"),
         ("minimax_m2", "a QK-norm across heads"),
@@ -50,6 +50,8 @@ def test_layouts_and_features_are_rejected_by_name(checkpoints):
         (exact_problems(a, tp=16), "1, 2, 4 or 8, got 16"),
         (exact_problems(dataclasses.replace(a, fp8=True)), "FP8 weights"),
         (exact_problems(dataclasses.replace(a, ffn_hidden_size=100)), "intermediate_size 100"),
+        (exact_problems(dataclasses.replace(a, head_dim=512)), "heads of size 512, only up to 256"),
+        (exact_problems(read_architecture(checkpoints["qwen3_next"]), tp=4), "linear_num_key_heads 2, got 4"),
         (exact_problems(windowed), "sliding windows"),
         (exact_problems(a.with_attention_dp(2)), "attention DP"),
     ):
@@ -62,6 +64,7 @@ def test_the_manual_names_the_models_whose_scripts_accept_the_option():
     accepted = set(re.findall(r"(?m)^\| \S+ \| (\w+) \|.* \| yes(?: \| [^|]+){3} \|$", tables))
     sentence = re.search(r"The mode covers (.*?), including", (docs / "true_on_policy.md").read_text(), re.S)[1]
     types = {"Qwen2": {"qwen2"}, "Qwen3": {"qwen3", "qwen3_moe"}, "MiMo": {"mimo"}}
+    types |= {"Qwen3-Next": {"qwen3_next"}, "Qwen3.5": {"qwen3_5", "qwen3_5_moe"}}
     types |= {"GLM-4": {"glm4"}, "GLM-4.5": {"glm4_moe"}, "Llama": set(), "Mixtral": set()}  # The last have no script.
     names = re.split(r", | and ", re.sub(r" \(.*\)", "", sentence))
     assert accepted == set().union(*(types[name] for name in names))

@@ -80,8 +80,9 @@ def test_verifying_drafts(run, checkpoints, family):
     run(drafts.check_kernels, str(checkpoints[family]), exact=False)
 
 
-def test_with_true_on_policy_drafts_change_no_bit(run, checkpoints):
-    run(drafts.check_kernels, str(checkpoints["qwen3"]), exact=True)
+@pytest.mark.parametrize("family", ["qwen3", *_slow("qwen3_next")])
+def test_with_true_on_policy_drafts_change_no_bit(run, checkpoints, family):
+    run(drafts.check_kernels, str(checkpoints[family]), exact=True)
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """Compile the layers of --true-on-policy at real sizes for a GPU, which needs none.
 
-    python exact_compiled.py CAPABILITY mixture|qwen3-4b|short-slices
+    python exact_compiled.py CAPABILITY mixture|qwen3-4b|qwen3.5-4b|qwen3.5-35b-a3b|short-slices
 
 The last line is JSON: for each kernel, a description of each of its binaries.
 """
@@ -23,10 +23,12 @@ from triton.runtime.jit import JITFunction
 from megatron_rollout.kernels.exact import attention, products
 from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 from megatron_rollout.model.architecture import Architecture, MoEConfig
+from megatron_rollout.model.exact.delta import DeltaHeads
 from megatron_rollout.model.exact.layer import ExactLayer, Step
 from megatron_rollout.model.exact.ranks import Ranks
-from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
+from megatron_rollout.model.exact.weights import Experts, Mlp, RecurrentWeights, Weights
 from megatron_rollout.model.families import ExpertNames
+from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig
 
 SHARED_KB = {80: 163, 89: 99, 90: 227, 100: 227}
 MOE = MoEConfig(frozenset(), 16, 8, 768, 1536, True, False, 1.0, None, ExpertNames())
@@ -65,6 +67,28 @@ def run_qwen3_4b(tokens):
     ExactLayer(a, weights, Ranks())(x, x, replace(Step.of_sequences(a, [tokens], 4, x), decoded=min(tokens, 256)))
 
 
+def run_qwen3_5(tp, *, is_moe):
+    """Run both kinds of layers in a step of 2,048 tokens, with the rings of three draft tokens."""
+    hidden, kv_heads, size = (2048, 2, 512) if is_moe else (2560, 4, 9216)
+    delta = GatedDeltaNetConfig(frozenset({0}), 16, 32, 128, 128, 4)
+    sizes = dict(hidden_size=hidden, num_heads=16, num_kv_heads=kv_heads, head_dim=256, rotary_share=0.25)
+    a, norm, x = replace(MODEL, **sizes, delta=delta), empty(hidden), empty(2048, hidden)
+    mlp = Mlp(empty(2 * size // tp, hidden), empty(hidden, size // tp))
+    if is_moe:
+        matrices = empty(256 // tp, 2 * size, hidden), empty(256 // tp, hidden, size)
+        mlp = Experts(replace(MOE, num_experts=256), empty(256, hidden), lambda: None, *matrices, mlp, empty(1, hidden))
+    ranks = Alone(SimpleNamespace(size=lambda: tp, rank=lambda: tp - 1))
+    heads, kv_heads, values = 16 // tp, max(1, kv_heads // tp), 32 // tp
+    step = replace(Step.of_sequences(a, [len(x)], heads // kv_heads, x), decoded=256)
+    qkv, projection = empty(2 * (heads + kv_heads) * 256, hidden), empty(hidden, heads * 256)
+    ExactLayer(a, Weights(norm, qkv, None, (empty(256),) * 2, projection, norm, mlp), ranks)(x, x, step)
+    parameters = empty(delta.width // tp, hidden), empty(delta.channels // tp, 1, 4), empty(values), empty(values)
+    mixer = DeltaHeads(delta, 1e-6, *parameters, empty(128), empty(hidden, values * 128))
+    ring = empty(1, 13, len(mixer.conv)), empty(1, 16 // tp, 11, 128), torch.empty(1, values, 11, 128)
+    cache = *mixer.empty_cache(1)[:2], *ring, torch.empty(1, values, 11)
+    ExactLayer(a, RecurrentWeights(norm, lambda rank, size: mixer, norm, mlp), ranks)(x, x, step, cache)
+
+
 def is_serialized(kernel):
     """Return whether ptxas waits after each tensor core instruction, as it does if a register is read too early."""
     with tempfile.TemporaryDirectory() as directory:
@@ -78,6 +102,8 @@ def describe(kernel):
         file.write(kernel.asm["cubin"])
         file.flush()
         usage = subprocess.check_output([triton.knobs.nvidia.cuobjdump.path, "-res-usage", file.name], text=True)
+        tools = {"PATH": str(Path(triton.knobs.nvidia.nvdisasm.path).parent)}
+        sass = subprocess.check_output([triton.knobs.nvidia.cuobjdump.path, "-sass", file.name], text=True, env=tools)
     code = kernel.asm["ttgir"]
     layouts = re.findall(r"(?m)^#mma.*warpsPerCTA = \[(.*?)\], instrShape = \[(.*?)\]", code)
     # A wait inside a loop names the copies that it needs, and counts those that may continue.
@@ -85,6 +111,10 @@ def describe(kernel):
     return {
         "layouts": [json.loads(f"[{warps}, {shape}]") for warps, shape in layouts],
         "loads_in_flight": list(map(int, waits)),
+        "terms_of_sums": sorted(
+            {int(terms) for terms in re.findall(r"\}\) : \(tensor<(?:\d+x)*(\d+)xf32, [^)]*\) ->", code)}
+        ),
+        "instructions": len(re.findall(r"(?m)^\s+/\*[0-9a-f]{4,}\*/", sass)),
         "serialized": "wgmma" in kernel.asm["ptx"] and is_serialized(kernel),
         "shared_kb": kernel.metadata.shared / 1024,
         "registers": int(re.search(r"REG:(\d+)", usage)[1]),
@@ -108,6 +138,9 @@ def main(capability, model):
     if model == "qwen3-4b":
         for tokens in (256, 8192):
             run_qwen3_4b(tokens)
+    elif model.startswith("qwen3.5"):
+        for tp in (1, 2, 4, 8):
+            run_qwen3_5(tp, is_moe=model.endswith("a3b"))
     elif model == "short-slices":
         for length in (32, 64):
             products.sliced_product(empty(4096, 8 * length), empty(512, 8 * length), 8)
