@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 import transformers
+from delta_job import replace_by_delta
 from framework_modules import framework_module
 from framework_runs import LIMIT_S
 from interpreted_kernels import servers_python, use_interpreter
@@ -345,6 +346,45 @@ def test_a_difference_on_current_weights_is_a_warning(dense, options, current, s
     assert len(found["warnings"]) == steps and all("current weights" in line for line in found["warnings"])
 
 
+@pytest.mark.only("slime")
+@pytest.mark.parametrize(("resumes", "warnings"), [(False, [2, 2]), (True, [0, 0])])
+def test_a_difference_in_the_first_rollout_of_a_fresh_run_is_a_warning_in_any_script(dense, resumes, warnings):
+    with started(dense, f"--custom-megatron-init-path {__name__}.as_if_generated", resumes_run=resumes) as host:
+        assert not Settings(host.args).samples_are_current
+        for rollout, count in enumerate(warnings):
+            call(host.worlds, "train", rollout, host.batch(rollout, dp_size=1))
+            assert len(call(host.worlds, "recorded")[0][0]["warnings"]) == count
+
+
+def as_if_generated(args):
+    """Run in a train actor, which then takes recorded samples for generated ones."""
+    use_interpreter()
+    args.load_debug_rollout_data = None
+
+
+@pytest.mark.parametrize(
+    ("script", "settings", "is_redundant"),
+    [
+        ("train.py", {}, True),
+        ("train.py", {"use_rollout_routing_replay": False}, True),
+        ("train.py", {"global_batch_size": 8}, False),
+        ("train.py", {"partial_rollout": True}, False),
+        ("train_async.py", {}, False),
+    ],
+)
+def test_routing_replay_is_turned_off_only_where_it_is_redundant(
+    experts, monkeypatch, caplog, script, settings, is_redundant
+):
+    args = Harness(experts, "--use-rollout-routing-replay", "--global-batch-size", "16").args
+    vars(args).update(settings, load_debug_rollout_data=None)
+    monkeypatch.setattr(sys, "argv", [script])
+    assert args.use_routing_replay
+    with contextlib.nullcontext() if is_redundant else pytest.raises(ConfigError, match="--use-routing-replay: it is"):
+        exact_arguments(args)
+    assert (args.use_routing_replay or args.use_rollout_routing_replay) != is_redundant
+    assert ("turns off routing replay" in caplog.text) == is_redundant
+
+
 @pytest.mark.parametrize(
     ("script", "settings", "current"),
     [("train.py", {}, True), ("train_async.py", {}, False), ("train.py", {"partial_rollout": True}, False)],
@@ -387,6 +427,16 @@ def test_what_is_not_covered_is_rejected_by_name(experts):
         exact_arguments(args)
     names = "--allgather-cp --fp8 --lora-rank --use-rollout-routing-replay --expert-tensor-parallel-size 16"
     assert len(error.value.problems) == 6 and all(name in str(error.value) for name in names.split())
+
+
+@pytest.mark.parametrize("settings", [{"spec": None}, {"megatron_to_hf_mode": "bridge"}])
+def test_gated_deltanet_needs_the_layers_of_the_framework(tmp_path, settings):
+    args = Harness(make_job(tmp_path, rollouts=0)).args
+    replace_by_delta(tmp_path / "hf", "qwen3_5")
+    exact_arguments(args)
+    vars(args).update(settings)
+    with pytest.raises(ConfigError, match="Megatron's own Gated DeltaNet"):
+        exact_arguments(args)
 
 
 def test_a_server_without_an_exact_layout_is_rejected_by_its_option(dense):

@@ -485,9 +485,7 @@ def _layout(args: argparse.Namespace) -> Iterator[str]:
         elif not args.colocate and transport != "disk":
             yield f"{sharing} needs --colocate or --refit-transport disk: NCCL needs one GPU per rank"
     if args.true_on_policy:
-        if args.use_rollout_routing_replay:
-            yield "--true-on-policy chooses the rollout's experts without --use-rollout-routing-replay; leave that out"
-        elif args.rollout_attention_backend not in ("auto", "triton"):
+        if args.rollout_attention_backend not in ("auto", "triton"):
             yield f"--true-on-policy takes no --rollout-attention-backend {args.rollout_attention_backend}"
         elif not runs_triton():
             yield "--true-on-policy needs a GPU"

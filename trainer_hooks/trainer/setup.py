@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import math
 import os
 import tempfile
@@ -30,6 +31,7 @@ from trainer_hooks.trainer.checkpoint_files import (
 )
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
 from trainer_hooks.trainer.initial_policy import find_initial_policy
+from trainer_hooks.trainer.on_policy import REPLAY_NOTICE, drop_routing_replay
 from trainer_hooks.trainer.options import (
     model_problems,
     needs_reference,
@@ -43,6 +45,8 @@ from trainer_hooks.trainer.rewards import RewardProcess, check_types
 from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
 from trainer_hooks.trainer.task import make_task, task_files, task_options
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass
@@ -83,6 +87,7 @@ def prepare(args: argparse.Namespace) -> Job:
             use_task(args, Path(scratch) if stages_task else None)
         count_cells(args)
         count_steps(args)
+        drops_replay = drop_routing_replay(args)
         check_cells(args)
         add_dimensions(args)
         tokenizer = read_tokenizer(args)
@@ -105,6 +110,8 @@ def prepare(args: argparse.Namespace) -> Job:
                 set_aside(Path(args.output_dir) / name)
         summarize(args, prompts, held_out, warmup)  # A command that is rejected prints only its error.
         warn_about_options(args)
+        if drops_replay:
+            logger.warning(REPLAY_NOTICE)
         return Job(args, tokenizer, rewards, prompts, held_out, warmup.prompts if warmup else [], opened.pop_all())
 
 

@@ -33,10 +33,10 @@ def use_interpreter():
 
 
 @contextlib.contextmanager
-def servers_python():
-    """Yield a Python for the servers, whose fork server has set up the interpreter."""
+def servers_python(more_code=""):
+    """Yield a Python for the servers, whose fork server has set up the interpreter, and has run `more_code`."""
     with tempfile.TemporaryDirectory(prefix="interpreted") as directory:
-        Path(directory, "sitecustomize.py").write_text(SITE)
+        Path(directory, "sitecustomize.py").write_text(SITE + more_code)
         paths = os.pathsep.join(map(str, (directory, SUPPORT, ROOT / "plugins", ROOT)))
         with fork_servers({PLAIN_PYTHON: _SERVER_MODULES}, {"PYTHONPATH": paths}) as servers:
             python, variables = Path(directory, "python"), f"PYTHONPATH={paths} {forks.VARIABLE}={servers.directory}"

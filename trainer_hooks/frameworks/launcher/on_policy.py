@@ -24,6 +24,7 @@ logger = logging.getLogger(__name__)
 _LLAMA_3_1 = dict(
     rope_type="llama3", factor=8, low_freq_factor=1, high_freq_factor=4, original_max_position_embeddings=8192
 )
+_ROUTING_REPLAY = ("use_rollout_routing_replay", "use_routing_replay")
 
 
 def _problems(args: Namespace) -> Iterator[str]:
@@ -36,6 +37,11 @@ def _problems(args: Namespace) -> Iterator[str]:
     if "quantization_config" in json.loads(Path(args.hf_checkpoint, "config.json").read_text()):
         yield "--true-on-policy does not cover FP8 or INT4 weights; give an unquantized --hf-checkpoint"
     yield from exact_problems(architecture, tp=tp)
+    if architecture.delta and (not option(args, "spec") or option(args, "megatron_to_hf_mode") == "bridge"):
+        yield (
+            "--true-on-policy does not cover Megatron's own Gated DeltaNet layers; give the framework's --spec for this "
+            "model, without --megatron-to-hf-mode bridge"
+        )
     if args.rollout_backend == "megatron":
         pp = args.rollout_pipeline_model_parallel_size or option(args, "sglang_pp_size") or 1
         gpus = args.rollout_num_gpus_per_engine
@@ -45,12 +51,30 @@ def _problems(args: Namespace) -> Iterator[str]:
             yield f"--true-on-policy with --rollout-num-gpus-per-engine {gpus}: {error}"
 
 
+def _has_one_step(args: Namespace) -> bool:
+    """Return whether the script takes one optimizer step per rollout."""
+    samples = args.rollout_batch_size * args.n_samples_per_prompt
+    if option(args, "use_dynamic_global_batch_size"):
+        return option(args, "num_steps_per_rollout") in (None, 1)
+    return bool(args.global_batch_size >= samples)
+
+
 def use_exact_training(framework: str, args: Namespace) -> None:
     """Enable --true-on-policy in each train actor (`rank.on_policy.patch_actor`). Raise ConfigError if unsupported."""
-    raise_if(dict.fromkeys(_problems(args)))
-    add_init_hook(framework, args, "trainer_hooks.frameworks.rank.on_policy.patch_actor")
     lags = args.max_rollouts_ahead or option(args, "keep_old_actor") or script_is_asynchronous()
-    Settings(args).samples_are_current = not lags and VersionCheck(args, serves_frozen_models=False).within_rollout
+    are_current = not lags and VersionCheck(args, serves_frozen_models=False).within_rollout
+    replays = [name for name in _ROUTING_REPLAY if option(args, name)]
+    if are_current and _has_one_step(
+        args
+    ):  # Otherwise replay would also pin the experts across updates, and is rejected.
+        vars(args).update(dict.fromkeys(replays, False))
+    raise_if(dict.fromkeys(_problems(args)))
+    if replays:
+        logger.warning(
+            "--true-on-policy turns off routing replay, because the trainer chooses the same experts without it."
+        )
+    add_init_hook(framework, args, "trainer_hooks.frameworks.rank.on_policy.patch_actor")
+    Settings(args).samples_are_current = are_current
 
 
 def warn_about_rope(args: Namespace) -> None:

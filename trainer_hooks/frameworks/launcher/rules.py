@@ -159,7 +159,11 @@ RULES: dict[tuple[str, str], list[Rule]] = {
         Rule("--moe-input-jitter-eps", "rollouts have no jitter; leave it out"),
         Rule("--moe-expert-capacity-factor", "rollouts drop no tokens; leave it out"),
         Rule("--fp32-residual-connection", "rollouts keep the residual in the model's dtype; leave it out"),
-        *_all("--use-rollout-routing-replay --use-routing-replay", "the experts are equal without it; leave it out"),
+        *_all(
+            "--use-rollout-routing-replay --use-routing-replay",
+            "it is turned off only with one step per rollout, in a synchronous script with the framework's own rollout "
+            "function; leave it out",
+        ),
         Rule("--true-on-policy-contract", "it selects SGLang's kernels; leave it out"),
         Rule("--overlap-param-gather", "the exact forward pass does not wait for the parameters; leave it out"),
         Rule("--use-megatron-fsdp", "the exact forward pass needs whole parameters; leave it out"),

@@ -28,7 +28,7 @@ from megatron_rollout.types import GREEDY_BELOW
 from trainer_hooks.frameworks.rank.low_memory import SealedLogits
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments
-from trainer_hooks.frameworks.settings import Settings, load_function
+from trainer_hooks.frameworks.settings import Settings, load_function, option
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +78,8 @@ def _patch_setup(framework: str) -> ModuleType:
             for chunk in unwrap_model(built[0]):
                 use_checkpoint_rope(chunk, architecture)
                 make_exact(chunk, architecture, is_on=lambda: logprobs.is_on)
-            compare_in_job(f"trainer rank {dist.get_rank()}", fingerprint(architecture, args.params_dtype))
+            ours = fingerprint(architecture, args.params_dtype, tp=mpu.get_tensor_model_parallel_world_size())
+            compare_in_job(f"trainer rank {dist.get_rank()}", ours)
             logprobs.install(model)
         return built
 
@@ -175,7 +176,7 @@ class _Logprobs:
 
     def _step(self, ordinary: Original, *arguments: Any, **options: object) -> Any:
         """Report the largest difference from the rollout's logprobs."""
-        args, _, step_id, *_ = arguments
+        args, rollout_id, step_id, *_ = arguments
         self.is_on = True
         self._differences = []
         result = ordinary(*arguments, **options)
@@ -186,10 +187,22 @@ class _Logprobs:
             if not (largest := float(maximum)) < 0:
                 result[0][_METRIC] = largest
                 if group.rank() == mpu.get_tensor_model_parallel_rank() == 0:
-                    must_match = Settings(args).samples_are_current and (self._has_old_logprobs or step_id == 0)
+                    must_match = _are_current(args, rollout_id) and (self._has_old_logprobs or step_id == 0)
                     level, remark = (logging.WARNING, _UNEXPECTED) if must_match and largest else (logging.INFO, "")
                     logger.log(level, _DIFFERENCE + remark, largest)
         return result
+
+
+def _are_current(args: Namespace, rollout_id: int) -> bool:
+    """Return whether all samples of this rollout come from the weights with which its training begins.
+
+    In any script, that holds until a fresh run has changed the policy, unless the samples are recorded.
+    """
+    settings = Settings(args)
+    critic_only = option(args, "use_critic") and option(args, "num_critic_only_steps")
+    first_trained = max(option(args, "start_rollout_id") or 0, critic_only or 0)
+    is_recorded = option(args, "load_debug_rollout_data")
+    return settings.samples_are_current or (rollout_id == first_trained and not (settings.resumes_run or is_recorded))
 
 
 def _keep_nuclei(keep: Tensor, rows: Tensor, indices: Tensor, ids: Any, offsets: Any, first: int) -> None:
