@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import checks
 import lean_checks
+import qwen3_5
 import tiny_jobs
 from results import Outcome
 
@@ -44,6 +45,7 @@ class CaseRuns:
         (self._no_checkpoint / "none").touch()
         for model in ("dense", "moe"):
             tiny_jobs.write_model(self._inputs / model, sizes.hidden, moe=model == "moe")
+        self._hidden = sizes.hidden
         tiny_jobs.write_recording(self._inputs, **self._batches)
         tiny_jobs.write_recording(self._inputs / "half-equal", **self._batches, half_equal=True)
         self._prompts = write_prompts(self._inputs / "prompts.jsonl", tiny_jobs.random_prompts(64, sizes.longest))
@@ -62,6 +64,8 @@ class CaseRuns:
         return outcome
 
     def _run_and_check(self, case, outcome):
+        if case.model == "qwen3_5":  # Only this case fails in an image whose transformers lacks the family.
+            qwen3_5.write_model(self._inputs / case.model, self._hidden)
         job = self._cells_job(case)
         in_cells = self._image.run(job)
         outcome.figures |= {"gpus": job.gpus, "shared_gpu": self._image.shares_a_gpu(job), "seconds": in_cells.seconds}
@@ -117,7 +121,10 @@ class CaseRuns:
     def _options(self, case, directory, trainer_gpus, plugin_options=""):
         model = self._inputs / case.model
         options = grpo_options(model, self._prompts, **self._batches)
-        options += model_options(json.loads((model / "config.json").read_text()))
+        config = json.loads((model / "config.json").read_text())
+        options += model_options(config.get("text_config", config))
+        if case.model == "qwen3_5":
+            options += qwen3_5.options(self._image.framework)
         options += ["--ref-load", str(self._no_checkpoint), "--actor-num-gpus-per-node", str(trainer_gpus)]
         if self._image.framework == "slime":  # Miles cannot load a Hugging Face folder without megatron-bridge.
             options += ["--load", str(model)]

@@ -69,6 +69,12 @@ CASES = (
     ),
     Case("live-colocated-tp2", _TP2, f"{_OURS} {_TWO_GPUS} --colocate --check-weight-update-equal", cell_gpus=2),
     Case("live-separate-tp2", servers=f"{_OURS} {_TWO_GPUS}", server_gpus=2),
+    Case(
+        "live-true-on-policy-qwen3.5",
+        servers=f"{_OURS} {_TWO_GPUS} --true-on-policy",
+        model="qwen3_5",
+        server_gpus=2,
+    ),
     Case("live-true-on-policy", servers=f"{_OURS} --colocate --true-on-policy"),
     Case("recorded-offloaded-optimizer", _OFFLOADED),
     Case("recorded-tp2", _TP2, cell_gpus=2),

@@ -115,7 +115,7 @@ _DECODING_KERNEL = (
     # SGLang's first start compiles for over a minute, so it happens here, where nothing is timed.
     Step(
         "recurrent-rings",
-        _tests("recurrent_rings", "-n 12"),
+        _tests("recurrent_rings recurrent_check", "-n 12"),
         300,
         beside=_beside_sglang("qwen3.5-4b", "--ours '' --policies fcfs --variants --workloads gsm", _NO_LOGPROBS),
     ),
@@ -242,6 +242,8 @@ _MEASURED_SPEED = (
         "-m benchmarks.trainer.bench_true_on_policy --output {out}/true-on-policy-h200.json",
         600,
     ),
+    # The target of `step_ratio` is at most 1.2.
+    _benchmark("exact-step-qwen3.5", "-m benchmarks.trainer.bench_exact_step --output {out}/exact-step-h200.json", 420),
     _benchmark("drafts-30b-a3b", f"{_SPEED} math worst --shape 30b-a3b", 480),
     # These drafts come from an MTP head. The target is a `speedup` of 1.5.
     _benchmark("speculation", f"{_SPEED} speedup", 240),
