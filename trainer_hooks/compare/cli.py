@@ -95,7 +95,7 @@ def parser() -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run `compare`. Return 0 whoever wins, 1 if a server failed, 2 for bad input, or 128 plus a signal's number.
 
-    However the comparison ends, its finished rounds are reported.
+    However the comparison ends, its finished rounds and an engine's failure are reported.
     """
     comparison = None
     status = 1
@@ -103,6 +103,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         args, others, saved = _parse(argv)
         gpus = gpus_here()
         comparison = comparison_of(args, others, saved, len(gpus))
+        _remove_last_report(args.report)
         status = asyncio.run(_until_signal(comparison))
     except ServerError as error:
         reject(error)
@@ -113,7 +114,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print("interrupted", file=sys.stderr)
         status = 128 + signal.SIGINT
     finally:
-        if comparison is not None and comparison.rounds:
+        if comparison is not None and (comparison.rounds or comparison.failed):
             status = _report(report_of(comparison, gpus), args.report) or status
     return status
 
@@ -137,6 +138,16 @@ async def _until_signal(comparison: Comparison) -> int:
         if not received:
             raise
     return 128 + received[0] if received else 0
+
+
+def _remove_last_report(path: Path) -> None:
+    """Keep an earlier result from passing for that of this comparison. A link, such as /dev/stdout, is only emptied."""
+    if path.is_file():
+        with needed_directory("--report", path.parent):
+            if path.is_symlink():
+                path.write_text("")
+            else:
+                path.unlink()
 
 
 def _report(report: dict[str, Any], path: Path) -> int:

@@ -33,14 +33,19 @@ _ABSOLUTE_PATH = re.compile(r"""(?<=[\s"'=])/[^\s"'\\]+""")
 def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
     """Return the JSON report on the finished rounds. It holds none of the user's tokens, texts or addresses."""
     engines, recording, settings = comparison.engines, comparison.recording, comparison.settings
+    setup = {
+        "model": settings.checkpoint and Path(settings.checkpoint).name,
+        "sampling": {name: settings.sampling[name] for name in ("temperature", "top_p", "top_k")},
+        "versions": {"megatron-rollout": __version__, "python": platform.python_version()},
+        "hardware": {"gpus": list(gpus), "cores": len(os.sched_getaffinity(0)), "architecture": platform.machine()},
+    }
+    if not comparison.rounds:
+        return _early_failure(comparison) | setup
     times = times_of(comparison.rounds)
     entries = {engine.name: _engine_entry(comparison, engine, times) for engine in engines}
     tolerance = tolerance_of(entries)
     correct = [engine for engine in engines if not tolerance.exceeded_by(entries[engine.name])]
-    if len(correct) > 1:
-        verdict = judge(correct, times)
-    else:
-        verdict = Verdict(f"There is no winner, because only {correct[0].name} has correct logprobs", None, correct[0])
+    verdict = _decide(correct, times, comparison.failed)
     like_recorded = _like_recorded(comparison)
     recorded = RecordedRun((like_recorded or engines[0]).name, comparison.rounds, comparison.recordings)
     differences = [f"the replay is not the recorded load: {line}" for line in recorded.mismatches() if like_recorded]
@@ -57,8 +62,9 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
     return {
         "verdict": f"{verdict.sentence}.",
         "winner": verdict.winner and verdict.winner.name,
+        "failed_engine": comparison.failed and comparison.failed.name,
         "whole_rollout_ratio": gain,
-        "advice": _advice(verdict, engines[0]),
+        "advice": _advice(verdict, engines[0], comparison.failed),
         "warnings": [*_logprob_warnings(entries, tolerance), *_warnings(comparison), *differences],
         "mismatches": differences,
         "baseline": engines[0].name,
@@ -78,11 +84,33 @@ def report_of(comparison: Comparison, gpus: Sequence[str]) -> dict[str, Any]:
             "whole_rollout_s": recorded.whole_rollout_s,
             "generation_share": generation_fraction,
         },
-        "model": settings.checkpoint and Path(settings.checkpoint).name,
-        "sampling": {name: settings.sampling[name] for name in ("temperature", "top_p", "top_k")},
-        "versions": {"megatron-rollout": __version__, "python": platform.python_version()},
-        "hardware": {"gpus": list(gpus), "cores": len(os.sched_getaffinity(0)), "architecture": platform.machine()},
+        **setup,
     }
+
+
+def _early_failure(comparison: Comparison) -> dict[str, Any]:
+    """Return what the report can say if an engine has failed before any round has finished."""
+    assert comparison.failed is not None
+    return {
+        "verdict": f"There is no winner, because {comparison.failed.name} has failed in the first round.",
+        "winner": None,
+        "failed_engine": comparison.failed.name,
+        "engines": {},
+        "groups_by_round": [],
+    }
+
+
+def _decide(correct: Sequence[Engine], times: Times, failed: Engine | None) -> Verdict:
+    """Decide between the engines with correct logprobs. One that has failed can still be beaten, but cannot win."""
+    if len(correct) == 1:
+        return Verdict(f"There is no winner, because only {correct[0].name} has correct logprobs", None, correct[0])
+    verdict = judge(correct, times)
+    if failed is None or verdict.advised is not failed:
+        return verdict
+    others = [engine for engine in correct if engine is not failed]
+    if len(others) > 1 and any(engine.kind == failed.kind for engine in others):  # Another variant takes its place.
+        return judge(others, times)
+    return Verdict(f"There is no winner, because {failed.name} has failed", None, correct[0])
 
 
 def shared_text(report: Mapping[str, Any]) -> str:
@@ -160,6 +188,8 @@ def _logprob_warnings(entries: Entries, tolerance: Tolerance) -> Iterator[str]:
 def _warnings(comparison: Comparison) -> Iterator[str]:
     if names := [name for name, findings in comparison.findings.items() if findings.other_text]:
         yield f"{' and '.join(names)} decode the recorded tokens to other text, so the tokenizer may differ"
+    if comparison.failed:
+        yield f"{comparison.failed.name} has failed or hung in round {len(comparison.rounds) + 1}, so it cannot win"
     if len(comparison.rounds) < comparison.settings.rounds:
         yield f"only {len(comparison.rounds)} of {comparison.settings.rounds} rounds have finished"
     fewest = min(turns.groups for turns in comparison.rounds)
@@ -178,8 +208,10 @@ def _warnings(comparison: Comparison) -> Iterator[str]:
         yield f"the replay does not follow {', '.join(names)}, so its load may differ from the run's"
 
 
-def _advice(verdict: Verdict, baseline: Engine) -> str:
+def _advice(verdict: Verdict, baseline: Engine, failed: Engine | None) -> str:
     engine = verdict.advised
+    if engine is failed:
+        return f"Find out why {engine.name} has failed, and repeat the comparison."
     if engine is baseline:
         return f"Keep the options of {baseline.name}."
     if engine.url:
@@ -190,6 +222,8 @@ def _advice(verdict: Verdict, baseline: Engine) -> str:
 
 def summary(report: Mapping[str, Any]) -> str:
     """Return the text for the terminal: the table of engines, a note on the method, warnings, the result and advice."""
+    if not report["engines"]:
+        return str(report["verdict"])
     rows = [("engine", "rollout", "tokens/s", "speed ratio (95 % interval)", "cached", "logprob diff", "decode diff")]
     tolerance = tolerance_of(report["engines"])
     for name, entry in report["engines"].items():

@@ -29,6 +29,8 @@ _NEVER = "\U0010fffd"
 #: Mean logprob differences beyond rounding, and beyond anything that training does, at temperature 1.
 _OTHER_WEIGHTS = 0.1
 _WRONG_WEIGHTS = 1.0
+#: An interrupted turn counts as a hang if it has exceeded both this multiple of the engine's longest turn and the floor.
+_HANG_FACTOR, _HANG_FLOOR_S = 3.0, 60.0
 
 
 @dataclass(frozen=True)
@@ -66,6 +68,7 @@ class Findings:
     Attributes:
         difference: The mean absolute difference between its logprobs and the recorded ones.
         own_difference: The same between its prefill and its decode logprobs, which measures the effect of rounding.
+        longest_turn_s: The seconds of its longest finished turn, including its start.
     """
 
     server_info: Mapping[str, Any] = field(default_factory=dict)
@@ -73,6 +76,7 @@ class Findings:
     difference: float | None = None
     own_difference: float | None = None
     other_text: bool = False
+    longest_turn_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -101,6 +105,7 @@ class Comparison:
     Attributes:
         forces_lengths: Whether EOS is ignored to reach the recorded lengths. Such text repeats itself, which would
             favor speculative decoding.
+        failed: The engine whose failure or hang has ended the comparison, if there is one.
     """
 
     def __init__(self, engines: Sequence[Engine], recordings: Sequence[Recording], settings: Settings) -> None:
@@ -112,6 +117,7 @@ class Comparison:
         self.findings = {engine.name: Findings() for engine in engines}
         self.whole = max(1, round(len(self.recording.groups) * settings.share))
         self.forces_lengths = True
+        self.failed: Engine | None = None
         self._load = Load([group for recording in recordings for group in recording.groups], settings.over_sampling)
         self._first_group = 0
         self._budget = Budget(
@@ -169,6 +175,7 @@ class Comparison:
             async with Client(engine.url, api_key=self.settings.api_key) as client:
                 info = self.findings[engine.name].server_info = await describe_server(client)
         except ServerError as error:
+            self.failed = engine
             raise ServerError(f"{engine.name}: {error}") from error
         self._check_vocabulary(engine.name, info.get("vocab_size") or _vocabulary_size(info.get("model_path")))
 
@@ -195,16 +202,24 @@ class Comparison:
         self._tell_standing(time.monotonic() - began)
 
     async def _watched_turn(self, engine: Engine, turn: int) -> list[Replay]:
+        findings, began = self.findings[engine.name], time.monotonic()
         with Servers(engine, self.settings.verbose) as servers:
             try:
-                return await servers.watch(self._turn(engine, servers, turn))
+                replays = await servers.watch(self._turn(engine, servers, turn))
             except ServerError as error:
+                self.failed = engine
                 self._save_logs(servers)
                 raise ServerError(f"{engine.name}: {error}") from error
             except asyncio.CancelledError:
-                if self._budget.left_s <= 0:  # A server may hang.
+                if self.rounds and time.monotonic() - began > max(
+                    _HANG_FLOOR_S, _HANG_FACTOR * findings.longest_turn_s
+                ):
+                    self.failed = engine
+                if self.failed or self._budget.left_s <= 0:  # A server may hang.
                     self._save_logs(servers)
                 raise
+            findings.longest_turn_s = max(findings.longest_turn_s, time.monotonic() - began)
+            return replays
 
     def _save_logs(self, servers: Servers) -> None:
         try:

@@ -311,7 +311,9 @@ def test_the_finished_rounds_are_reported_after_a_signal(compare, fail_in_round_
 def test_a_server_that_is_not_there_gets_one_line(tmp_path, capsys):
     with StandIn().serving() as gone:
         torch.save({"samples": gone.record()}, tmp_path / "0.pt")
-    assert main([str(tmp_path / "0.pt"), "--url", f"a={gone.url}", "--url", f"b={gone.url}"]) == 1
+    path = tmp_path / "compare.json"
+    assert main([str(tmp_path / "0.pt"), f"--url=a={gone.url}", f"--url=b={gone.url}", f"--report={path}"]) == 1
+    assert json.loads(path.read_text())["failed_engine"] == "a"
     assert [line.startswith("error: a: the server does not answer") for line in errors(capsys.readouterr())] == [True]
 
 

@@ -149,10 +149,11 @@ def test_engines_take_alternating_turns_and_a_slowed_one_comes_last(command, tmp
 def test_a_server_that_dies_gets_one_line_with_its_error(command, tmp_path, capsys):
     assert main([*command, "--sglang-dies-at", "20"]) == 1
     output = capsys.readouterr()
-    assert output.err.splitlines()[-1].startswith(
+    assert output.err.splitlines()[-2].startswith(
         "error: megatron: server 0 has exited with status 3: RuntimeError: CUDA"
     )
-    assert output.err.count("error: megatron") == 1 and output.out == ""
+    assert output.err.count("error: megatron") == 1
+    assert output.out == "There is no winner, because megatron has failed in the first round.\n"
     assert processes_of(tmp_path) == []
 
 
