@@ -23,10 +23,12 @@ from typing import Any, NamedTuple
 
 from megatron_rollout import __version__
 from trainer_hooks.audit import audit
+from trainer_hooks.audit.heals import replacement_after, trainer_deaths
 from trainer_hooks.cells.supervision.health import DeathKind
 from trainer_hooks.compare.tolerance import DECODING, PREFILL, tolerance_of
 from trainer_hooks.failures import reject
 from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE, TRUE_ON_POLICY
+from trainer_hooks.frameworks.logged_metrics import metrics_in
 from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER
 from trainer_hooks.log import Event, read_events
 from trainer_hooks.zero_advantages import OF_TRAINED
@@ -39,8 +41,6 @@ _RECORDED_ROLLOUTS = 3
 _NORM_TOLERANCE = 0.02
 #: A logprob difference may be this multiple of the one that it is compared with. Below the floor, any ratio is rounding.
 _LOGPROB_FACTOR, _LOGPROB_FLOOR = 2.0, 1e-3
-#: The frameworks log each optimizer step as a dictionary, whose values may be tensors or NumPy scalars.
-_METRIC = re.compile(r"'train/([\w-]+)': (?:[\w.]+\(\[?)?(-?(?:\d[\d.]*(?:e[-+]?\d+)?|nan|inf))")
 _SERVER_VERSIONS = re.compile(r"(?m)^ok +servers +((?:(?:megatron-rollout|torch|megatron-core) \d[\w.+]*(?:, )?)+)$")
 #: The cause of a server's death is free text. The page shows only these phrases of it, which Troubleshoot explains.
 SERVER_CAUSES = (
@@ -104,14 +104,15 @@ def check_recording(trial: Path) -> Result:
 def check_speed(trial: Path) -> Result:
     """Require that our engine is the winner, and that its logprobs were checked and are within SGLang's tolerance."""
     comparison = json.loads((trial / "compare.json").read_text())
-    engines = comparison["engines"]
+    engines, failed = comparison["engines"], comparison.get("failed_engine")
+    if not engines:
+        return _failed_comparison(_kind(failed), finished_rounds=0)
     tolerance = tolerance_of(engines)
     header = ("Engine", "Rollout", "Speed ratio", "95 % interval", "Logprob difference", "Decoding against prefill")
     table: list[Sequence[object]] = [header]
     labels = {}
     for number, (name, engine) in enumerate(engines.items(), 1):
-        kind = name.split()[0] if name.split()[0] in ("sglang", "megatron") else "engine"
-        labels[name] = name if name == kind else f"{kind} (row {number})"  # Other names hold the user's options.
+        labels[name] = name if name == _kind(name) else f"{_kind(name)} (row {number})"
         interval = " to ".join(f"{bound:.2f}" for bound in engine["ratio_interval"] or ())
         interval = "" if name == comparison["baseline"] else interval
         differences = tolerance.describe(engine, PREFILL), tolerance.describe(engine, DECODING)
@@ -121,7 +122,11 @@ def check_speed(trial: Path) -> Result:
     has_won = winner.startswith("megatron") and winner not in wrong  # An earlier release let a wrong engine win.
     if wrong and not has_won:
         return Result(FAILED, f"wrong logprobs in {' and '.join(wrong)}", "Keep SGLang, and report it.", table)
+    if failed and not has_won:
+        return _failed_comparison(labels[failed], len(comparison["groups_by_round"]))._replace(table=table)
     finding = f"{winner} is the fastest" if winner else "no winner"
+    if failed:
+        finding += f"; {labels[failed]} has failed"
     finding += f"; rounds: {len(comparison['groups_by_round'])}, warnings: {len(comparison['warnings'])}"
     if comparison["whole_rollout_ratio"]:
         finding += f"; whole rollouts are about {comparison['whole_rollout_ratio']:.2f} times as fast"
@@ -131,6 +136,19 @@ def check_speed(trial: Path) -> Result:
         next_step = "Let your rollout function keep `rollout_log_probs`, and repeat steps 2 and 3."
         return Result(NOT_RUN, f"{finding}; no logprobs were checked", next_step, table)
     return Result(PASSED, finding, "Read the warnings in `compare.json`." * bool(comparison["warnings"]), table)
+
+
+def _kind(engine_name: str) -> str:
+    """Return a fixed name for an engine, whose own may hold the user's options or a host."""
+    return next((kind for kind in ("sglang", "megatron") if engine_name.split()[0] == kind), "engine")
+
+
+def _failed_comparison(label: str, finished_rounds: int) -> Result:
+    """Return the result of a comparison that an engine's failure has ended. SGLang's says nothing about our engine."""
+    finding = f"{label} has failed in round {finished_rounds + 1}"
+    if label.startswith("sglang"):
+        return Result(NOT_RUN, finding, "Read the `compare-*.log` files, and repeat step 3.")
+    return Result(FAILED, finding, "Keep SGLang, and report it. The `compare-*.log` files have the servers' output.")
 
 
 def check_gradients(trial: Path) -> Result:
@@ -164,36 +182,18 @@ def check_kill(trial: Path) -> Result:
     if _trainer_cells(events) == 1 and _trainer_cells(_events(trial, "live")) <= 1:
         return Result(NOT_APPLICABLE, "the trial has one cell, whose death would restart the run from its checkpoint")
     repeat = "Repeat step 4 with two cells, `--inject-fault` and `--on-cell-failure wait`."
-    death = next((event for event in events if event.kind == "cell_dead" and event["side"] == "trainer"), None)
+    death = next(iter(trainer_deaths(events)), None)
     if death is None:
         return Result(NOT_RUN, "no cell has died", repeat)
     later = [event for event in events if event.seq > death.seq]
     if not any(event.kind == "committed" for event in later):
         return Result(FAILED, "no step was committed after the kill", "Read the end of `cells.log`.")
-    heal = next((event for event in later if _is_heal_of(event, death)), None)
-    if heal is not None and _has_trained_with_others(heal, later):
+    heal, commits = replacement_after(death, events)
+    if heal is not None and commits:
         return Result(PASSED, f"the replacement healed {heal.time - death.time:.1f} s after the kill, and trained")
     if any(event.kind in ("heal_failed", "cell_dead") for event in later):
         return Result(FAILED, "the replacement has not trained, after a further failure", _TROUBLESHOOT)
     return Result(NOT_RUN, "the run went on, but the replacement has not trained with the other cell", repeat)
-
-
-def _is_heal_of(event: Event, death: Event) -> bool:
-    """Return whether the event says that the dead cell's replacement has received the state of a live cell."""
-    if event.kind != "heal" or event["source"] is None:
-        return False
-    return event["cell"] == death["cell"] and event.get("role") == death.get("role")
-
-
-def _has_trained_with_others(heal: Event, events: Sequence[Event]) -> bool:
-    """Return whether a step was committed after a heal, by a quorum of the healed cell and another."""
-    role = heal.get("role", "actor")
-    of_role = [event for event in events if event.seq > heal.seq and event.get("role") == role]
-    quorums = set()
-    for event in of_role:
-        if event.kind == "attempt" and heal["cell"] in event["cells"] and len(event["cells"]) > 1:
-            quorums.add(event["quorum_id"])
-    return any(event.kind == "committed" and event["quorum_id"] in quorums for event in of_role)
 
 
 def check_audit(trial: Path, run: str) -> Result:
@@ -294,10 +294,10 @@ def _logged(trial: Path, run: str, metric: str) -> dict[_Step, list[float]]:
     for path in sorted((trial / run / STEPS_FOLDER).glob("*.log")) or [trial / f"{run}.log"]:
         with path.open(errors="replace") as lines:
             for line in lines:
-                numbers = dict(_METRIC.findall(line))
-                for role, name in (("actor", metric), ("critic", f"critic-{metric}")):
-                    if name in numbers and "step" in numbers:
-                        values[role, int(numbers["step"])].append(float(numbers[name]))
+                numbers = metrics_in(line)
+                for role, name in (("actor", f"train/{metric}"), ("critic", f"train/critic-{metric}")):
+                    if name in numbers and "train/step" in numbers:
+                        values[role, int(numbers["train/step"])].append(numbers[name])
     return dict(values)
 
 

@@ -6,6 +6,7 @@ from collections import defaultdict
 from actor_hooks import BALLAST_BYTES
 
 from trainer_hooks.audit import audit
+from trainer_hooks.audit.heals import replacement_after, role_of, trainer_deaths
 
 ROLLOUTS = 4
 #: Cells pack other micro-batches, so they round differently. On an H200, bfloat16 norms differed by 0.2 % and FP8 by 0.5 %.
@@ -59,22 +60,15 @@ def check_heals(outcome, case, events):
     """Require for each role a heal from another cell, and later steps that both cells have committed."""
     outcome.problems += [f"a heal has failed: {event['cause']}" for event in events if event.kind == "heal_failed"]
     for role in case.roles:
-        of_role = [event for event in events if event.get("role", "actor") == role and event.get("side") != "rollout"]
-        heals = [event for event in of_role if event.kind == "heal" and event["source"] is not None]
-        if not heals:
+        deaths = [death for death in trainer_deaths(events) if role_of(death) == role]
+        heal, commits = replacement_after(deaths[-1], events) if deaths else (None, ())
+        if heal is None:
             outcome.problems.append(f"no cell of the {role} was healed")
             continue
-        later = [event for event in of_role if event.seq > heals[-1].seq]
-        on_both = {_attempt(event) for event in later if event.kind == "attempt" and len(event["cells"]) == 2}
-        steps = [event["rollout_id"] for event in later if event.kind == "committed" and _attempt(event) in on_both]
-        outcome.figures[f"{role}_steps_after_heal"] = steps
+        steps = outcome.figures[f"{role}_steps_after_heal"] = [commit["rollout_id"] for commit in commits]
         # Only the second step shows in its gradient what the healed optimizer has done in the first.
         if len(steps) < 2:
             outcome.problems.append(f"after the {role}'s heal, both cells trained only the steps {steps}")
-
-
-def _attempt(event):
-    return event["rollout_id"], event["step_index"], event["attempt"], event["quorum_id"]
 
 
 def check_restart(outcome, events):

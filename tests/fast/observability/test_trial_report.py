@@ -210,6 +210,17 @@ def fail_heal(trial):
     add_events(trial / "cells", ("heal_failed", dict(cell=1, incarnation=1, source=0, cause=PLANTED)))
 
 
+def edit_kill(trial, edit):
+    """Replace the fields of each event after the kill by `edit(event)`, or drop the event if that is None."""
+    events = log.read_events(trial / "cells/events.jsonl")
+    death = next(event for event in events if event.kind == "cell_dead")
+    (trial / "cells/events.jsonl").unlink()
+    with log.EventLog(trial / "cells/events.jsonl") as output:
+        for event in events:
+            if (fields := edit(event) if event.seq > death.seq else event.fields) is not None:
+                output.append(event.kind, **fields)
+
+
 def die_unplanned(trial):
     take_one_cell(trial, "cells", "live")
     add_events(trial / "cells", ("manager_dead", dict(cause=PLANTED)))
@@ -306,6 +317,30 @@ def test_the_page_has_no_secret_prompt_host_name_or_path(trial, case, capsys):
     assert report.main([str(trial)]) == 0
     page = capsys.readouterr().out
     assert [text for text in (SECRET, PROMPT, HOST, PATH, str(trial.parent)) if text in page] == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "change"),
+    [
+        ("heal", {"source": None}),
+        ("heal", {"cell": 0}),
+        ("heal", {"role": "critic"}),
+        ("attempt", {"cells": [1]}),
+        ("attempt", {"cells": [0, 2]}),
+        ("attempt", {"attempt": 7}),
+    ],
+    ids=str,
+)
+def test_a_kill_passes_only_if_the_replacement_has_healed_and_committed_a_step_with_another_cell(trial, kind, change):
+    edit_kill(trial, lambda event: event.fields)
+    assert report.check_kill(trial).status == "passed"
+    edit_kill(trial, lambda event: event.fields | (change if event.kind == kind else {}))
+    assert report.check_kill(trial).status == "not run"
+
+
+def test_a_run_that_commits_nothing_after_the_kill_fails(trial):
+    edit_kill(trial, lambda event: None if event.kind == "committed" else event.fields)
+    assert report.check_kill(trial)[:2] == ("**failed**", "no step was committed after the kill")
 
 
 def test_deaths_in_the_live_run_are_listed_by_their_fixed_names(trial):

@@ -67,10 +67,11 @@ def test_gradients_of_zero_prove_nothing(image, tmp_path):
 
 @pytest.mark.parametrize(
     ("source", "quorums", "passes"),
-    [(0, [[0, 1], [0, 1]], True), (None, [[0, 1], [0, 1]], False), (0, [[0], [0, 1]], False), (0, [], False)],
+    [(0, [[0, 1], [0, 1]], True), (None, [[0, 1], [0, 1]], False), (0, [[1], [0, 1]], False), (0, [], False)],
 )
 def test_a_heal_counts_only_with_later_steps_on_both_cells(image, tmp_path, source, quorums, passes):
     log = EventLog(tmp_path / "events.jsonl")
+    log.append("cell_dead", side="trainer", cell=1, incarnation=0, cause="exit")
     log.append("heal", cell=1, incarnation=1, source=source, version=1)
     for rollout, cells in enumerate(quorums):
         attempt = {"role": "actor", "rollout_id": rollout, "step_index": 0, "quorum_id": 1, "attempt": 0}
@@ -88,6 +89,43 @@ def test_the_memory_saver_must_free_memory_in_most_pauses(image, tmp_path, freed
     run = run_with(tmp_path, [f"pause 0: {{'freed_bytes': {freed << 20}}}" for freed in freed_mb])
     image.checks.check_memory_saver(image.outcome, run, is_real=True)
     assert (image.outcome.problems == []) == passes
+
+
+@pytest.mark.parametrize(("restored", "passes"), [([1], True), ([], False), ([None], False), ([1, 1], False)])
+def test_a_run_with_one_cell_must_restart_once_from_a_checkpoint(image, restored, passes):
+    class Restored(dict):
+        kind = "restored"
+
+    image.checks.check_restart(image.outcome, [Restored(checkpoint=checkpoint) for checkpoint in restored])
+    assert (image.outcome.problems == []) == passes
+
+
+@pytest.mark.parametrize(
+    ("noticed", "passes"), [(["the audit says: cell 1 diverged"], True), ([], False), (["no cell was healed"], False)]
+)
+def test_a_planted_omission_passes_only_as_a_divergence(image, noticed, passes):
+    image.outcome.problems = noticed
+    image.checks.expect_divergence(image.outcome)
+    assert (image.outcome.problems == []) == passes
+
+
+@pytest.mark.parametrize(
+    ("differences", "passes"), [([0.002] * 4, True), ([0.002, 0.02, 0.002, 0.002], False), ([0.002] * 3, False)]
+)
+def test_the_logprobs_of_every_step_must_be_within_rounding(image, tmp_path, differences, passes):
+    run = run_with(tmp_path, steps("train_rollout_logprob_abs_diff", differences))
+    image.checks.check_logprobs(image.outcome, image.Case("live", servers="--colocate"), run)
+    assert (image.outcome.problems == []) == passes
+
+
+def test_a_failed_heal_and_a_dirty_audit_are_problems(image, tmp_path):
+    with EventLog(tmp_path / "events.jsonl") as log:
+        log.append("heal_failed", cell=1, incarnation=1, source=0, cause="timeout")
+    events = read_events(tmp_path / "events.jsonl")
+    image.checks.check_heals(image.outcome, image.Case("dense"), events)
+    assert image.outcome.problems == ["a heal has failed: timeout", "no cell of the actor was healed"]
+    image.checks.check_audit(image.outcome, events)
+    assert image.outcome.problems[-1].startswith("the audit says")
 
 
 def test_true_on_policy_allows_no_difference(image, tmp_path):
