@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks import ROOT
+from trainer_hooks.frameworks.logged_metrics import metrics_in
 
 _SOURCES = [ROOT / "plugins", ROOT]
 _SHARED_GPU = ROOT / "tests/gpu/shared_gpu"
@@ -35,9 +36,8 @@ _VARIABLES = {
     **dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), "lo"),
 }
 _PACKAGES = "torch transformer-engine megatron-core sglang torch-memory-saver flash-attn apex ray transformers"
-#: The frameworks log lines such as "step 3: {'train/loss': 0.1}", whose values may be tensors or NumPy scalars.
+#: The frameworks log lines such as "step 3: {'train/loss': 0.1}".
 _LOGGED_LINE = re.compile(r"\b([a-z-]+) (\d+): (\{'.*)")
-_LOGGED_VALUE = re.compile(r"'([\w/-]+)': (?:[\w.]+\(\[?)?(-?(?:\d[\d.]*(?:e[-+]?\d+)?|nan|inf))")
 
 
 class Unusable(RuntimeError):
@@ -73,7 +73,7 @@ class Run:
         """Yield the number and the values of each line of this kind, such as "step" or "perf", from all workers."""
         for found, number, values in _LOGGED_LINE.findall(self.text("workers.log")):
             if found == kind:
-                yield int(number), {name: float(value) for name, value in _LOGGED_VALUE.findall(values)}
+                yield int(number), metrics_in(values)
 
     @property
     def failure(self) -> str:
