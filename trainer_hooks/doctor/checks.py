@@ -42,7 +42,8 @@ def check_server(facts: Facts) -> Iterator[Finding]:
     yield _check_driver("server GPUs", facts)
     if "model" in facts:
         remedy = "Check the files, --rollout-num-gpus-per-engine, and the supported models in docs/models.md."
-        yield _outcome("model", facts["model"], "supported, and its weight files can be opened", remedy)
+        served = "the engine serves it, and can open its weights; docs/models.md says which frameworks can train it"
+        yield _outcome("model", facts["model"], served, remedy)
 
 
 def check_framework(facts: Facts) -> Iterator[Finding]:

@@ -367,7 +367,7 @@ def _files(parser: argparse.ArgumentParser, args: argparse.Namespace) -> Iterato
         try:
             args.hf_checkpoint = local_checkpoint(args.hf_checkpoint)
             args.critic_load = args.critic_load and local_checkpoint(args.critic_load)
-        except OSError as error:
+        except (OSError, ValueError) as error:
             yield str(error)
         else:
             yield from model_problems(args)

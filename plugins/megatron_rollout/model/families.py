@@ -206,6 +206,7 @@ _NEMOTRON_EXPERTS = ExpertNames(
 FAMILIES = {
     "llama": Family(),
     "arcee": Family(activation="relu2"),
+    "smollm3": Family(windows=True, reads=("no_rope_layers",)),
     "mistral": Family(windows=True),
     "ministral": Family(windows=True),
     "qwen2": Family(qkv_bias=True),
@@ -284,3 +285,12 @@ FAMILIES = {
         norms=_NormNames("norm", "norm"),
     ),
 }
+
+
+def supported_type(model_type: object) -> str:
+    """Return a config's `model_type`. Raises ValueError if the engine does not serve that family."""
+    if not isinstance(model_type, str) or model_type not in FAMILIES:
+        raise ValueError(
+            f"model_type {model_type!r} is not supported; the supported types are {', '.join(sorted(FAMILIES))}"
+        )
+    return model_type

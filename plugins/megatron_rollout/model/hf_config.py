@@ -16,7 +16,7 @@ from typing import Any
 
 from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
 from megatron_rollout.model.config_classes import resolve
-from megatron_rollout.model.families import FAMILIES, Activation, ExpertNames, Family, Kind
+from megatron_rollout.model.families import FAMILIES, Activation, ExpertNames, Family, Kind, supported_type
 from megatron_rollout.model.indexer_config import indexer_problems, read_indexer
 from megatron_rollout.model.layer_types import (
     attention_layers,
@@ -101,11 +101,7 @@ def _end_ids(directory: Path, known: tuple[int, ...]) -> tuple[int, ...]:
 
 def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
     """Build the architecture of a Hugging Face config. Raises ValueError with every key that is unsupported."""
-    model_type = config.get("model_type")
-    if not isinstance(model_type, str) or model_type not in FAMILIES:
-        raise ValueError(
-            f"model_type {model_type!r} is not supported; the supported types are {', '.join(sorted(FAMILIES))}"
-        )
+    model_type = supported_type(config.get("model_type"))
     if model_type == "mistral" and "layer_types" in config:  # transformers reads Ministral's configs in this way.
         model_type = "ministral"
     family = FAMILIES[model_type]

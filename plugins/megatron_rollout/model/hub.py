@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+from pathlib import Path
+
+from megatron_rollout.model.families import supported_type
 
 _NAME = re.compile(r"\w[\w.-]*/[\w.-]+")
 _IN_CACHE = re.compile(r"/models--([^/]+?)--([^/]+)/snapshots/[^/]+$")
@@ -21,13 +25,24 @@ def local_checkpoint(checkpoint: str) -> str:
 
     Raises:
         OSError: It has the form of a Hub name, but is neither a directory nor available there.
+        ValueError: The engine does not serve the Hub model's family. Only its config has then been downloaded.
     """
     if not is_hub_name(checkpoint):
         return checkpoint
+    config = Path(_download(checkpoint, ["config.json"]), "config.json")
+    if config.is_file():  # Whoever reads the checkpoint says what is missing.
+        try:
+            supported_type(dict(json.loads(config.read_text())).get("model_type"))
+        except (ValueError, TypeError) as error:
+            raise ValueError(f"{checkpoint}: config.json: {error}") from error
+    return _download(checkpoint, _FILES)
+
+
+def _download(checkpoint: str, files: list[str]) -> str:
     from huggingface_hub import snapshot_download
 
     try:
-        return str(snapshot_download(checkpoint, allow_patterns=_FILES, ignore_patterns="*/*"))
+        return str(snapshot_download(checkpoint, allow_patterns=files, ignore_patterns="*/*"))
     except Exception as error:  # The Hub's client raises the errors of several libraries.
         reason = str(error).strip().partition("\n")[0]
         raise OSError(

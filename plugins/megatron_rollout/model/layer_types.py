@@ -15,6 +15,8 @@ SLIDING = "sliding_attention"
 INDEXED = {"indexed_attention", "deepseek_sparse_attention"}
 #: The keys that may differ between layers, through `per_layer_config`.
 PER_LAYER = ("head_dim", "num_key_value_heads")
+#: The RoPE parameters of a layer that does not rotate its queries and keys.
+NO_ROPE = {"rope_type": "none"}
 
 Config = Mapping[str, Any]
 
@@ -53,8 +55,9 @@ def attention_layers(config: Config, family: Family) -> tuple[AttentionConfig, .
     if not family.windows:
         return ()
     ropes, heads, layers = _ropes(config, family), config["num_attention_heads"], []
-    for kind, sizes in zip(_layer_types(config), config["layers"], strict=True):
-        rope = ropes[kind if family.rope_by_type else FULL]
+    has_rope = config.get("no_rope_layers")  # Despite its name, it holds 1 for a layer with RoPE.
+    for number, (kind, sizes) in enumerate(zip(_layer_types(config), config["layers"], strict=True)):
+        rope = NO_ROPE if has_rope and not has_rope[number] else ropes[kind if family.rope_by_type else FULL]
         head_dim = sizes["head_dim"] or config["hidden_size"] // heads
         layers.append(
             AttentionConfig(
@@ -63,7 +66,7 @@ def attention_layers(config: Config, family: Family) -> tuple[AttentionConfig, .
                 scale=attention_scales(rope, mla=False)[0] * (family.score_scale or head_dim**-0.5),
                 window=config["sliding_window"] if kind == SLIDING else None,
                 sinks=family.sinks,
-                rope=hashable(rope) if family.rope_by_type else (),
+                rope=hashable(rope) if family.rope_by_type or has_rope else (),
                 keys_are_values=kind == FULL and bool(config.get("attention_k_eq_v")),
             )
         )
@@ -85,6 +88,9 @@ def layer_problems(resolved: Config, stated: Config, family: Family) -> Iterator
         yield f"sliding_window={window}: the layers with sliding_attention need a window of at least 1"
     if keys := {key for layer in (stated.get("per_layer_config") or {}).values() for key in layer} - set(PER_LAYER):
         yield f"per_layer_config may set only {' and '.join(PER_LAYER)}, not {', '.join(sorted(keys))}"
+    has_rope, layers = resolved.get("no_rope_layers"), config["num_hidden_layers"]
+    if has_rope is not None and len(has_rope) < layers:
+        yield f"no_rope_layers has {len(has_rope)} entries, but needs one for each of the {layers} layers"
     yield from _rope_problems(resolved, stated, family)
     heads = config["num_attention_heads"]
     for kv_heads in () if family.latent else {layer["num_key_value_heads"] or heads for layer in resolved["layers"]}:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.layer_types import NO_ROPE
 from megatron_rollout.patches import patch
 
 #: The first column and the end of a layer's part of the table.
@@ -64,6 +65,8 @@ def frequencies(a: Architecture, rope: dict[str, Any], head_dim: int) -> Tensor:
     from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
     size, rope = int(head_dim * a.rotary_share), {"rope_theta": a.rope_theta} | rope
+    if rope["rope_type"] == NO_ROPE["rope_type"]:  # A rotation by an angle of 0 changes nothing.
+        return torch.zeros(size // 2)
     if rope["rope_type"] == "default":
         return 1.0 / rope["rope_theta"] ** (torch.arange(0, size, 2, dtype=torch.float32) / size)
     if rope["rope_type"] != "proportional":  # That type spans the whole head, and sets some frequencies to 0.

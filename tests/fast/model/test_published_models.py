@@ -1,4 +1,4 @@
-"""gpt-oss, Gemma 4, MiniMax-M2, Mistral and OLMo 3 equal transformers, on published configs that are shrunk."""
+"""The models of `published_models.py` equal transformers, on their published configs with small widths."""
 
 import functools
 import math
@@ -34,7 +34,8 @@ def saved(tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("name", "billions"),
-    [("gpt-oss-20b", 20.9), (MOE_GEMMA, 25.2), ("gemma-4-31B", 30.7), ("MiniMax-M2", 228.7), ("Olmo-3-7B", 7.3)],
+    [("gpt-oss-20b", 20.9), (MOE_GEMMA, 25.2), ("gemma-4-31B", 30.7), ("MiniMax-M2", 228.7), ("Olmo-3-7B", 7.3)]
+    + [("SmolLM3-3B", 3.1)],
 )
 def test_the_full_size_has_the_published_number_of_parameters(name, billions):
     from megatron_rollout.model.weights import hf_shapes
@@ -55,6 +56,7 @@ def test_the_full_size_has_the_published_number_of_parameters(name, billions):
         ("MiniMax-M2", {"qk_norm_type": "per_head", "use_routing_bias": False, "attn_type_list": [0] * 62}),
         ("MiniMax-M2", {"use_qk_norm": False, "shared_intermediate_size": 8, "sliding_window": 8, "swiglu_limit": 7}),
         ("Olmo-3-7B", {"rope_theta": 10000.0, "attention_bias": True}),
+        ("SmolLM3-3B", {"no_rope_layers": [1, 1, 1, 0], "mlp_bias": True}),
     ],
 )
 def test_unsupported_keys_are_rejected_by_name(name, change):

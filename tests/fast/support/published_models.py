@@ -65,6 +65,13 @@ PUBLISHED = {
         num_attention_heads=32, num_hidden_layers=32, num_key_value_heads=8, rms_norm_eps=1e-5, rope_theta=10000.0,
         sliding_window=4096, tie_word_embeddings=False, vocab_size=32000,
     ),
+    "SmolLM3-3B": dict(
+        model_type="smollm3", attention_bias=False, hidden_act="silu", hidden_size=2048, intermediate_size=11008,
+        layer_types=[FULL] * 36, max_position_embeddings=65536, max_window_layers=28, mlp_bias=False,
+        no_rope_layer_interval=4, no_rope_layers=[1, 1, 1, 0] * 9, num_attention_heads=16, num_hidden_layers=36,
+        num_key_value_heads=4, pad_token_id=0, pretraining_tp=2, rms_norm_eps=1e-6, rope_scaling=None,
+        rope_theta=5000000.0, sliding_window=None, tie_word_embeddings=True, use_sliding_window=False, vocab_size=128256,
+    ),
     "Olmo-3-7B": dict(
         model_type="olmo3", attention_bias=False, hidden_act="silu", hidden_size=4096, intermediate_size=11008,
         layer_types=([SLIDING] * 3 + [FULL]) * 8, max_position_embeddings=65536, num_attention_heads=32,
@@ -126,14 +133,20 @@ _SMALL = dict(
     num_experts_per_tok=2, experts_per_token=2, top_k_experts=2, sliding_window=WINDOW, vocab_size=128,
 )  # fmt: skip
 
+#: To save time, these models keep only their first layers, among which is every kind that they have. Any other model keeps
+#: all of them, because a config can make its layers differ in ways that this file does not know.
+_FIRST_LAYERS = {
+    "gpt-oss-20b": 2, "gemma-4-26B-A4B": 6, "gemma-4-31B": 6, "MiniMax-M2": 2, "Mistral-7B-v0.1": 2, "Olmo-3-7B": 4,
+}  # fmt: skip
+
 
 def shrunk(name, **changes):
-    """Return a published config with small sizes, no quantization and one period of its pattern of layers."""
+    """Return a published config with small widths and no quantization."""
     config = json.loads(json.dumps(PUBLISHED[name]))
     config.pop("quantization_config", None)
     text = config.get("text_config", config)
     text |= {key: size for key, size in _SMALL.items() if text.get(key)} | changes
-    layers = text["num_hidden_layers"] = text.get("layer_types", [SLIDING, FULL]).index(FULL) + 1
+    layers = text["num_hidden_layers"] = _FIRST_LAYERS.get(name, text["num_hidden_layers"])
     text |= {key: text[key][:layers] for key in ("layer_types", "attn_type_list") if key in text}
     if "vision_config" in config:
         config["vision_config"] |= dict(

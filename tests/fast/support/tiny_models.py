@@ -28,6 +28,8 @@ OTHERS = (
     "deepseek_v32",
     "glm_moe_dsa",
     "olmo3",
+    "smollm3",
+    "smollm3-yarn",
     "gpt_oss",
     "gemma4_text",
     "gemma4_unified_text",
@@ -84,6 +86,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
     ),
     "minimax_m2": dict(num_local_experts=4, num_experts_per_tok=2, rotary_dim=8),
     "olmo3": _WINDOWS | dict(rope_scaling=_YARN),
+    "smollm3": dict(no_rope_layer_interval=2),  # By default, the first layer without RoPE is the fourth.
+    "smollm3-yarn": dict(no_rope_layer_interval=2, rope_parameters=dict(_YARN)),
     "gpt_oss": _WINDOWS | dict(num_local_experts=4, num_experts_per_tok=2, swiglu_limit=2.0),
     "gemma4_unified_text": _GEMMA4,
     "gemma4_text": _GEMMA4
