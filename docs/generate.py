@@ -229,7 +229,7 @@ def pages() -> dict[Path, str]:
     """Return the up-to-date text of each generated page."""
     tables = options, rejected_options, patches, metrics, sglang_differences
     generated = {DOCS / f"reference/{lines.__name__}.md": lines() for lines in tables}
-    generated[DOCS / "compatibility.md"] = gpu_runs()
+    generated[DOCS.parent / "benchmarks/README.md"] = gpu_runs()
     generated[DOCS / "troubleshooting.md"] = death_causes()
     texts = {
         path: path.read_text().partition(MARKER)[0] + MARKER + "\n".join(lines) + "\n"

@@ -19,7 +19,7 @@ from step_runner import ROOT, write_record
 
 VERDICTS = ROOT / "benchmarks/results/gpu-verdicts.json"
 _PASSES = ("passed", "partly skipped")
-#: The manual names this once, above its table.
+#: The index of benchmarks names this once, above its table.
 _USUAL_DEVICE = "1 x NVIDIA H200"
 COVERS = {
     "sglang-4b": "Qwen3-4B beside SGLang",
@@ -97,7 +97,7 @@ def add(summary: Mapping[str, Mapping[str, Any]]) -> None:
 
 
 def section() -> Iterator[str]:
-    """Yield the lines of the manual's table, and those of the list of what has never run."""
+    """Yield the lines of the table in the index of benchmarks, and those of the list of what has never run."""
     verdicts = read()
     yield "\n| What ran | Result | Commit | Note |\n| --- | --- | --- | --- |"
     for name, found in verdicts.items():
