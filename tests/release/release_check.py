@@ -16,8 +16,8 @@ The exit status is 1 if a step of any tier has failed, or if one of the release 
 With --only or --rotate, it is about the chosen steps, and --only needs such a pass of each.
 
 Several processes may run at once, each with its own --only and --work. The steps slow-* and simulated-gpu-* use two cores.
-Run network and the steps with a real SGLang (*-sglang, *-image and benchmarks-steps) alone. The frameworks give SGLang a
-port from 15,000 on without holding it, so a server of another step can take that port first.
+Run network and the steps with a real SGLang (*-sglang, *-image, slime-trial, miles-rl and benchmarks-steps) alone. The
+frameworks give SGLang a port from 15,000 on without holding it, so a server of another step can take that port first.
 """
 
 from __future__ import annotations

@@ -74,6 +74,10 @@ _FROZEN_MILES = """tests/hosts/test_recorded_names.py tests/hosts/test_recorded_
     tests/hosts/miles_only/test_miles_options.py tests/hosts/miles_only/test_miles_controller.py \
     tests/hosts/miles_only/test_miles_cells.py -k 'not test_miles_cells or (weight_updates and apart)'"""
 _INSTALL = "tests/fast/tooling/test_install.py"
+_MANUAL = "tests/fast/tooling/test_manual_commands.py"
+_TRIAL = "tests/hosts/test_trial.py"
+#: CI has these tests in slime.
+_DIFFERENTIAL = "tests/hosts/differential"
 #: The log of a long step names a failed test at once.
 _PROGRESS = "-v --durations 10"
 
@@ -101,7 +105,7 @@ def _in_parts(name: str, environment: str, *parts: str) -> list[Step]:
 def _slow(tests: str) -> str:
     """Pass a seed only to test_random_mix.py, which reads it. A failed step with a seed is repeated with two seeds."""
     seed = 'RANDOM_MIX_SEED="$SEED" ' if tests == "tests/fast/http_api" else ""
-    return f"{seed}{_RUN} pytest {tests} -n 2 --dist loadfile -m slow {_PROGRESS}"
+    return f"{seed}{_RUN} pytest {tests} --ignore {_MANUAL} -n 2 --dist loadfile -m slow {_PROGRESS}"
 
 
 def _simulated_gpu(initials: str) -> str:
@@ -125,16 +129,21 @@ _SHORT_RECIPE = '--num-rollout 1 --output-dir "$OUT/run"'
 #: The quickest signals come first.
 _BEFORE_A_TAG = (
     Step("machine", 15, f"{_RUN} pytest {_NEED_THE_MACHINE}"),
-    Step("install", 30, f"{_RUN} pytest {_INSTALL} -m slow -k 'installed_package and wheel'"),
+    Step("install", 30, f"{_RUN} pytest {_INSTALL} -m slow -k 'wheel or (only_the_plugin and more1)'"),
+    Step("manual", 40, f"{_RUN} pytest {_MANUAL} -m slow {_PROGRESS}"),
     Step("stalls", 15, _python(f"tests/release/bench_stalls.py --hangs 1 --slow 200 {_TO_FILE}")),
     Step("schedules", 15, _python('tests/release/simulate.py --schedules 2000 --first-seed "$SEED"')),
     Step("recovery", 20, _python(f'tests/release/compare_recovery.py --schedules 300 --first-seed "$SEED" {_TO_FILE}')),
-    Step("slime-te", 30, _hosts("slime", "tests/hosts --transformer-engine")),
+    Step("slime-te", 30, _hosts("slime", f"tests/hosts --transformer-engine --ignore {_DIFFERENTIAL}")),
+    Step("miles-rl", 30, _hosts("miles-rl", "@tests/hosts/miles_rl_release.txt")),  # CI has its other files.
+    Step("miles-rl-te", 20, _hosts("miles-rl", f"{_DIFFERENTIAL} --transformer-engine")),
     Step("miles-lora", 40, _hosts("miles-lora", "tests/hosts/lora --transformer-engine -m slow")),
     Step("chaos-slime", 30, f"{_CHAOS} --host slime {_SLIME} --random 4"),
     Step("network", 30, _python(f"tests/release/bench_network.py {_SLIME} {_TO_FILE} --only {_NETWORK_TRIALS}")),
     *_in_parts("miles-shared", "miles", "a-l", "m-z"),
     *(Step(f"{name}-sglang", 40, _hosts(name, f"{_BESIDE_SGLANG} -m slow")) for name in ("slime", "miles")),
+    Step("slime-trial", 40, _hosts("slime", f"{_TRIAL} -m slow -k 'not every_step_can_be_repeated'")),
+    Step("benchmarks-steps", 30, '"$ENVS/slime/bin/python" -m benchmarks.image.bench_steps --quick'),
     Step("slime-only", 90, _hosts("slime", "tests/hosts/slime_only")),
     *_in_parts("slime-shared", "slime", "a-c", "d-k", "l-r", "s-z"),
     *(Step(f"simulated-gpu-{initials}", 60, _simulated_gpu(initials)) for initials in ("a-d", "e-f", "g-r", "s-z")),
@@ -142,7 +151,7 @@ _BEFORE_A_TAG = (
 _IN_ROTATION = (
     Step("slime-slow", 90, _hosts("slime", f"tests/hosts -m slow --ignore {_BESIDE_SGLANG}")),
     Step("slime-0.20", 30, _hosts("slime-0.20", "tests/hosts/test_cells.py tests/hosts/test_newer_writer.py")),
-    Step("slime-0.20-te", 20, _hosts("slime-0.20", "tests/hosts/differential --transformer-engine")),
+    Step("slime-0.20-te", 20, _hosts("slime-0.20", f"{_DIFFERENTIAL} --transformer-engine")),
     *(
         Step(f"{name}-image", 60, _hosts(name, 'tests/image --rehearse --output-dir="$OUT"'))
         for name in ("slime", "miles")
@@ -207,7 +216,6 @@ _IN_ROTATION = (
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_zero_advantages --rounds 3'
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_logit_memory --quick',
     ),
-    Step("benchmarks-steps", 30, '"$ENVS/slime/bin/python" -m benchmarks.image.bench_steps --quick'),
     Step("benchmarks-failures", 40, _python(f"-m benchmarks.goodput.bench_failure_cost {_SLIME} {_TO_FILE}")),
     Step(
         "benchmarks-compare",

@@ -235,6 +235,12 @@ def test_a_skip_or_a_timeout_is_no_pass(release, behavior, verdict):
     assert release("--only", "unit", behavior=behavior) == (1, {"unit": verdict})
 
 
+def test_ci_runs_the_tested_slime_and_leaves_out_only_files_that_exist():
+    assert f"slime_commit={release_steps.CHECKOUTS['SLIME_ROOT'].tested}" in (ROOT / ".ci/run").read_text()
+    names = (ROOT / "tests/hosts/miles_rl_release.txt").read_text().split()
+    assert names and [name for name in names if not (ROOT / name).exists()] == []
+
+
 def test_every_test_that_ci_may_skip_is_in_the_release_tier():
     skips = re.compile(r"pytest\.(mark\.skipif|skip)\(")
     files = [path for path in ROOT.glob("tests/fast/**/test_*.py") if skips.search(path.read_text())]
