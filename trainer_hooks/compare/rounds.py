@@ -211,9 +211,8 @@ class Comparison:
                 self._save_logs(servers)
                 raise ServerError(f"{engine.name}: {error}") from error
             except asyncio.CancelledError:
-                if self.rounds and time.monotonic() - began > max(
-                    _HANG_FLOOR_S, _HANG_FACTOR * findings.longest_turn_s
-                ):
+                hang_s = max(_HANG_FLOOR_S, _HANG_FACTOR * findings.longest_turn_s)
+                if self.rounds and time.monotonic() - began > hang_s:
                     self.failed = engine
                 if self.failed or self._budget.left_s <= 0:  # A server may hang.
                     self._save_logs(servers)
