@@ -6,17 +6,16 @@ import json
 import os
 import re
 import signal
-import string
 import subprocess
 import sys
 from pathlib import Path
 
 import httpx
 import pytest
+from chat_model import make_chat_model
 
 from megatron_rollout.threads import wait_until
 from trainer_hooks.log import read_events
-from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ROOT = Path(__file__).parents[3]
 LIMIT_S = 1200
@@ -115,8 +114,7 @@ def test_the_readmes_kill_and_its_dashboard(clone):
 
 @pytest.fixture
 def model(tmp_path):
-    template = "{% for message in messages %}{{ message.content }}{% endfor %}"
-    return make_checkpoint(tmp_path / "models/qwen", characters=string.printable, chat_template=template)
+    return make_chat_model(tmp_path / "models/qwen")
 
 
 @pytest.mark.slow
@@ -138,22 +136,21 @@ def test_the_math_recipe_on_a_tiny_model_and_a_request_to_its_control_api(model,
     (block,) = blocks("docs/recipes/math.md")
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "data").mkdir()
-    rows = [
-        {"prompt": [{"role": "user", "content": f"{number} + 1 ="}], "label": str(number + 1)} for number in range(4)
-    ]
+    rows = [{"prompt": [{"role": "user", "content": f"{digit} + 0 ="}], "label": digit} for digit in "1234"]
     (tmp_path / "data/dapo-math-17k.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    small = """--rollout-batch-size 2 --n-samples-per-prompt 2 --rollout-max-response-len 8 --rollout-max-context-len 32
+    small = """--num-rollout 40 --rollout-batch-size 2 --n-samples-per-prompt 2
+        --rollout-max-response-len 8 --rollout-max-context-len 64
         --rollout-max-requests 8 --rollout-kv-cache-gb 0.01 --control-port 0 --num-trainer-cells 2 --use-fault-tolerance"""
     script = " ".join([block[block.index("cat >") :].strip(), *small.split(), "> log"])
     run = tmp_path / "runs/math"
 
     def has_logged(kind):
-        return (run / "events.jsonl").exists() and any(
-            event.kind == kind for event in read_events(run / "events.jsonl")
-        )
+        log = run / "events.jsonl"
+        return log.exists() and any(event.kind == kind for event in read_events(log))
 
     with in_background(script, tmp_path) as process:
         wait_until(lambda: has_logged("committed") or process.poll() is not None, LIMIT_S, 0.2)
+        assert process.poll() is None
         control = json.loads((run / "control.json").read_text())
         shell(command("docs/reference/events.md", "curl"), tmp_path, URL=control["url"], TOKEN=control["token"])
         assert process.wait(LIMIT_S) == 0
