@@ -76,7 +76,7 @@ def test_a_ppo_run_starts_over_if_only_one_role_has_saved(tmp_path, nodes):
 
     critic_first = ppo("critic-first", "--save-interval", "2", "--recovery-save-interval", "1")
     critic_first.start("--enable-fault-injection", "--inject-fault", "before_vote:SIGKILL:trainer:0@0")
-    assert critic_first.driver.wait(LIMIT_S) == 1
+    critic_first.finish()
     assert "Starting over from the initial weights (restart 1 of 20)" in critic_first.log.read_text()
 
     actor_first = ppo("actor-first", "--save-interval", "1")
@@ -85,11 +85,13 @@ def test_a_ppo_run_starts_over_if_only_one_role_has_saved(tmp_path, nodes):
     actor_first.start()
     assert actor_first.driver.wait(LIMIT_S) == 1
     obstacle.unlink()
+    actor_first.start()
+    actor_first.finish()
 
     for run, saver in ((critic_first, "critic"), (actor_first, "actor")):
-        assert {role for event in run.events("checkpoint") for role in event["steps"]} == {saver}
-        run.start()
-        run.finish()
+        _, restarted = run.events("run_started")
+        saves = [event for event in run.events("checkpoint") if event.seq < restarted.seq]
+        assert {role for event in saves for role in event["steps"]} == {saver}
         assert audit(read_events(run.directory / "events.jsonl")).problems == []
         for role in roles:
             expected, weights = (one.tensors(role, 1) for one in (calm, run))

@@ -1,12 +1,13 @@
 """Run the same simulated schedules on this checkout and on an earlier release, and compare the rollouts that they train.
 
 The schedules have users' times: steps and rollouts from seconds to 90 minutes, waves of preemptions, outages, and faults
-of a node that nobody repairs. Each runs for an hour and eight rollouts' time, and a run that ends stays ended. That end
-is a violation, unless all cells died before the first checkpoint, or too few nodes are free of faults. The rules of
-simulate.py for weights, checkpoints, kills and exclusions hold too, but not its limits on stalls and throughput.
+of a node that nobody repairs. Each runs for an hour and eight rollouts' time. A run that ends stays ended, and only its
+checkpointed rollouts count. That end is a violation, unless too few nodes are free of faults. The rules of simulate.py for
+weights, checkpoints, kills and exclusions hold too, but not its limits on stalls and throughput.
 
 The command fails if this checkout breaks a rule in a schedule in which the baseline does not, or trains over 10 % fewer
-rollouts and more than one fewer. It lists all violations, and all schedules with over 10 % fewer rollouts.
+rollouts and more than one fewer. It lists all violations, all schedules with over 10 % fewer rollouts, and those that end
+only in this checkout. It counts the ended runs by their cause.
 
 Each release runs in its own simulation, or in this checkout's if its own cannot run these schedules yet.
 """
@@ -21,6 +22,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -37,6 +39,16 @@ SOURCES = "trainer_hooks", "plugins", str(SIMULATION)
 LEAST_FRACTION = 0.9
 #: A schedule takes about half a second. This many seconds for each, and ten more for the imports, mean that one hangs.
 TIMEOUT_S = 30
+
+#: Why a run has ended, by the first of these phrases that its last message contains.
+CAUSES = {
+    "--max-run-restarts": "restarts used up",
+    " twice, so it does not start over": "two failures in one rollout before the first checkpoint",
+    "no step was taken": "failure before the first step",
+    "has no checkpoint of this run yet": "no checkpoint yet",
+    "error: The run failed": "another failure that allows no restart",
+    "": "an error that also ends a run without cells",
+}
 
 type Result = dict[str, Any]
 
@@ -115,14 +127,20 @@ def compare(candidate: Sequence[Result], baseline: Sequence[Result]) -> dict[str
         "fewer_rollouts_than": sum(new["rollouts"] < old["rollouts"] for new, old in pairs),
         "over_10_percent_fewer_than": far_fewer,
         "regressions_from": regressions,
+        "ends_unlike": [new["seed"] for new, old in pairs if new["ending"] and not old["ending"]],
         **{f"{name}_of": figure for name, figure in totals(baseline).items()},
     }
 
 
-def totals(results: Sequence[Result]) -> dict[str, int]:
+def cause_of(ending: str) -> str:
+    return next(cause for phrase, cause in CAUSES.items() if phrase in ending)
+
+
+def totals(results: Sequence[Result]) -> dict[str, Any]:
     return {
         "rollouts": sum(result["rollouts"] for result in results),
         "ended_runs": sum(bool(result["ending"]) for result in results),
+        "ends_by_cause": Counter(cause_of(result["ending"]) for result in results if result["ending"]),
         "last_resorts": sum(result["last_resorts"] for result in results),
         "violations": sum(bool(result["violation"]) for result in results),
     }

@@ -105,10 +105,8 @@ def _image_tests(framework: str, cases: str) -> Step:
 
 _ENGINE = "kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs"
 _SPEED = "-m benchmarks.drafts.bench_speculation speed --output {out}/speculation.json --figures"
-_WHOLE_STEPS = (
-    "env {slime} -m benchmarks.image.bench_steps --rollout-python {python} --output {out}/../steps.json"
-    " --workload short --engines"
-)
+_BENCH_STEPS = "env {slime} -m benchmarks.image.bench_steps --rollout-python {python}"
+_WHOLE_STEPS = f"{_BENCH_STEPS} --output {{out}}/../steps.json --workload short --engines"
 _NO_LOGPROBS = "--skip-logprobs"
 # The benchmarks need a GPU that nothing else uses. Their limits include writing the weights and compiling kernels.
 _DECODING_KERNEL = (
@@ -138,6 +136,8 @@ _REAL_IMAGE = (
     # The README's figures are these. Both steps write one file, so the second has ratios over the first one's SGLang.
     Step("whole-steps", f"{_WHOLE_STEPS} sglang ours", 600, ""),
     Step("whole-steps-exact", f"{_WHOLE_STEPS} plain exact", 600, ""),
+    # The target for `lean_step_ratio` is 1.5. This downloads Qwen3-4B and its prompts, and takes three rows of long answers.
+    Step("stock-steps", f"{_BENCH_STEPS} --output {{out}}/steps-stock-h200.json --engines sglang ours lean", 2400, ""),
     _image_tests("miles", "recorded"),
     _image_tests("miles", "live"),
 )

@@ -5,7 +5,7 @@ updates only its own keys of --output, and --resume continues the schedules wher
 running its failing seeds again. Slices of consecutive seeds can run side by side, each with its own --output, and --merge
 adds them up.
 
-A seed chooses up to 64 cells, a synchronous or an asynchronous script, and up to ten overlapping faults, one of which
+A seed chooses 1 to 64 cells, a synchronous or an asynchronous script, and up to ten overlapping faults, one of which
 may last. The weights must equal those of a fault-free run, no request may reach stale weights, only what a fault
 explains may be killed or excluded, and the run must return to its full size. Over hours of a lasting fault, it must
 keep 0.8 of the throughput that its working hardware allows. One schedule in forty has a fault that all nodes share,
@@ -14,7 +14,10 @@ rollouts, or one start and one rollout after ten times the cost of an attempt. N
 
 Every schedule then goes on for a calm day, in which the clock skips the time between two rollouts. The run must still be at
 its full size, unless a GPU is broken and has no spare. Training may have ended only for bad samples, with its restarts used
-up, or without a checkpoint. A start, a first weight update or a write that fails may end the run, as it does without cells.
+up, before its first step, or after two failures in one rollout without a checkpoint. A write that fails may end the run,
+as it does without cells, and so may the start or the first weight update of an operator's launch.
+
+The framework starts its first servers itself, Ray chooses among equal nodes at random, and some CUDA errors prove no fault.
 
 A lost node closes no connection. A server may also go silent in a weight update, and no abort ends the first broadcast of a
 group. One schedule in eight has a network partition: between two nodes, or between one node and a random subset of the

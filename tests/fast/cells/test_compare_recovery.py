@@ -30,6 +30,15 @@ def test_a_regression_is_a_new_violation_or_a_clear_loss_of_rollouts():
     assert summary["regressions_from_v1"] == [4, 5] and list(summary["failing_seeds"]) == ["5", "6"]
 
 
+def test_ends_are_counted_by_cause_and_new_ones_are_listed():
+    new, old = results(4, 4, 4), results(4, 4, 4)
+    new[0]["ending"] = "error: The run failed: x. It was restarted 3 times, the limit of --max-run-restarts."
+    new[1]["ending"] = old[1]["ending"] = old[2]["ending"] = "OSError: No space left on device"
+    summary = compare_recovery.summarize(new, {"v1": old})
+    assert summary["ends_by_cause"] == {"restarts used up": 1, "an error that also ends a run without cells": 1}
+    assert summary["ends_unlike_v1"] == [0] and sum(summary["ends_by_cause_of_v1"].values()) == 2
+
+
 @pytest.mark.slow
 def test_a_checkout_that_never_replaces_a_cell_trains_fewer_rollouts(tmp_path):
     broken = tmp_path / "broken"

@@ -233,5 +233,6 @@ class History(LogReplay):
             save = option(role_args, "save")
             rollouts = {*finish_times(save), tracked(save)} if save else set()
             by_role.append({(rollout, self.identity_of(save, rollout)) for rollout in rollouts if rollout is not None})
-        may_overwrite = self.known_saves - set.intersection(*by_role) if self.began_with_weights else set()
+        of_all_roles = by_role[0].intersection(*by_role)
+        may_overwrite = self.known_saves - of_all_roles if self.began_with_weights else set()
         return all(finished <= may_overwrite for finished in by_role) and not self.expects_checkpoint(args)

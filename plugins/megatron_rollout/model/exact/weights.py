@@ -139,8 +139,8 @@ class _Reader:
         """Read our own layer, which holds this rank's heads, or a framework's, which holds the checkpoint's tensors."""
         assert a.delta is not None
         if "self_attention.in_proj.weight" in self.left:
-            names = "in_proj.weight", "conv", "A_log", "dt_bias", "norm", "out_proj.weight"
-            heads = DeltaHeads(a.delta, a.norm_eps, *(self.take(f"self_attention.{name}") for name in names))
+            ours = "in_proj.weight", "conv", "A_log", "dt_bias", "norm", "out_proj.weight"
+            heads = DeltaHeads(a.delta, a.norm_eps, *(self.take(f"self_attention.{name}") for name in ours))
             return lambda rank, size: heads
         inputs = [self.take(f"self_attention.linear_attn.{name}.weight") for name in a.family.delta]
         names = "conv1d.weight", "A_log", "dt_bias", "norm.weight", "out_proj.weight"
