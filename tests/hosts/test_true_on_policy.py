@@ -13,13 +13,12 @@ import pytest
 import torch
 import transformers
 from delta_job import replace_by_delta
-from framework_modules import framework_module
 from framework_runs import LIMIT_S
 from interpreted_kernels import servers_python, use_interpreter
 from launched import train
 from moe_job import make_moe_job
 from safetensors.torch import save_file
-from worlds import Harness, TrainActor, World, answers, call, distance, weights, without_failures
+from worlds import Harness, TrainActor, World, answers, call, distance, tracking_module, weights, without_failures
 
 from megatron_rollout.config import ConfigError
 from trainer_hooks.audit import audit
@@ -46,7 +45,7 @@ def interpret(args):
     use_interpreter()
     if not args.save_debug_train_data:
         return
-    trackers = framework_module({"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK])
+    trackers = tracking_module()
     log = trackers.log
 
     def record(args, metrics, step_key):

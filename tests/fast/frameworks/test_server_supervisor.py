@@ -195,10 +195,10 @@ def test_weights_with_which_every_server_computes_nan_are_named(count):
 def test_nan_counts_against_the_weights_also_if_a_failed_call_reveals_it():
     world = started(count=1)
     supervisor = world.supervisor
-    supervisor.drop(0, Probe("its logits are not finite", non_finite=True))
+    supervisor.drop(0, "its logits are not finite", non_finite=True)
     world.until(lambda: supervisor.needs_trainer, 60.0)
     assert not supervisor.failure and world.update(same_version=True)
-    supervisor.drop(0, Probe("its logits are not finite", non_finite=True))
+    supervisor.drop(0, "its logits are not finite", non_finite=True)
     assert "trainer's weights are not finite" in supervisor.failure
 
 

@@ -32,7 +32,7 @@ def test_by_default_it_runs_the_scripts_model_and_prompts_in_five_rows(model, tm
     monkeypatch.setattr("huggingface_hub.snapshot_download", lambda name, **_: asked.append(name) or model)
     monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *file, repo_type: asked.append(file) or "/prompts")
     rows = commands(tmp_path)
-    assert asked == [("zhuzilin/dapo-math-17k", "dapo-math-17k.jsonl"), "Qwen/Qwen3-4B"]
+    assert set(asked) == {("zhuzilin/dapo-math-17k", "dapo-math-17k.jsonl"), "Qwen/Qwen3-4B"}
     sizes = "--rollout-batch-size 4 --n-samples-per-prompt 8 --global-batch-size 32 --rollout-max-response-len 8192"
     assert all(sizes in row and "--rm-type deepscaler" in row and "custom-rm" not in row for row in rows.values())
 

@@ -33,6 +33,9 @@ def replace_by_delta(folder, family, **sizes):
                 tensor.normal_(-1.0, 0.5)
     # As published, Qwen3.5 has one tensor for all experts of a layer, and Qwen3-Next one for each.
     model.bfloat16().save_pretrained(folder, save_original_format=family != "qwen3_5_moe")
+    saved = json.loads((folder / "config.json").read_text())
+    saved.get("text_config", saved)["dtype"] = "bfloat16"  # The published configs have this, and Miles needs it.
+    (folder / "config.json").write_text(json.dumps(saved, indent=2))
 
 
 def delta_options(framework, family):

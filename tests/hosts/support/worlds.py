@@ -44,6 +44,12 @@ _PR_SET_PDEATHSIG = 1
 _fork: Any = multiprocessing.get_context("fork")
 
 
+def tracking_module() -> Any:
+    """Return the module whose `log` gets all of the framework's metrics."""
+    name = {"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK]
+    return framework_module(f"{name}.tracking" if IS_MILES_RELEASE else name)
+
+
 class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrainRayActor):  # type: ignore[misc]
     """The framework's own train actor, with methods through which tests inspect it."""
 
@@ -52,9 +58,7 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.logged: list[dict[str, Any]] = []
-        name = {"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK]
-        trackers = framework_module(f"{name}.tracking" if IS_MILES_RELEASE else name)
-        trackers.log = lambda args, metrics, step_key: self.logged.append(metrics)
+        tracking_module().log = lambda args, metrics, step_key: self.logged.append(metrics)
 
     def init(self, args: Any, role: str, *arguments: Any, **options: Any) -> Any:
         if role == "actor" and args.use_routing_replay:

@@ -64,9 +64,7 @@ def use_exact_training(framework: str, args: Namespace) -> None:
     lags = args.max_rollouts_ahead or option(args, "keep_old_actor") or script_is_asynchronous()
     are_current = not lags and VersionCheck(args, serves_frozen_models=False).within_rollout
     replays = [name for name in _ROUTING_REPLAY if option(args, name)]
-    if are_current and _has_one_step(
-        args
-    ):  # Otherwise replay would also pin the experts across updates, and is rejected.
+    if are_current and _has_one_step(args):  # Otherwise replay also pins the experts across updates, and is rejected.
         vars(args).update(dict.fromkeys(replays, False))
     raise_if(dict.fromkeys(_problems(args)))
     if replays:

@@ -249,10 +249,10 @@ class ServerService:
 
         Examining takes seconds, so it happens outside the lock, and the supervisor keeps running.
         """
-        probe = process.examine(cause) if isinstance(process, ActorServer) else Probe(cause)
+        found = process.examine(cause) if isinstance(process, ActorServer) else Probe(cause)
         with self._changed:
             if server.process is process:
-                supervisor.drop(server.number, probe)
+                supervisor.drop(server.number, found.failure, stacks=found.stacks, non_finite=found.non_finite)
 
     def begin_generation(self) -> None:
         """Record that a rollout or an evaluation has begun.
