@@ -1,20 +1,24 @@
 """With --lean-steps, twelve rollouts give the weights and the metrics of the framework alone, with fewer passes."""
 
-import multiprocessing
+import os
 import random
 import re
+from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 from cells import cells_of, rollout_data
+from checkpoint_writer import allow_saves
 from framework_runs import LIMIT_S, running
 from interpreted_kernels import use_interpreter
 from moe_job import make_moe_job
 from worlds import IS_MILES_RELEASE, Harness, TrainActor, World, answers, call, distance, without_failures
 
 from trainer_hooks.audit import audit
+from trainer_hooks.chaos.slime import weights as exported_weights
 from trainer_hooks.chaos.testbed.job import ANSWERS
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 from trainer_hooks.frameworks.init_hooks import add_init_hook
@@ -85,7 +89,7 @@ class Counting(TrainActor):
         return result
 
     def save_model(self, *arguments, **options):
-        multiprocessing.current_process().daemon = False  # Megatron's writer starts a process.
+        allow_saves(Path(f"{self.args.save}.{os.getpid()}"))
         return super().save_model(*arguments, **options)
 
     def weights_and_rollouts(self):
@@ -308,17 +312,38 @@ def test_true_on_policy_has_the_same_weights_and_reports_its_difference(tmp_path
     assert found.having(metric) == COMPLETE and len(found.having(metric + OF_TRAINED)) == 10
 
 
+def run_script(job, output, more=""):
+    """Run the framework's train.py on Ray. Return the final weights, and the steps of each curve in TensorBoard."""
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    more += f""" --use-tensorboard --disable-rollout-global-dataset
+        --save {output}/saved --save-interval {ROLLOUTS} --save-hf {output}/{{rollout_id}}"""
+    with (
+        mock.patch.dict(os.environ, TENSORBOARD_DIR=f"{output}/board"),
+        running(job, output / "log", *stock_options(job, more)) as run,
+    ):
+        assert run.wait(LIMIT_S) == 0, (output / "log").read_text()[-4000:]
+    board = EventAccumulator(f"{output}/board", purge_orphaned_data=False).Reload()
+    steps = {name: sorted({point.step for point in board.Scalars(name)}) for name in board.Tags()["scalars"]}
+    return exported_weights(output / str(ROLLOUTS - 1)), steps
+
+
+@pytest.fixture(scope="module")
+def script_alone(job, tmp_path_factory):
+    return run_script(job, tmp_path_factory.mktemp("alone"))
+
+
 @pytest.mark.only("slime", "miles-0.1", "miles")
-@slow
-@pytest.mark.timeout(LIMIT_S)
-def test_the_launcher_announces_and_omits_the_passes_in_the_frameworks_own_script(job, tmp_path):
-    with running(job, tmp_path / "log", *stock_options(job, LEAN), "--scratch-dir", str(tmp_path / "run")) as run:
-        assert run.wait(LIMIT_S) == 0, (tmp_path / "log").read_text()[-4000:]
-    passes = "the reference pass" + " and the old-logprob pass" * IS_MILES_RELEASE
-    said = (
-        f"{LEAN} omits {passes} in 9 of 10 rollouts. It keeps {ZEROS.value} because of the missing --num-trainer-cells."
-    )
-    assert (tmp_path / "log").read_text().count(said) == 1
-    lines = "".join(path.read_text() for path in tmp_path.glob("run/steps/*.log"))
-    steps = {int(step): "'train/kl_loss'" in text for step, text in re.findall(r"step (\d+): (.*)", lines)}
-    assert steps == {step: step in COMPLETE for step in range(ROLLOUTS)}
+@pytest.mark.timeout(2 * LIMIT_S)
+@pytest.mark.parametrize("has_cell", [pytest.param(False, marks=slow), True])
+def test_the_frameworks_own_script_omits_what_the_launcher_announces(job, script_alone, tmp_path, has_cell):
+    """Only here are the train actors Ray's own subclass."""
+    cell = f"--num-trainer-cells 1 --output-dir {tmp_path}/run" * has_cell
+    (expected, of_framework), (found, steps) = script_alone, run_script(job, tmp_path, f"{LEAN} {cell}")
+    assert distance(expected, found) == 0 < distance(expected, exported_weights(job / "hf"))
+    passes = {REFERENCE: "perf/ref_log_probs_time"} | ({OLD: "perf/log_probs_time"} if IS_MILES_RELEASE else {})
+    for metric in (*passes.values(), "train/kl_loss"):
+        assert steps[metric] == COMPLETE and of_framework[metric] == list(range(ROLLOUTS))
+    assert (f"train/entropy_loss{OF_TRAINED}" in steps) == has_cell
+    (said,) = re.findall(rf"{LEAN} omits (.*) in 9 of 10 rollouts", (tmp_path / "log").read_text())
+    assert {work for work in Work if work.value in said} == {*passes, *[ZEROS] * has_cell}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Collection
 
 from trainer_hooks.frameworks.settings import Settings, load_function, option
 
@@ -27,3 +28,16 @@ def run_init_hooks(args: Namespace) -> None:
     settings = Settings(args)
     for path in filter(None, (settings.given_megatron_init_path, *settings.init_hooks)):
         load_function(path)(args)
+
+
+def expose_to_patches(actor_class: type, names: Collection[str]) -> None:
+    """Make patches of these methods of `actor_class` take effect in an actor that Ray has already created.
+
+    Ray instantiates a subclass with its own copy of every method. Without that copy, a method still works in remote calls.
+    """
+    subclass: type
+    for subclass in type.__subclasses__(actor_class):
+        if "__ray_actor_class__" in vars(subclass):
+            for name in vars(subclass).keys() & names:
+                delattr(subclass, name)
+        expose_to_patches(subclass, names)

@@ -10,6 +10,7 @@ from trainer_hooks.cells.supervision.limits import MEMORY
 from trainer_hooks.frameworks.cell_data import Skipped
 from trainer_hooks.frameworks.driver import skipping
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions
+from trainer_hooks.frameworks.init_hooks import expose_to_patches
 from trainer_hooks.frameworks.launcher import lean_steps
 from trainer_hooks.frameworks.launcher.lean_steps import COMPLETE_EVERY, Work, needs_of, use_lean_steps
 from trainer_hooks.frameworks.settings import Settings
@@ -143,3 +144,20 @@ def test_only_the_metrics_of_the_trained_samples_are_renamed():
     log = {"rewards": (1, 1), "raw_reward": (1, 2), "pass@1": 0.5, "returns": (3.0, 2.0), "kl": (0, 1), "mine": (7, 1)}
     renamed = {"returns_of_trained": (3.0, 1.0), "kl_of_trained": (0, 1), "mine_of_trained": (7, 1)}
     assert skipped.correct(log) == {"rewards": 0.25, "raw_reward": (1, 2), "pass@1": 0.5, **renamed}
+
+
+def test_a_patch_of_a_method_reaches_the_subclass_that_ray_instantiates():
+    import ray
+
+    class Actor:
+        def step(self):
+            return "original"
+
+    class CellActor(Actor):
+        pass
+
+    actor = ray.remote(CellActor).__ray_metadata__.modified_class()
+    Actor.step = lambda self: "patched"
+    assert actor.step() == "original"
+    expose_to_patches(Actor, ["step"])
+    assert actor.step() == "patched"

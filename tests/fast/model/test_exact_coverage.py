@@ -66,7 +66,7 @@ def test_the_manual_names_the_models_whose_scripts_accept_the_option():
     types = {"Qwen2": {"qwen2"}, "Qwen3": {"qwen3", "qwen3_moe"}, "MiMo": {"mimo"}}
     types |= {"Qwen3-Next": {"qwen3_next"}, "Qwen3.5": {"qwen3_5", "qwen3_5_moe"}}
     types |= {"GLM-4": {"glm4"}, "GLM-4.5": {"glm4_moe"}, "Llama": set(), "Mixtral": set()}  # The last have no script.
-    names = re.split(r", | and ", re.sub(r" \(.*\)", "", sentence))
+    names = re.split(r", | and ", re.sub(r" \(.*?\)", "", sentence))
     assert accepted == set().union(*(types[name] for name in names))
 
 

@@ -3,37 +3,17 @@
 from __future__ import annotations
 
 import json
-import multiprocessing
 import os
-import pickle
-import queue
 from pathlib import Path
 
 import torch
+from checkpoint_writer import allow_saves
 from framework_modules import framework_module
 from megatron.core import parallel_state as mpu
-from megatron.core.dist_checkpointing import strategies
 from unrounded_gradient import use_unfused_cross_entropy
 from worlds import TrainActor
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-
-
-class _FileQueue:
-    """Passes the result of Megatron's checkpoint writer. Its own queue spawns a process, which imports torch again."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    def put(self, result: object) -> None:
-        self._path.write_bytes(pickle.dumps(result))
-
-    def get_nowait(self) -> object:
-        if not self._path.exists():
-            raise queue.Empty
-        result = pickle.loads(self._path.read_bytes())
-        self._path.unlink()
-        return result
 
 
 class InspectedActor(TrainActor):
@@ -41,13 +21,11 @@ class InspectedActor(TrainActor):
 
     def __init__(self, *arguments: object) -> None:
         super().__init__(*arguments)
-        multiprocessing.current_process().daemon = False  # The checkpoint writer forks.
         trackers = {"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK]
         framework_module(trackers).log = self._log
 
     def init(self, args, *arguments, **options):
-        if writer := getattr(strategies, "filesystem_async", None):  # megatron-core 0.20 saves with torch's writer.
-            writer._results_queue = _FileQueue(Path(f"{args.metrics_file}.{os.getpid()}"))
+        allow_saves(Path(f"{args.metrics_file}.{os.getpid()}"))
         if not args.bf16:
             use_unfused_cross_entropy()
         start = super().init(args, *arguments, **options)

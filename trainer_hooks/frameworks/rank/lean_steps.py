@@ -10,10 +10,13 @@ from typing import Any
 
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.cell_data import CellData, Skipped
+from trainer_hooks.frameworks.init_hooks import expose_to_patches
 from trainer_hooks.frameworks.launcher.lean_steps import Work, is_lean, needs_of, omitted
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.trainer_protocols import Batch
 from trainer_hooks.zero_advantages import named_of_trained
+
+_PATCHED_METHODS = ("train_actor", "_train_actor", "_switch_model", "compute_log_prob", "_compute_log_prob")
 
 
 def install(args: Namespace) -> None:
@@ -21,6 +24,7 @@ def install(args: Namespace) -> None:
     framework = Settings(args).framework
     actor = importlib.import_module(f"{framework}.backends.megatron_utils.actor")
     model = importlib.import_module(f"{framework}.backends.megatron_utils.model")
+    expose_to_patches(actor.MegatronTrainRayActor, _PATCHED_METHODS)
     omitted_work = omitted(needs_of(framework, args))
     # Without cells, the framework's driver names its first rollout, or else learns it from these processes.
     first_rollout_id = args.start_rollout_id
