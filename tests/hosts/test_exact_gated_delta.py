@@ -16,35 +16,10 @@ from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 pytestmark = [pytest.mark.timeout(LIMIT_S + 60), pytest.mark.transformer_engine, pytest.mark.only("slime", "miles-0.1")]
 
-#: With $DISTURBANCES, a server preempts its requests in every third step, and adds a line per step to that file.
-DISTURBED = """
-import json, wrapt
-
-@wrapt.when_imported("megatron_rollout.engine.engine")
-def disturb(module):
-    step = module.Engine.step
-
-    def disturbed(engine):
-        if not (path := os.environ.get("DISTURBANCES")):
-            return step(engine)
-        engine.steps, before = getattr(engine, "steps", 0) + 1, engine.draft_counts
-        decoding = [sample for sample in engine.scheduler.resident if sample.started and engine.steps % 3 == 0]
-        engine.scheduler.preempt(decoding)
-        result = step(engine)
-        after = engine.draft_counts
-        seen = {"preempted": len(decoding), "snapshots": sum(output.cached_tokens > 0 for output in result.finished)}
-        seen["rejected"] = after.proposed - after.accepted - before.proposed + before.accepted
-        with open(path, "a") as file:
-            print(json.dumps(seen if engine.version > 1 else {}), file=file)
-        return result
-
-    module.Engine.step = disturbed
-"""
-
 
 @pytest.fixture(scope="module", autouse=True)
 def _interpreted_servers():
-    with servers_python(DISTURBED) as python, pytest.MonkeyPatch.context() as patch:
+    with servers_python("disturbed_engine") as python, pytest.MonkeyPatch.context() as patch:
         patch.setattr("launched.PYTHON", python)
         yield
 
@@ -100,6 +75,7 @@ def test_the_option_changes_logprobs_and_gradients_only_by_rounding(tmp_path, fa
         sample.update(tokens=sample["tokens"][:7], response_length=4, rollout_log_probs=sample["rollout_log_probs"][:4])
     torch.save(recorded | {"samples": recorded["samples"][:8]}, tmp_path / "0.pt")
     options += f" {delta_options(FRAMEWORK, family)} --make-vocab-size-divisible-by 2 --rollout-batch-size 2"
+    options += " --global-batch-size 4"  # With one step, slime would compute no old logprobs.
     exact, plain = (record(tmp_path, options, ranks, flag, with_transformer_engine) for flag in (True, False))
     pairs = list(zip(exact, plain, strict=True))
     logprobs, expected = (

@@ -18,6 +18,7 @@ import argparse
 import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -150,7 +151,8 @@ def summarize(candidate: Sequence[Result], baselines: Mapping[str, Sequence[Resu
     summary: dict[str, Any] = {"schedules": len(candidate), "first_seed": candidate[0]["seed"], **totals(candidate)}
     for name, baseline in baselines.items():
         summary |= {f"{key}_{name}": figure for key, figure in compare(candidate, baseline).items()}
-    summary["failing_seeds"] = {str(result["seed"]): result["violation"] for result in candidate if result["violation"]}
+    failing = {str(result["seed"]): result["violation"] for result in candidate if result["violation"]}
+    summary["failing_seeds"] = {seed: re.sub(r"/\S+/(output|save)\b", r"\1", text) for seed, text in failing.items()}
     return summary
 
 

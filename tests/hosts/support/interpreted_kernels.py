@@ -33,12 +33,12 @@ def use_interpreter():
 
 
 @contextlib.contextmanager
-def servers_python(more_code=""):
-    """Yield a Python for the servers, whose fork server has set up the interpreter, and has run `more_code`."""
+def servers_python(*more_modules):
+    """Yield a Python for the servers, whose fork server has set up the interpreter, and has imported `more_modules`."""
     with tempfile.TemporaryDirectory(prefix="interpreted") as directory:
-        Path(directory, "sitecustomize.py").write_text(SITE + more_code)
+        Path(directory, "sitecustomize.py").write_text(SITE)
         paths = os.pathsep.join(map(str, (directory, SUPPORT, ROOT / "plugins", ROOT)))
-        with fork_servers({PLAIN_PYTHON: _SERVER_MODULES}, {"PYTHONPATH": paths}) as servers:
+        with fork_servers({PLAIN_PYTHON: [*_SERVER_MODULES, *more_modules]}, {"PYTHONPATH": paths}) as servers:
             python, variables = Path(directory, "python"), f"PYTHONPATH={paths} {forks.VARIABLE}={servers.directory}"
             python.write_text(f'#!/bin/sh\nexport {variables}\nexec {PLAIN_PYTHON} "$@"\n')
             python.chmod(0o755)
