@@ -43,6 +43,14 @@ def test_a_run_starts_over_within_its_restarts(tmp_path, capsys):
         fail_after(script, 4)
 
 
+def test_a_start_over_that_fails_before_it_looks_at_its_weights_uses_another_restart(tmp_path, capsys):
+    script = unsaved_script(tmp_path)
+    fail_after(script, 2)
+    start_over._initial_weights.clear()  # This is a new process.
+    restart.restart(script.parse(), restart.RestartFailed("its event log cannot be opened"))
+    assert "Starting over from the initial weights (restart 2 of 3)" in capsys.readouterr().err
+
+
 def test_the_first_checkpoint_renews_the_restarts(tmp_path, capsys):
     script = unsaved_script(tmp_path, save_interval=4, max_run_restarts=1)
     fail_after(script, 2)

@@ -184,3 +184,13 @@ def test_only_the_cell_that_sends_to_a_dead_server_is_interrupted_until_its_try_
     hosts.handles[0] = None
     hosts.pool.on_outage()
     assert [cell.actors[0].abort_update.remote.call_count for cell in hosts.cells.live] == [0, 2]
+
+
+def test_a_cell_keeps_sending_once_the_server_that_broke_its_group_is_stopped():
+    """The first cell reaches no server, and one server cannot join a broadcast with the others."""
+    hosts = Hosts(cells="AB", servers="CCD", cuts="AC AD CD", is_independent=False)
+    hosts.update.send(0)
+    assert hosts.dropped == [2] and hosts.failed_attempts <= 5
+    hosts.failed_attempts = 0
+    hosts.update.send(1)
+    assert hosts.failed_attempts == 0

@@ -73,8 +73,9 @@ def plan_start_over(args: Namespace, history: History, *, has_begun: bool) -> di
     saves = option(args, "save") and (option(args, "save_interval") or option(args, "recovery_save_interval"))
     can_resume_later = saves and not overwrite_each_other(options_by_role(args))
     has_trained = history.trained or _WEIGHTS in os.environ
-    is_at_origin = history.began_with_weights and args.output_dir in _initial_weights
-    if not (can_resume_later and has_trained and is_at_origin and history.is_unsaved(args)):
+    # A start-over can fail before it has looked at its weights, as on a full disk.
+    weights = _initial_weights.get(args.output_dir) or os.environ.get(_WEIGHTS)
+    if not (can_resume_later and has_trained and weights and history.began_with_weights and history.is_unsaved(args)):
         raise CannotStartOver("")
     failed = os.environ.get(_FAILED_ROLLOUTS, "").split()
     if has_begun:
@@ -82,4 +83,4 @@ def plan_start_over(args: Namespace, history: History, *, has_begun: bool) -> di
         if rollout in failed:
             raise CannotStartOver(f"It has failed in rollout {rollout} twice, so it does not start over again. ")
         failed.append(rollout)
-    return {_WEIGHTS: _initial_weights[args.output_dir], _FAILED_ROLLOUTS: " ".join(failed)}
+    return {_WEIGHTS: weights, _FAILED_ROLLOUTS: " ".join(failed)}

@@ -427,6 +427,7 @@ class WeightUpdate:
         misfit = bisect_left(range(len(group) - 1), True, key=fails)
         if not self._has_lost_a_party():
             self._drop(group[misfit].number, error)
+            self._avoided_until.pop(cell, None)  # The server takes the blame, and this cell reaches the others.
 
     def _find_a_sender(self, error: Exception) -> bool:
         """Before the run restarts, give each remaining cell one attempt. Return whether the next attempt may succeed.

@@ -190,6 +190,8 @@ class Rules:
             states = [cell.actors[0].actor.cell_state for cell in world.group.cells.members]
             is_unfit = all(state.harmed for state in states) or "InjectedError" in str(error)
             self._violate_if(not is_unfit, f"a needless restart: {error}")
+        if "twice --cell-start-timeout" in str(error):
+            world.stalls.note_wait_for_a_server()
         if isinstance(error, NoLiveEngines):
             excuses = ("used up their restarts", "has had GPUs", "came back within", "NoLiveCells")
             is_rejected = "accept" in str(error) and self.explains_rejection()

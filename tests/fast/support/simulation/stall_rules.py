@@ -37,6 +37,10 @@ class _Stall:
     #: Whether a save of the current driver has hung.
     has_hung_save: bool = False
     has_failed_start: bool = False
+    #: The drivers that have waited for a server to come back until they restarted the run.
+    waits_for_a_server: int = 0
+    #: How much longer than usual the last attempt takes, because fewer cells share its samples.
+    fewer_cells_s: float = 0.0
 
 
 class StallRules:
@@ -62,6 +66,10 @@ class StallRules:
         """A replacement cell or server has not come up."""
         self._stall.has_failed_start = True
 
+    def note_wait_for_a_server(self):
+        """Servers that keep moving get twice --cell-start-timeout, before the run restarts."""
+        self._stall.waits_for_a_server += 1
+
     def excuse(self, seconds):
         """Leave out time that the schedule itself spends."""
         self._stall.began += seconds
@@ -72,6 +80,8 @@ class StallRules:
             self.end_stall()
         elif event.kind == "attempt":
             self._attempt_began = kernel.now()
+            if self._plan.options["deterministic"]:  # No replacement then joins an attempt that has begun.
+                stall.fewer_cells_s = self._plan.step_s * (self._plan.cells / len(event["cells"]) - 1)
         elif event.kind == "checkpoint":
             self._driver_has_saved = True
         elif event.kind != "cell_dead":
@@ -93,10 +103,11 @@ class StallRules:
         awaits_start = plan.options["on_cell_failure"] == "wait" or (
             plan.options["colocate"] and stall.has_failed_start
         )
-        start_s = plan.args(self._world.storage).cell_start_timeout if awaits_start else 0.0
+        start_s = plan.args(self._world.storage).cell_start_timeout
         return {
             "recovery": stall.drivers * max(STALL_S, ATTEMPTS * stall.hung_attempt_s),
-            "starts of replacements": stall.drivers * start_s,
+            "starts of replacements": (stall.drivers * awaits_start + stall.waits_for_a_server) * start_s,
+            "a step on fewer cells": stall.fewer_cells_s,
             "hung saves": stall.hung_saves_s,
             "passing faults": sum(fault.duration_s for fault in plan.faults if fault.duration_s < math.inf),
         }

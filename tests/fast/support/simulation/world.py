@@ -196,9 +196,10 @@ class World:
         self.kernel.stopped = self.finished
 
     def _is_beyond_restart(self):
-        """Return whether all cells have a lasting fault, and the other nodes are too few to carry the run."""
-        is_everywhere = self.cell_states and all(state.lies_on(*LASTING) for state in self.cell_states.values())
-        return is_everywhere and not self.has_enough_sound_nodes()
+        """Return whether all cells, or all servers, have a lasting fault, and the other nodes cannot carry the run."""
+        of_cells = [state.lies_on(*LASTING) for state in self.cell_states.values()]
+        of_servers = [server.node.has(*LASTING) for server in self.servers.processes] if self.servers else []
+        return any(side and all(side) for side in (of_cells, of_servers)) and not self.has_enough_sound_nodes()
 
     def has_enough_sound_nodes(self):
         nodes = [node for node in self.cluster.machines if node.is_up]
