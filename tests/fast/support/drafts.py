@@ -139,7 +139,9 @@ def check_kernels(checkpoint, exact):
     engine = build_rank(checkpoint, speculative_algorithm="ngram", speculative_adaptive=False, **options).engine
     script, text = Script(engine, 0.7, vary=False), tuple(random.Random(0).choices(range(120), k=64))
     for number, prompt in enumerate((text[:3], text[5:14]) if exact else (text[:45], text[:33], text[52:])):
-        engine.add(request := GenerationRequest(str(number), prompt, SamplingParams(max_new_tokens=6)))
+        # A recurrent layer has no snapshot of a block that a response fills in its last step.
+        sampling = SamplingParams(max_new_tokens=6 if exact else 12)
+        engine.add(request := GenerationRequest(str(number), prompt, sampling))
         script.answers[str(number)] = run_alone(reference, request)
     outputs = drain(engine)
     if not exact:

@@ -15,7 +15,7 @@ def check_engine(checkpoint):
     for backend in ("triton", "torch"):
         engine = build_rank(checkpoint, attention_backend=backend, max_tokens=30, max_requests=4).engine
         for i, prompt in enumerate((text[:34], text[:33], text[50:])):
-            engine.add(GenerationRequest(str(i), prompt, SamplingParams(max_new_tokens=3)))
+            engine.add(GenerationRequest(str(i), prompt, SamplingParams(max_new_tokens=5)))
         outputs = drain(engine)
         engine.add(GenerationRequest("turn", text[50:] + outputs["2"].output_ids, SamplingParams(max_new_tokens=1)))
         results.append(outputs | drain(engine))

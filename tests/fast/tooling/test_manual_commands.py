@@ -39,7 +39,7 @@ STEPS_OF = {
     "docs/trainer.md": "manual recipe-sums-ppo",
     "docs/trial.md": "slime-trial miles-slow",
     "docs/troubleshooting.md": "manual",
-    "docs/zero_advantages.md": "slime-shared-s-z slow-trainer",
+    "docs/zero_advantages.md": "slime-shared-l-r slow-trainer",
 }
 
 

@@ -52,6 +52,8 @@ class Relocation:
         self._lock = threading.RLock()
         self._requests: dict[Owner, _Request] = {}
         self._stuck: set[Owner] = set()
+        #: The cells and servers that have done useful work since they last looked for other GPUs.
+        self._working: set[Owner] = set()
         #: When each bundle was first seen without a node while idle GPUs existed, by its group, its index and its last
         #: node.
         self._lost_at: dict[tuple[object, int, str], float] = {}
@@ -91,8 +93,9 @@ class Relocation:
 
     def note_useful_work(self, named: Named, *, still_wants_spare: bool) -> None:
         """Record that a cell has done useful work, and cancel its request for other GPUs unless `still_wants_spare`."""
-        if not still_wants_spare:
-            with self._lock:
+        with self._lock:
+            self._working.add(owner_of(named))
+            if not still_wants_spare:
                 self._stuck.discard(owner_of(named))
                 self._withdraw(owner_of(named))
 
@@ -194,6 +197,9 @@ class Relocation:
                     ranked.append((self.ledger.sort_key(place), slots))
         (is_doubtful, failure_rate), best = min(ranked, key=lambda entry: entry[0], default=((True, 0.0), None))
         if (is_doubtful or failure_rate) and may_request:
+            self._working.discard(owner)
+            for other in self._working & self._requests.keys():  # Its spare is only for its next failure.
+                self._withdraw(other)
             request = next((pending for pending in self._requests.values() if pending.instead_of == like), None)
             if request is None or request is not self._requests.get(owner):
                 self._withdraw(owner)
