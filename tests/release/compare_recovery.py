@@ -6,8 +6,8 @@ checkpointed rollouts count. That end is a violation, unless too few nodes are f
 weights, checkpoints, kills and exclusions hold too, but not its limits on stalls and throughput.
 
 The command fails if this checkout breaks a rule in a schedule in which the baseline does not, or trains over 10 % fewer
-rollouts and more than one fewer. It lists all violations, all schedules with over 10 % fewer rollouts, and those that end
-only in this checkout. It counts the ended runs by their cause.
+rollouts and more than one fewer. An end does not count if the baseline ends too. It lists all violations, all
+schedules with over 10 % fewer rollouts, and those that end only in this checkout. It counts the ended runs by their cause.
 
 Each release runs in its own simulation, or in this checkout's if its own cannot run these schedules yet.
 """
@@ -120,8 +120,10 @@ def compare(candidate: Sequence[Result], baseline: Sequence[Result]) -> dict[str
         has_far_fewer = new["rollouts"] < LEAST_FRACTION * old["rollouts"]
         if has_far_fewer:
             far_fewer[str(new["seed"])] = [new["rollouts"], old["rollouts"]]
+        # An earlier end of the baseline may be excused, because some nodes were missing then.
+        was_no_better = old["violation"] or (old["ending"] and new["ending"] and new["ending"] in new["violation"])
         # One rollout more or less can depend on a few seconds at the end of the watched time.
-        if (has_far_fewer and old["rollouts"] - new["rollouts"] > 1) or (new["violation"] and not old["violation"]):
+        if (has_far_fewer and old["rollouts"] - new["rollouts"] > 1) or (new["violation"] and not was_no_better):
             regressions.append(new["seed"])
     return {
         "more_rollouts_than": sum(new["rollouts"] > old["rollouts"] for new, old in pairs),

@@ -39,6 +39,15 @@ def test_ends_are_counted_by_cause_and_new_ones_are_listed():
     assert summary["ends_unlike_v1"] == [0] and sum(summary["ends_by_cause_of_v1"].values()) == 2
 
 
+def test_an_end_is_a_regression_only_if_the_baseline_goes_on():
+    new, old = results(0, 0, 0), results(0, 0, 0)
+    for result in (*new, *old[1:]):
+        result["ending"] = "after 2 h"
+    new[0]["violation"] = new[1]["violation"] = "the run ends although its nodes could carry it, after 2 h"
+    new[2]["violation"] = "a healthy cell is killed"
+    assert compare_recovery.summarize(new, {"v1": old})["regressions_from_v1"] == [0, 2]
+
+
 @pytest.mark.slow
 def test_a_checkout_that_never_replaces_a_cell_trains_fewer_rollouts(tmp_path):
     broken = tmp_path / "broken"
