@@ -26,9 +26,10 @@ others.
 No driver may go without a commit for more than an hour, or for five hung attempts at a step.
 That leaves out the durations of the passing faults, and --cell-start-timeout where the run waits for a start: with
 --on-cell-failure wait, for a colocated start that fails, or for its last server before it restarts. With --deterministic,
-a step also gets the time that the remaining cells need for the samples of the dead ones. A hung save adds its documented timeout: an hour for a driver's
-first save, and four hours if it hangs on a second cell too. `longest_stall_s` is the longest time between two commits,
-without the planned generation. It includes those timeouts, the faults' durations, which reach 3.5 hours, and all restarts.
+a step also gets the time that the remaining cells need for the samples of the dead ones. A hung save adds its documented
+timeout: an hour for a driver's first save, and four hours if it hangs on a second cell too. `longest_stall_s` is the longest
+time between two commits, without the planned generation. It includes those timeouts, the faults' durations, which reach
+3.5 hours, and all restarts.
 A restart by the last resort needs a lasting fault, and must lose no rollout that the cells could have saved.
 
 The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s. Nine
