@@ -32,6 +32,7 @@ from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.driver import run
+from trainer_hooks.frameworks.launcher import failed_nodes
 from trainer_hooks.frameworks.servers import routing
 from trainer_hooks.log import EventLog
 
@@ -125,9 +126,9 @@ def test_a_start_that_always_hangs_holds_a_colocated_run_up_for_at_most_the_star
     assert 0 < outcome.longest_stall_s - plan.options["cell_start_timeout"] < 2 * rollout_s
 
 
-def stall_with_a_partition(cells, **options):
+def stall_with_a_partition(cells, spares=2, **options):
     """Return the outcome of a run in which the oldest cell's node cannot reach a random subset of the others."""
-    plan = lasting._plan(lasting._fault("node_partitioned", 0.0), cells=cells, cell_size=1)
+    plan = lasting._plan(lasting._fault("node_partitioned", 0.0), cells=cells, cell_size=1, spares=spares)
     options = plan.options | RARE_HEARTBEATS | options
     return simulate(
         0, plan=replace(plan, options=options, servers=0, watched_s=0.0, samples_per_step=cells, rollouts=4)
@@ -145,12 +146,13 @@ def test_a_partition_is_resolved_before_the_last_resort_with_any_number_of_cells
 @pytest.mark.e2e
 @pytest.mark.parametrize("timeout_s", [None, 2700.0])
 def test_a_recovery_that_never_succeeds_saves_restarts_and_then_ends_the_run(monkeypatch, timeout_s):
-    """No cell is ever left out. The operator repairs the network once the run has ended."""
+    """No cell is ever left out, and no node is free. The operator repairs the network once the run has ended."""
     endings = []
     may_end_with = World._may_end_with
     monkeypatch.setattr(World, "_may_end_with", lambda *given: endings.append(str(given[1])) or may_end_with(*given))
     monkeypatch.setattr(Fleet, "mark_dead", lambda *_: None)
-    outcome = stall_with_a_partition(4, save_interval=100, recovery_timeout=timeout_s)
+    monkeypatch.setattr(World, "_spares_after", lambda *_: 0)
+    outcome = stall_with_a_partition(4, spares=0, save_interval=100, recovery_timeout=timeout_s)
     assert outcome.violation == "" and (outcome.counts[LAST_RESORTS], outcome.counts["restarts"]) == (4, 3)
     (ending,) = endings
     assert re.search(r"Most failures: trainer cell 0 \(GPU 0 of node-0\).*rollout 2, the limit of --max-run-", ending)
@@ -224,6 +226,8 @@ SLOW_TO_FIND = "replace a cell whose error stays with it"
 def test_the_simulation_finds_a_missing_safeguard(name, monkeypatch):
     replacement, faults, violation = REVERTED[name]
     monkeypatch.setattr(*replacement)
+    if name == "remember exclusions":  # A restart also avoids their nodes, where it can.
+        monkeypatch.setattr(failed_nodes, "suspects_of", lambda args: [])
     seeds = (seed for seed in itertools.count() if faults <= {fault.kind for fault in draw(seed).faults})
     found = (seed for seed in itertools.islice(seeds, 300) if re.search(violation, simulate(seed).violation))
     seed = next(found, None)
