@@ -85,14 +85,20 @@ def test_a_run_of_an_earlier_release_resumes_from_a_temporary_checkpoint(tmp_pat
 
 
 @pytest.mark.only("slime")
-@pytest.mark.parametrize("release", [pytest.param("41f1f28b", marks=pytest.mark.slow), "d0b159b0"])
-def test_a_run_with_markers_of_dataset_positions_resumes_and_saves_for_recovery(tmp_path, release):
-    """The release has marked its recovery checkpoint 4, and the position of rollout 5, which it did not finish."""
+@pytest.mark.parametrize(
+    ("release", "marked"), [("41f1f28b", [0, 1, 2, 4, 5]), ("d0b159b0", [])], ids=["41f1f28b", "d0b159b0"]
+)
+def test_a_run_with_dataset_positions_resumes_and_saves_for_recovery(tmp_path, release, marked):
+    """The release has marked its recovery checkpoint 4, and stored the position of rollout 5, which it did not finish.
+
+    41f1f28b also wrote a marker for each position that it stored for recovery.
+    """
     with tarfile.open(STORED / f"{release}-positions-run.tar.xz") as tar:
         tar.extractall(tmp_path, filter="data")
     assert (tmp_path / "save/iter_0000004/for_recovery.json").exists()
     markers = {path: path.read_bytes() for path in tmp_path.glob("save/rollout/for_recovery_*.json")}
-    assert tmp_path / "save/rollout/for_recovery_5.json" in markers
+    assert sorted(path.name for path in markers) == [f"for_recovery_{rollout}.json" for rollout in marked]
+    assert (tmp_path / "save/rollout/global_dataset_state_dict_5.pt").exists()
 
     job = make_job(tmp_path / "job", rollouts=7)
     events = check_resumed(tmp_path / "a", *launch(job, tmp_path, "a", WITH_PROMPTS), lost=5)
