@@ -15,7 +15,11 @@ from torch.distributed.checkpoint import FileSystemReader
 from trial_runs import Job, State
 
 from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.log import read_events
+
+#: Padding samples count in these averages, as they do in all of miles-rl's. `partition` is the mean row number.
+_WITH_PADDING = ("response_lengths", "total_lengths", "rewards", "truncated", "kl", "entropy", "partition")
 
 
 @dataclass
@@ -52,21 +56,21 @@ class Comparison:
             allowed += EPSILON[dtype if kind == "weight" else "float32"] * np.linalg.norm(right)
             self.within(f"{when}, {kind} of {name}", np.linalg.norm(found[kind, name] - right), allowed)
 
-    def logs(self, found: list[dict[str, float]], expected: list[dict[str, float]]) -> None:
-        """Compare what was logged for each step and role."""
+    def logs(self, found: list[dict[str, float]], expected: list[dict[str, float]], step_key: str) -> None:
+        """Compare what was logged for each role and value of `step_key`."""
         trial = self.trial
 
         def key(row: dict[str, float]) -> tuple[object, ...]:
             return (
                 row["rollout"],
-                row["train/step"],
+                row[step_key],
                 *sorted(name for name in row if self._is_compared(name, row["rollout"])),
             )
 
         by_step = {key(row): row for row in found}
         for right in expected:
-            step = right["train/step"]
-            if step == 0 and trial["death"] == "after_step":  # The cell has died before this step was logged.
+            step = right[step_key]
+            if (step_key, step, trial["death"]) == ("train/step", 0, "after_step"):  # The cell died before it logged.
                 continue
             row = by_step.get(key(right), {})
             for name in filter(lambda name: self._is_compared(name, right["rollout"]), right):
@@ -79,6 +83,8 @@ class Comparison:
 
     def _is_compared(self, name: str, rollout: float) -> bool:
         trial = self.trial
+        if name.removeprefix("rollout/") in _WITH_PADDING:
+            return False
         if rollout >= RESTART and trial["save"] == "no optimizer":
             return "lr-pg" in name
         if trial["samples"] == "some without advantage":  # The other means cover only the trained samples.
@@ -142,7 +148,8 @@ def compare(job: Job) -> Comparison:
             cells.train(rollout)
         check("after the restart", cells.states(), ROLLOUTS)
 
-    found.logs(job.metrics("cells"), job.metrics("alone"))
+    for step_key in ("train/step", "rollout/step") if FRAMEWORK == "slime" else ("train/step",):
+        found.logs(job.metrics("cells", step_key), job.metrics("alone", step_key), step_key)
     report = audit(read_events(job.directory / "run/events.jsonl"))
     found.differences += report.problems
     found.within("the number of dead cells", abs(report.counts.get("cell_dead", 0) - 1), 0)

@@ -39,9 +39,9 @@ class InspectedActor(TrainActor):
         return super().train(rollout_id, *arguments, **options)
 
     def _log(self, args, metrics, step_key) -> None:
-        if step_key == "train/step":
+        row = {name: float(value) for name, value in metrics.items() if not name.startswith("perf/")}
+        if row.keys() - {step_key}:
             with open(args.metrics_file, "a") as file:
-                row = {name: float(value) for name, value in metrics.items()}
                 print(json.dumps(row | {"rollout": self._rollout}), file=file)
 
     @torch.no_grad()

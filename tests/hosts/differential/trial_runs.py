@@ -164,9 +164,10 @@ class Job:
             torch.save({"rollout_id": rollout, "samples": samples}, directory / f"{rollout}.pt")
         return cls(trial, model_directory(root, trial["model"], 2 if trial["layout"] == "pp" else 1), directory)
 
-    def metrics(self, name: str) -> list[dict[str, float]]:
-        """Return what the runs "alone" or "cells" have logged."""
-        return [json.loads(line) for line in (self.directory / f"{name}.jsonl").read_text().splitlines()]
+    def metrics(self, name: str, step_key: str = "train/step") -> list[dict[str, float]]:
+        """Return what the runs "alone" or "cells" have logged for each step, or with "rollout/step" for each rollout."""
+        rows = map(json.loads, (self.directory / f"{name}.jsonl").read_text().splitlines())
+        return [row for row in rows if step_key in row]
 
     def _parse(self, name: str, gpus: int, more: Sequence[str], add: Any = None) -> Harness:
         given = f"""{_COMMON} --load-debug-rollout-data {self.directory}/{{rollout_id}}.pt
