@@ -11,7 +11,7 @@ from checkpoint_writer import allow_saves
 from framework_modules import framework_module
 from megatron.core import parallel_state as mpu
 from unrounded_gradient import use_unfused_cross_entropy
-from worlds import TrainActor
+from worlds import TrainActor, tracking_module
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
@@ -21,8 +21,7 @@ class InspectedActor(TrainActor):
 
     def __init__(self, *arguments: object) -> None:
         super().__init__(*arguments)
-        trackers = {"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK]
-        framework_module(trackers).log = self._log
+        tracking_module().log = self._log
 
     def init(self, args, *arguments, **options):
         allow_saves(Path(f"{args.metrics_file}.{os.getpid()}"))
