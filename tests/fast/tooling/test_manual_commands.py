@@ -132,7 +132,7 @@ def test_the_requests_to_a_server(model):
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
 def test_the_math_recipe_on_a_tiny_model_and_a_request_to_its_control_api(model, tmp_path):
-    """A tiny model and four prompts replace the downloads, and a second cell is added to be suspended."""
+    """Four prompts and a tiny model replace the downloads. The request suspends an added second trainer cell."""
     (block,) = blocks("docs/recipes/math.md")
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / "data").mkdir()
