@@ -23,7 +23,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 RELEASES = [
     *("b584427", "e1b3eb7", "a5018e4", "31bfec3", "5eb94af"),
-    *("24cfd57", "373a6b7", "1898d3d", "348bd976", "41f1f28b", "d0b159b0"),
+    *("24cfd57", "373a6b7", "1898d3d", "348bd976", "41f1f28b", "d0b159b0", "50edc53b"),
 ]
 APIS = {release: json.loads((HERE / f"api_{release}.json").read_text()) for release in RELEASES}
 FIRST = APIS[RELEASES[0]]
