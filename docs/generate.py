@@ -22,7 +22,7 @@ _KINDS = {"patch": "replaced", "wrapper_of": "replaced", "patched": "temporary",
 def options() -> Iterator[str]:
     """Yield the lines of the option tables."""
     from megatron_rollout.serve.args import parser as server_parser
-    from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+    from trainer_hooks.frameworks.options.args import add_launcher_arguments
     from trainer_hooks.trainer.options import build_parser
 
     launcher = add_launcher_arguments(argparse.ArgumentParser())
@@ -52,7 +52,7 @@ def _parser_tables(title: str, parser: argparse.ArgumentParser) -> Iterator[str]
 
 def rejected_options() -> Iterator[str]:
     """Yield the lines of the tables of rules."""
-    from trainer_hooks.frameworks.launcher.rules import RULES
+    from trainer_hooks.frameworks.options.rules import RULES
 
     for feature in dict.fromkeys(feature for feature, _ in RULES):
         yield f"\n## With `{feature}`\n\n| Option | Framework | Allowed values | Reason and remedy |"

@@ -14,13 +14,13 @@ from types import SimpleNamespace
 from typing import Any
 
 from megatron_rollout.patches import Original, patch, patched, wrapper_of
-from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.launcher.launch import Framework, launch, submit_by_shell
 from trainer_hooks.frameworks.miles.lora_options import warn_about_per_token_loss
 from trainer_hooks.frameworks.miles.lora_start import use_loaded_adapter
 from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
 from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
+from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.servers.drafts import log_acceptance
 from trainer_hooks.frameworks.servers.process import server_command
 from trainer_hooks.frameworks.servers.router import extend_retries

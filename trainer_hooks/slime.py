@@ -14,9 +14,9 @@ import sys
 from collections.abc import Iterable
 
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
-from trainer_hooks.frameworks.launcher.args import common_problems, group_problems
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, launch, submit_by_shell
-from trainer_hooks.frameworks.launcher.rules import ROLLOUTS, rule_problems
+from trainer_hooks.frameworks.options.args import common_problems, group_problems
+from trainer_hooks.frameworks.options.rules import ROLLOUTS, rule_problems
 from trainer_hooks.frameworks.servers.drafts import log_acceptance
 from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.settings import option

@@ -40,7 +40,7 @@ from benchmarks.peak_memory import peak_bytes
 from benchmarks.result_file import commit, machine, write_json
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
-from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 
 VOCABULARY, LENGTH, PACK = 8192, 256, 1024
 OPTIONS = """--rollout-temperature 0.8 --entropy-coef 0.01 --use-kl-loss --kl-loss-coef 0.1 --use-dynamic-batch-size

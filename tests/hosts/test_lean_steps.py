@@ -22,8 +22,8 @@ from trainer_hooks.chaos.slime import weights as exported_weights
 from trainer_hooks.chaos.testbed.job import ANSWERS
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
-from trainer_hooks.frameworks.launcher.lean_steps import Work, needs_of, omitted, use_lean_steps
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted, use_lean_steps
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.log import read_events
 from trainer_hooks.zero_advantages import LEAN, OF_TRAINED, SKIP

@@ -12,7 +12,7 @@ from framework_modules import framework_module
 
 from trainer_hooks.chaos.testbed.job import options
 from trainer_hooks.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 
 
 @pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles")

@@ -16,9 +16,9 @@ from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.checkpoints.data_position import position_file
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, tracked
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
-from trainer_hooks.frameworks.launcher.path_options import READ, WRITTEN, listed_name
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.path_options import READ, WRITTEN, listed_name
 
 IN_NAME = re.compile(r"(^|_)(paths?|dir|folder|save|load|dump|config|checkpoint|uri)(_|$)|(?<!pro)file")
 IN_HELP = re.compile(r"(?i)\b(paths?|dir|director(y|ies)|folders?|files?|filenames?|yaml)\b")
@@ -74,7 +74,7 @@ def test_every_option_that_names_a_path_is_classed_as_read_or_written(dense, mon
     parse(monkeypatch, dense)
     found = {listed_name(action.dest) for action in actions if may_name_a_path(action)}
     assert {"save", "save_hf", "prompt_data", "crash_dump_folder", "router_log_dir"} <= found
-    assert sorted(found - {*READ, *WRITTEN, *NO_PATHS.split(), *UNUSED}) == [], "add them to launcher/path_options.py"
+    assert sorted(found - {*READ, *WRITTEN, *NO_PATHS.split(), *UNUSED}) == [], "add them to options/path_options.py"
 
 
 @all_versions

@@ -25,8 +25,8 @@ from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.job import options as local_layers
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import iter_events
 

@@ -34,8 +34,8 @@ from trainer_hooks.compare.report import report_of, shared_text, summary
 from trainer_hooks.compare.rounds import Comparison
 from trainer_hooks.failures import needed_directory, reject, reject_usage
 from trainer_hooks.frameworks.launcher.run_facts import gpus_here
-from trainer_hooks.frameworks.launcher.versions import interpreter_problems
 from trainer_hooks.frameworks.rollouts.run_settings import Options, by_name, is_passed_on
+from trainer_hooks.frameworks.servers.interpreter import interpreter_problems
 
 _TOP_P = Number(float, "in (0, 1]", lambda x: 0 < x <= 1)
 

@@ -30,7 +30,7 @@ SPLIT_MODULES = split_modules(
     cells.audit -> audit
     cells.event_log -> log
     cells.events -> log
-    host_args -> compat.frozen.host_engine.options frameworks.launcher.args frameworks.auth
+    host_args -> compat.frozen.host_engine.options frameworks.options.args frameworks.auth
     host_client -> compat.frozen.host_engine.clients
     host_engine -> compat.frozen.host_engine.engine
     host_launch -> frameworks.launcher.launch

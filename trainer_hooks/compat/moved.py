@@ -38,7 +38,13 @@ MODULES = moved_modules(
     frameworks._saves -> frameworks.checkpoints.role_saver
     frameworks.checkpoints.saves -> frameworks.checkpoints.role_saver
     frameworks -> frameworks.driver: cell_group run schedule tracking
-    frameworks -> frameworks.launcher: args launch nccl on_policy
+    frameworks -> frameworks.launcher: launch on_policy
+    frameworks -> frameworks.options: args
+    frameworks -> frameworks.servers: nccl
+    frameworks.launcher -> frameworks.options: args delayed_scaling lean_steps path_options rules trainer_memory
+    frameworks.launcher -> frameworks.options: zero_advantages
+    frameworks.launcher -> frameworks.servers: nccl
+    frameworks.launcher.versions -> frameworks.servers.interpreter
     frameworks -> frameworks.rank: hooks offloading padding train_actor
     frameworks -> frameworks.rollouts: ahead episodes
     frameworks.critic_values -> frameworks.rank.train_actor
@@ -46,7 +52,7 @@ MODULES = moved_modules(
     frameworks.rank_process -> frameworks.rank.process
     frameworks.servers -> frameworks.driver: pool updates weight_update
     frameworks.servers.update_loop -> frameworks.driver.weight_update
-    frameworks.servers -> frameworks.launcher: versions
+    frameworks.servers.versions -> frameworks.servers.interpreter
     frameworks.servers -> frameworks.rank: engine_guard
     frameworks.servers -> frameworks.rollouts: staleness
     frameworks.slime.push -> frameworks.slime.sender
@@ -123,10 +129,10 @@ NAMES = moved_names(
     compat.frozen.arguments -> megatron_rollout.compat.frozen.adapters: adapt
     compat.frozen.sample -> megatron_rollout.compat.frozen.adapters: adapt
     compat.frozen.slime_engine_watch -> frameworks.servers.actors: failures probe_generation
-    frameworks.launcher.args -> frameworks.launcher.args: add_host_arguments=add_launcher_arguments
+    frameworks.options.args -> frameworks.options.args: add_host_arguments=add_launcher_arguments
     frameworks.checkpoints.resume -> frameworks.checkpoints.roles: miles_critic_options
     frameworks.checkpoints.role_saver -> frameworks.checkpoints.role_saver: Saver=RoleSaver
-    frameworks.auth -> frameworks.launcher.args: token_problems
+    frameworks.auth -> frameworks.options.args: token_problems
     frameworks.rollouts.ahead -> frameworks.launcher.ahead: use_rollouts_ahead
     frameworks.driver.cell_group -> frameworks.driver.cell_group: HostCells=FrameworkCells
     frameworks.launcher.launch -> frameworks.launcher.launch: Host=Framework

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Sequence
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.doctor import checks
 from trainer_hooks.doctor.probe import PREFIX
-from trainer_hooks.frameworks.launcher.versions import interpreter_problems
+from trainer_hooks.frameworks.servers.interpreter import interpreter_problems
 
 _FRAMEWORKS = ("slime", "miles")
 _TIMEOUT_S = 600.0

@@ -115,7 +115,7 @@ class _Defaults(argparse.Namespace):
 def framework(name: str) -> dict[str, Any]:
     """Probe slime or Miles by applying the patches that a run would apply."""
     from trainer_hooks.frameworks.launcher import launch
-    from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+    from trainer_hooks.frameworks.options.args import add_launcher_arguments
 
     facts = _environment()
     adapters = importlib.import_module(f"trainer_hooks.{name}").FRAMEWORK

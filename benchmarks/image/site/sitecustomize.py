@@ -23,7 +23,7 @@ def exec_module(loader, module, execute=importlib.machinery.SourceFileLoader.exe
         claim_tested_ports(module)
     elif module.__name__.endswith(".backends.megatron_utils.actor") and "IMAGE_REHEARSAL" in os.environ:
         importlib.import_module("benchmarks.image.rehearsal").prepare_actors(module)
-    elif module.__name__ == "trainer_hooks.frameworks.launcher.lean_steps" and "BENCH_COMPLETE_EVERY" in os.environ:
+    elif module.__name__ == "trainer_hooks.frameworks.options.lean_steps" and "BENCH_COMPLETE_EVERY" in os.environ:
         module.COMPLETE_EVERY = int(os.environ["BENCH_COMPLETE_EVERY"])
 
 

@@ -8,7 +8,7 @@ from simulation import kernel
 from simulation.patching import simulated
 from simulation.timed import MICRO_BATCH_S, SLOWER_HEARTBEATS, TOKENS, TimedWorld, alarms_of, play_healthy, timed_plan
 
-from trainer_hooks.frameworks.launcher.lean_steps import COMPLETE_EVERY, is_lean
+from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, is_lean
 
 MICRO_BATCHES, FACTOR = 4, 4
 

@@ -29,7 +29,7 @@ from megatron_rollout.lifecycle_states import Awake, Stale, Step
 from trainer_hooks import miles, slime
 from trainer_hooks.cells import collectives as group
 from trainer_hooks.cells import state
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.host_engine import CallRefused
 
 

@@ -10,9 +10,9 @@ import torch
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.train_group import NoCellCanGoOn, StepFailed
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver import last_save
 from trainer_hooks.frameworks.rank.state import StatefulRank
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.settings import Settings
 
 MANAGER_DIED = ray.exceptions.ActorDiedError()

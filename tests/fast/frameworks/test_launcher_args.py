@@ -19,8 +19,8 @@ from megatron_rollout.serve.supervisor import run_cell
 from trainer_hooks import miles, slime
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.launcher import launch as host_launch
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments, trainer_cell_problems
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, install, launch
+from trainer_hooks.frameworks.options.args import add_launcher_arguments, trainer_cell_problems
 from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime import v0_4

@@ -12,8 +12,8 @@ import yaml
 
 from megatron_rollout.config import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
-from trainer_hooks.frameworks.launcher.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
+from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
 
 STORED = Path(__file__).parents[2] / "hosts/stored"
 

@@ -11,8 +11,8 @@ from trainer_hooks.frameworks.cell_data import Skipped
 from trainer_hooks.frameworks.driver import skipping
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions
 from trainer_hooks.frameworks.init_hooks import expose_to_patches
-from trainer_hooks.frameworks.launcher import lean_steps
-from trainer_hooks.frameworks.launcher.lean_steps import COMPLETE_EVERY, Work, needs_of, use_lean_steps
+from trainer_hooks.frameworks.options import lean_steps
+from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, Work, needs_of, use_lean_steps
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.zero_advantages import named_of_trained
 

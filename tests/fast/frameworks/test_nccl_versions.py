@@ -10,7 +10,7 @@ import torch
 from megatron_rollout import __version__
 from megatron_rollout.config import ConfigError
 from megatron_rollout.device import FORMER_NCCL, NEW_NCCL, nccl_backend, nccl_version
-from trainer_hooks.frameworks.launcher.nccl import check_nccl, dotted
+from trainer_hooks.frameworks.servers.nccl import check_nccl, dotted
 from trainer_hooks.frameworks.servers.process import check_backend
 
 

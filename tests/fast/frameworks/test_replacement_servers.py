@@ -9,7 +9,7 @@ import pytest
 
 from megatron_rollout.serve.args import make_settings, parser
 from trainer_hooks.cells.supervision.hardware import Slot
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.actors import ActorServer, GroupLayout
 from trainer_hooks.frameworks.servers.process import server_client, server_command
 

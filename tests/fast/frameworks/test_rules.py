@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from trainer_hooks.doctor.framework_names import RECORDS, read_record
-from trainer_hooks.frameworks.launcher import rules
-from trainer_hooks.frameworks.launcher.rules import RULES, rule_problems
+from trainer_hooks.frameworks.options import rules
+from trainer_hooks.frameworks.options.rules import RULES, rule_problems
 from trainer_hooks.frameworks.settings import Settings
 
 ROOT = Path(__file__).parents[3]

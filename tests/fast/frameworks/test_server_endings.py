@@ -15,7 +15,7 @@ from spare_servers import children
 from megatron_rollout.placement import start_ray
 from megatron_rollout.threads import Background
 from trainer_hooks.chaos.testbed import server_faults
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.actors import ActorLauncher, GroupLayout
 from trainer_hooks.frameworks.servers.process import Server, ServerActor, refuses, server_command
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint

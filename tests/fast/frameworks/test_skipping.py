@@ -7,7 +7,7 @@ import pytest
 
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
 from trainer_hooks.frameworks.driver.tracking import RunTracker
-from trainer_hooks.frameworks.launcher.zero_advantages import model_skip_problems, skip_problems
+from trainer_hooks.frameworks.options.zero_advantages import model_skip_problems, skip_problems
 from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import EventLog

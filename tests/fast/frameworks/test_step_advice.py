@@ -6,7 +6,7 @@ from argparse import Namespace
 import pytest
 
 from trainer_hooks.frameworks.driver.step_advice import KEEP_ACTIVATIONS, STAY_ON_GPU, StepSavings
-from trainer_hooks.frameworks.launcher.lean_steps import Work
+from trainer_hooks.frameworks.options.lean_steps import Work
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory
 from trainer_hooks.trainer.advice import saving_advice
 from trainer_hooks.trainer.options import parse_args

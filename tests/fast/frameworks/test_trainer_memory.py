@@ -6,7 +6,7 @@ import pytest
 
 from megatron_rollout.config import ConfigError
 from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
+from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.settings import Settings, load_function
 
 

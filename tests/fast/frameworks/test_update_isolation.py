@@ -11,10 +11,10 @@ from trainer_hooks.cells import recovery_deadline
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.cell import Cell, State
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
 from trainer_hooks.frameworks.rank.engine_guard import EngineLost
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.control import RolloutServer
 
 

@@ -14,7 +14,7 @@ from megatron_rollout.engine.cache.cache_size import cache_size
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.types import GenerationRequest, SamplingParams
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.drafts import OUR_DRAFTS, log_acceptance
 from trainer_hooks.frameworks.servers.process import server_command
 

@@ -10,7 +10,7 @@ from megatron_rollout.config import ENGINE_FLAGS, ConfigError, EngineConfig
 from megatron_rollout.flags import field_values, flags_of, natural, option, server_words
 from megatron_rollout.serve.args import make_spec, parse
 from trainer_hooks.arguments import add_engine_arguments
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.process import server_command
 from trainer_hooks.trainer.options import parse_args
 from trainer_hooks.trainer.setup import rollout_config

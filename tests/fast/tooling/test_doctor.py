@@ -94,7 +94,7 @@ def test_a_directory_in_place_of_the_interpreter_is_named_as_such(tmp_path):
 
 def test_options_that_only_a_run_sets_leave_the_servers_command_unchanged():
     from trainer_hooks.doctor.probe import _Defaults
-    from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+    from trainer_hooks.frameworks.options.args import add_launcher_arguments
     from trainer_hooks.frameworks.servers.process import server_command
 
     args = add_launcher_arguments(argparse.ArgumentParser()).parse_args([])

@@ -14,7 +14,7 @@ from packaging.version import Version
 
 from megatron_rollout import __version__
 from megatron_rollout.version import RELEASE
-from trainer_hooks.frameworks.launcher.versions import check_version, compare_version
+from trainer_hooks.frameworks.servers.interpreter import check_version, compare_version
 from trainer_hooks.frameworks.servers.process import check_backend
 
 ROOT = Path(__file__).parents[3]

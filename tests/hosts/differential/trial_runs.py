@@ -31,7 +31,7 @@ from trainer_hooks.chaos.testbed import job
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.launcher import launch
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 
 State = dict[tuple[str, str], np.ndarray]
 

@@ -5,7 +5,7 @@ import importlib
 import pytest
 from lora_runs import make_model
 
-from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 
 pytestmark = [pytest.mark.slow, pytest.mark.transformer_engine, pytest.mark.only("miles-0.1")]
 

@@ -28,7 +28,7 @@ from ray import cloudpickle
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.chaos.testbed.job import make_job, options
 from trainer_hooks.chaos.testbed.train_host import live_options, servers
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.router_fields import check_router
 from trainer_hooks.miles import _use_servers_as_workers
 

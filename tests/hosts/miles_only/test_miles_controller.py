@@ -16,7 +16,7 @@ from unittest.mock import MagicMock
 import httpx
 import pytest
 
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 
 pytestmark = pytest.mark.only("miles")
 

@@ -12,7 +12,7 @@ from scripts import alone
 
 from trainer_hooks.chaos.testbed import timing
 from trainer_hooks.frameworks.launcher import launch as launcher
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.manager import WatchingManager
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime.rollouts import with_megatron_servers

@@ -31,10 +31,10 @@ from worlds import (
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import ROLLOUTS
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments, smallest_cell
-from trainer_hooks.frameworks.launcher.lean_steps import use_lean_steps
-from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
-from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
+from trainer_hooks.frameworks.options.args import add_launcher_arguments, smallest_cell
+from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY
+from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.rank.train_actor import cell_actor
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport
 from trainer_hooks.log import read_events

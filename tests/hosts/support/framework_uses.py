@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from trainer_hooks.doctor.framework_names import read_record
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
-from trainer_hooks.frameworks.launcher.rules import BOTH, RULES
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.rules import BOTH, RULES
 
 ROOT = Path(__file__).parents[3]
 _ADAPTERS = ROOT / "trainer_hooks/frameworks"

@@ -17,8 +17,8 @@ from worlds import Harness, TrainActor, World, answers, call, without_failures
 
 from trainer_hooks.chaos.testbed import job as jobs
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments, smallest_cell
-from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
+from trainer_hooks.frameworks.options.args import add_launcher_arguments, smallest_cell
+from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.rank.process import gradients
 
 ONE_STEP = "--global-batch-size 16 --data-pad-size-multiplier 4"

@@ -14,7 +14,7 @@ from megatron_rollout.serve.args import _SGLANG_FRACTION, make_spec
 from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.memory import weight_bytes
 from megatron_rollout.serve.slowdowns import Server, slowdowns
-from trainer_hooks.frameworks.launcher.lean_steps import Needs, Work, omitted
+from trainer_hooks.frameworks.options.lean_steps import Needs, Work, omitted
 
 #: Approximate device memory in bytes, as CUDA reports it.
 GPUS = {"H100 80 GB": 79 * 2**30, "H200 141 GB": 139 * 2**30}

@@ -40,11 +40,11 @@ from megatron_rollout.config import ConfigError, EngineConfig  # noqa: E402
 from megatron_rollout.model.families import FAMILIES  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
-from trainer_hooks.frameworks.launcher.args import trainer_cell_problems  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
-from trainer_hooks.frameworks.launcher.lean_steps import needs_of  # noqa: E402
-from trainer_hooks.frameworks.launcher.trainer_memory import low_memory_problems  # noqa: E402
-from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems  # noqa: E402
+from trainer_hooks.frameworks.options.args import trainer_cell_problems  # noqa: E402
+from trainer_hooks.frameworks.options.lean_steps import needs_of  # noqa: E402
+from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems  # noqa: E402
+from trainer_hooks.frameworks.options.zero_advantages import skip_problems  # noqa: E402
 
 LIMIT_S = 60
 LAUNCHER = importlib.import_module(f"trainer_hooks.{FRAMEWORK}")

@@ -25,20 +25,13 @@ from trainer_hooks.failures import save_traceback
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.refusals import explain_loss
 from trainer_hooks.frameworks.checkpoints.start_over import CannotStartOver, plan_start_over
+from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing
 from trainer_hooks.log import iter_events
 
 #: Holds "ROLLOUT:COUNT[:recovery]": the last restart's checkpoint, the restarts in a row, and if a recovery had failed.
 _RESTARTS = "TRAINER_HOOKS_RESTARTS"
 #: The environment at launch. Trackers such as wandb later add the addresses of helpers that do not survive a restart.
 _ENVIRONMENT = dict(os.environ)
-
-
-class NoLiveEngines(RuntimeError):
-    """No rollout engine is left to generate."""
-
-
-class UpdateKeepsFailing(NoLiveEngines):
-    """The servers are alive, but no trainer cell can update any of them."""
 
 
 class RestartFailed(NoLiveCells):

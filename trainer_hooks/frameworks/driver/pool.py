@@ -20,8 +20,8 @@ from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import Relocation
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.manager_watch import ManagerWatch
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerControl, ServerReport
 from trainer_hooks.frameworks.servers.states import EXIT_S, START_FAILED

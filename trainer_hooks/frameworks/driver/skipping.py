@@ -15,9 +15,9 @@ import ray
 import torch
 
 from trainer_hooks.frameworks.cell_data import Skipped
-from trainer_hooks.frameworks.launcher.args import raise_if
-from trainer_hooks.frameworks.launcher.lean_steps import Work, flags_in, is_lean, needs_of, omitted
-from trainer_hooks.frameworks.launcher.rules import GROUP_ESTIMATORS
+from trainer_hooks.frameworks.options.args import raise_if
+from trainer_hooks.frameworks.options.lean_steps import Work, flags_in, is_lean, needs_of, omitted
+from trainer_hooks.frameworks.options.rules import GROUP_ESTIMATORS
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.stored_batch import MASK_SUMS, STORED
 from trainer_hooks.frameworks.trainer_protocols import Batch

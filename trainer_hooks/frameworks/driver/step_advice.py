@@ -8,8 +8,8 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
 
-from trainer_hooks.frameworks.launcher.lean_steps import COMPLETE_EVERY, Work
-from trainer_hooks.frameworks.launcher.trainer_memory import can_keep_activations
+from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, Work
+from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.zero_advantages import LEAN, Saving, StepTimes

@@ -8,11 +8,11 @@ import logging
 from typing import Any
 
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.weight_update import Sender, WeightUpdate
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 
 logger = logging.getLogger(__name__)
 

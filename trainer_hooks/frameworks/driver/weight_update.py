@@ -24,12 +24,12 @@ from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line, is_interrupted
 from trainer_hooks.cells.supervision.restarts import MAX_STALLS
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, UpdateKeepsFailing
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.launcher.args import wants_megatron
+from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.rank.engine_guard import EngineLost
+from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing
 from trainer_hooks.frameworks.servers.control import RolloutServer
 from trainer_hooks.frameworks.settings import option
 

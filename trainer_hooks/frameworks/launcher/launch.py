@@ -47,24 +47,24 @@ from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.last_save import save_live_state
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
-from trainer_hooks.frameworks.launcher.args import (
+from trainer_hooks.frameworks.launcher.failed_nodes import avoid_failed_nodes, note_failed_start
+from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
+from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
+from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
+from trainer_hooks.frameworks.options.args import (
     add_launcher_arguments,
     raise_if,
     trainer_cell_problems,
     wants_megatron,
 )
-from trainer_hooks.frameworks.launcher.delayed_scaling import warn_about_delayed_scaling
-from trainer_hooks.frameworks.launcher.failed_nodes import avoid_failed_nodes, note_failed_start
-from trainer_hooks.frameworks.launcher.lean_steps import use_lean_steps
-from trainer_hooks.frameworks.launcher.nccl import check_nccl
-from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
-from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
-from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
-from trainer_hooks.frameworks.launcher.trainer_memory import use_memory_hooks
-from trainer_hooks.frameworks.launcher.versions import check_version
-from trainer_hooks.frameworks.launcher.zero_advantages import skip_problems
+from trainer_hooks.frameworks.options.delayed_scaling import warn_about_delayed_scaling
+from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
+from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
+from trainer_hooks.frameworks.options.zero_advantages import skip_problems
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
 from trainer_hooks.frameworks.servers.drafts import announce_speculation
+from trainer_hooks.frameworks.servers.interpreter import check_version
+from trainer_hooks.frameworks.servers.nccl import check_nccl
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.zero_advantages import SKIP
 

@@ -24,7 +24,7 @@ from megatron_rollout.directories import write_atomically
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
-from trainer_hooks.frameworks.launcher.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
+from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
 from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)

@@ -16,7 +16,9 @@ from megatron_rollout.model.families import FAMILIES
 from megatron_rollout.patches import Original, require, wrapper_of
 from megatron_rollout.serve.args import option_problems
 from trainer_hooks.frameworks.auth import uses_miles_router
-from trainer_hooks.frameworks.launcher.args import (
+from trainer_hooks.frameworks.miles import lora_options
+from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
+from trainer_hooks.frameworks.options.args import (
     common_problems,
     group_problems,
     model_of,
@@ -25,9 +27,7 @@ from trainer_hooks.frameworks.launcher.args import (
     smallest_cell,
     wants_megatron,
 )
-from trainer_hooks.frameworks.launcher.rules import CELLS, ROLLOUTS, rule_problems
-from trainer_hooks.frameworks.miles import lora_options
-from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
+from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, rule_problems
 from trainer_hooks.frameworks.servers.process import replace_sglang
 from trainer_hooks.frameworks.settings import Settings, option
 

@@ -17,9 +17,9 @@ from miles.ray.specs.inference import InferenceControllerSpec, InferenceEngineSp
 
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.auth import token_of, uses_miles_router
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments, raise_if, wants_megatron
 from trainer_hooks.frameworks.launcher.launch import Framework
 from trainer_hooks.frameworks.miles.options import engine_command, problems_with, read_with
+from trainer_hooks.frameworks.options.args import add_launcher_arguments, raise_if, wants_megatron
 from trainer_hooks.frameworks.servers.process import server_command
 from trainer_hooks.frameworks.settings import option
 

@@ -11,7 +11,7 @@ from typing import Any
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.cell_data import CellData, Skipped
 from trainer_hooks.frameworks.init_hooks import expose_to_patches
-from trainer_hooks.frameworks.launcher.lean_steps import Work, is_lean, needs_of, omitted
+from trainer_hooks.frameworks.options.lean_steps import Work, is_lean, needs_of, omitted
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.trainer_protocols import Batch
 from trainer_hooks.zero_advantages import named_of_trained

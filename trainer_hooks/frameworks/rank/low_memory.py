@@ -25,9 +25,9 @@ from torch import Tensor
 
 from megatron_rollout.patches import Original, patched, require, wrapper_of
 from megatron_rollout.patches.checked import names_used_by
-from trainer_hooks.frameworks.launcher.args import raise_if
-from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
-from trainer_hooks.frameworks.launcher.trainer_memory import low_memory_problems
+from trainer_hooks.frameworks.options.args import raise_if
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY
+from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems
 from trainer_hooks.frameworks.rank.responses import Responses, unknown_arguments, unscaled, users_of_logprobs
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.trainer.step.logprobs import token_logprobs_and_entropy

@@ -10,8 +10,8 @@ from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.patches import Original, PatchError, wrapper_of
-from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY
-from trainer_hooks.frameworks.launcher.trainer_memory import low_memory_problems
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY
+from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems
 from trainer_hooks.frameworks.settings import Settings
 
 _OUT_OF_MEMORY = re.compile("out of memory|can't allocate memory|_ALLOC_FAILED")

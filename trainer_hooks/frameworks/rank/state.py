@@ -34,7 +34,7 @@ from trainer_hooks.cells.ranks.state_transfer import round_trip
 from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.checkpoints.background import finalize_write
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
-from trainer_hooks.frameworks.launcher.delayed_scaling import check_scaling_history, uses_delayed_scaling
+from trainer_hooks.frameworks.options.delayed_scaling import check_scaling_history, uses_delayed_scaling
 from trainer_hooks.frameworks.rank.offloading import Offloading
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups

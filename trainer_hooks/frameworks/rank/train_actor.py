@@ -31,8 +31,8 @@ from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.supervision.health import Phase
 from trainer_hooks.frameworks.cell_data import CellData, CellPlace, Metric, Skipped
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
-from trainer_hooks.frameworks.launcher.trainer_memory import can_keep_activations
-from trainer_hooks.frameworks.launcher.zero_advantages import model_skip_problems
+from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
+from trainer_hooks.frameworks.options.zero_advantages import model_skip_problems
 from trainer_hooks.frameworks.phases import PHASES
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory, GpuMeter
 from trainer_hooks.frameworks.rank.padding import Padding

@@ -26,7 +26,7 @@ from trainer_hooks.cells.supervision.health import Identity, first_line
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
 from trainer_hooks.frameworks.servers.pinger import GenerationCheck, Pinger

@@ -20,7 +20,7 @@ from multiprocessing.connection import Connection, answer_challenge, deliver_cha
 
 from ray import cloudpickle
 
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 
 #: Seconds for a caller to send its request.
 _REQUEST_S = 60

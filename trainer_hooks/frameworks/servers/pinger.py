@@ -16,7 +16,7 @@ from concurrent.futures import Future, wait
 from urllib.parse import urlsplit
 
 from megatron_rollout.threads import in_daemon_thread
-from trainer_hooks.frameworks.launcher.args import wants_megatron
+from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.servers.states import SILENCE_S, Silence
 from trainer_hooks.frameworks.settings import option
 

@@ -30,9 +30,9 @@ from megatron_rollout.serve.exits import NOT_FINITE
 from megatron_rollout.serve.ignored_flags import NO_WARNINGS
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.frameworks.auth import authorize_engine_actor, token_of
-from trainer_hooks.frameworks.launcher.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
-from trainer_hooks.frameworks.launcher.versions import compare_version
 from trainer_hooks.frameworks.servers.drafts import OUR_DRAFTS
+from trainer_hooks.frameworks.servers.interpreter import compare_version
+from trainer_hooks.frameworks.servers.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.states import EXIT_S, Probe
 from trainer_hooks.frameworks.settings import Settings, option

@@ -21,8 +21,8 @@ from trainer_hooks.cells.supervision.calls import failed_calls
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.server_protocols import RolloutManager, ServedModel
 from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer, GroupLayout, probe_generation
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of

@@ -8,7 +8,7 @@ from slime.ray import rollout
 from slime.utils.misc import Box
 
 from megatron_rollout.patches import require
-from trainer_hooks.frameworks.launcher.args import wants_megatron
+from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
 from trainer_hooks.frameworks.slime.batches import Splitter
 from trainer_hooks.frameworks.slime.request_migration import RequestMigration

@@ -15,13 +15,13 @@ from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathKind, first_line
 from trainer_hooks.frameworks.actor_start import RayWithThreads, require_rendezvous_port
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.checkpoints.roles import miles_critic_options
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.driver.weight_update import Assignment, Sender, Sent
-from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.launcher.launch import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.miles.rollout_manager.manager import with_replaceable_engines
+from trainer_hooks.frameworks.options.args import wants_megatron
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.step_plan import whole_trainer
 from trainer_hooks.frameworks.trainer_protocols import Placement
 

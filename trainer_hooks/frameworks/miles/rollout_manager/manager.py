@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import require
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServerGroup
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.manager import (

@@ -30,9 +30,9 @@ from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.weight_update import repeat_update
-from trainer_hooks.frameworks.launcher.args import wants_megatron
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
+from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.step_plan import whole_trainer
 from trainer_hooks.frameworks.trainer_protocols import Placement

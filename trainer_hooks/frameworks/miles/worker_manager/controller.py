@@ -12,7 +12,7 @@ import httpx
 from miles.ray import placement_group
 from miles.ray.rollout.inference_controller import InferenceController
 
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.pinger import Pinger
 from trainer_hooks.frameworks.servers.process import check_backend, listens, one_ends, refuses
 from trainer_hooks.frameworks.servers.router_fields import check_router

@@ -11,7 +11,7 @@ from miles.utils.workers.command_actor import CommandActor
 
 from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.frameworks.actor_start import RayWithSpares
-from trainer_hooks.frameworks.launcher.args import wants_megatron
+from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.process import StandbyServer
 

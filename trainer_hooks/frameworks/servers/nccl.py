@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks.frameworks.launcher.versions import ask_python
+from trainer_hooks.frameworks.servers.interpreter import ask_python
 from trainer_hooks.frameworks.settings import option
 
 #: Prints the NCCL version and backend of an environment, unless its packages show that they are those in `sys.argv`.

@@ -19,7 +19,7 @@ from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, add_skipping_argument, out_of_range
 from trainer_hooks.frameworks.auth import NO_TOKEN, token_of
-from trainer_hooks.frameworks.launcher.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
+from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, option, roles
 from trainer_hooks.zero_advantages import LEAN
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 
 from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.launcher.args import raise_if, wants_megatron
-from trainer_hooks.frameworks.launcher.rules import LOW_MEMORY, rule_problems
+from trainer_hooks.frameworks.options.args import raise_if, wants_megatron
+from trainer_hooks.frameworks.options.rules import LOW_MEMORY, rule_problems
 from trainer_hooks.frameworks.settings import option
 
 

@@ -10,7 +10,7 @@ import re
 from argparse import Namespace
 from collections.abc import Iterator
 
-from trainer_hooks.frameworks.launcher.rules import CELLS, SKIP, rule_problems
+from trainer_hooks.frameworks.options.rules import CELLS, SKIP, rule_problems
 from trainer_hooks.frameworks.settings import Settings, option
 
 _HOOK = re.compile(r"custom_\w+_path|rollout_data_postprocess_path")
