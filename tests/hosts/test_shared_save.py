@@ -86,7 +86,12 @@ def test_a_run_of_an_earlier_release_resumes_from_a_temporary_checkpoint(tmp_pat
 
 @pytest.mark.only("slime")
 @pytest.mark.parametrize(
-    ("release", "marked"), [("41f1f28b", [0, 1, 2, 4, 5]), ("d0b159b0", [])], ids=["41f1f28b", "d0b159b0"]
+    ("release", "marked"),
+    [
+        pytest.param("41f1f28b", [0, 1, 2, 4, 5], id="41f1f28b", marks=pytest.mark.slow),
+        pytest.param("d0b159b0", [], id="d0b159b0", marks=pytest.mark.slow),
+        pytest.param("50edc53b", [], id="50edc53b"),
+    ],
 )
 def test_a_run_with_dataset_positions_resumes_and_saves_for_recovery(tmp_path, release, marked):
     """The release has marked its recovery checkpoint 4, and stored the position of rollout 5, which it did not finish.
