@@ -270,7 +270,7 @@ def set_up() -> Any:
     """Change the engine's modules for the model, once in a process. Return the rank that `ModelledServer` needs."""
     host.parallel.init_world(torch.distributed.HashStore(), rank=0, world_size=1)
     host.parallel.init_megatron()
-    engine_module.ModelRunner = ModelledGpu
+    host.replace_runner(ModelledGpu)
     scheduler._HORIZON //= SCALE
     scheduler._HEAD_START //= SCALE
     conversations._REWRITTEN_TOKENS = 1

@@ -108,8 +108,14 @@ class SimulatedGpu:
         return Launched(samples, [sample.id for sample in samples], version, draws, routing, done, batch)
 
 
+def replace_runner(runner: type[SimulatedGpu]) -> None:
+    """Make every later engine of this process use `runner`, which has no kernels for the engine to check at its start."""
+    engine_module.ModelRunner = runner
+    engine_module.require_sound_kernels = lambda runner: None
+
+
 def build_rank(cache_tokens: int, *, tokenizer: bool = False, **settings: Any) -> RolloutRank:
-    engine_module.ModelRunner = SimulatedGpu
+    replace_runner(SimulatedGpu)
     engine_module.cache_size = lambda *_, **__: CacheSize(cache_tokens // 64, 0)
     config = EngineConfig(dtype="float32", async_scheduling=True, max_requests=1024, **settings)
     with tempfile.TemporaryDirectory() as directory:
