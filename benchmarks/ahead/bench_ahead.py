@@ -75,6 +75,8 @@ CASES: dict[str, dict[str, Any]] = {
     "cache of little more than a rollout": dict(cache_tokens=3400),
     "saving": dict(limit=2000),
 }
+#: The cases of --quick, which reach every figure of `model`.
+QUICK_CASES = {"filter, loops": dict(CASES["filter, loops"], rollouts=3, limit=128), "saving": dict(limit=100)}
 CORRECTIONS = {"learning": "--use-rollout-logprobs", "tis": "--use-tis"}
 #: The series of learning runs, by the name of their mean reward.
 SERIES = {"reward_synchronous": "learning/0", "reward_ahead": f"learning/{AHEAD}", "reward_ahead_tis": f"tis/{AHEAD}"}
@@ -105,10 +107,10 @@ def speed(slime: Slime, directory: Path, ahead: int, train_s: float) -> dict[str
     return speed_figures(directory)
 
 
-def model(slime: Slime, directory: Path) -> dict[str, Any]:
-    """Run `CASES` in slime's environment."""
+def model(slime: Slime, directory: Path, changes_by_case: dict[str, dict[str, Any]] = CASES) -> dict[str, Any]:
+    """Run the cases in slime's environment."""
     directory.mkdir(parents=True)
-    cases = json.dumps({name: COSTS | LENGTHS | MODEL | changes for name, changes in CASES.items()})
+    cases = json.dumps({name: COSTS | LENGTHS | MODEL | changes for name, changes in changes_by_case.items()})
     path = os.pathsep.join(map(str, (ROOT / "plugins", ROOT)))
     command = [str(slime.python), str(ROOT / "benchmarks/ahead/modelled.py"), str(directory / "results"), cases]
     with open(directory / "log", "w") as log:
@@ -200,9 +202,14 @@ def main() -> None:
     parser.add_argument("--host-python", help="Python of slime's environment (default: $SLIME_PYTHON)")
     parser.add_argument("--runs", nargs="+", choices=RUNS, default=RUNS, help="the runs to measure (default: all)")
     parser.add_argument("--output", type=Path, default=RESULTS / "ahead-cpu.json", help="JSON file for the results")
+    parser.add_argument("--quick", action="store_true", help="run only a short case of `model`, and store nothing")
     args = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="ahead-"))
     print(f"The logs are in {directory}", flush=True)
+    if args.quick:
+        modelled = model(Slime.find(args.host_root, args.host_python), directory / "model", QUICK_CASES)
+        print(json.dumps(summarize({"model": modelled})))
+        return
     runs = json.loads(args.output.read_text())["runs"] if args.output.exists() else {}
     for name in (name for name in args.runs if name not in runs):
         kind, *numbers = name.split("/")

@@ -13,6 +13,7 @@ import argparse
 import json
 import tempfile
 import time
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, median
@@ -27,6 +28,7 @@ from trainer_hooks.log import read_events
 #: Each kill's side, number and seconds into its rollout, which generates for 14 s and then trains for 6 s.
 KILLS = (("trainer", 1, 7.0), ("trainer", 0, 18.0), ("server", 1, 7.0))
 ROLLOUTS_PER_KILL = 3
+MODES = (("with_cells", "separate"), ("without_cells", "restart"))
 
 
 def start_of(run: Run, rollout: int) -> float:
@@ -36,7 +38,7 @@ def start_of(run: Run, rollout: int) -> float:
     return times[0]
 
 
-def measure(run: Run) -> dict[str, Any]:
+def measure(run: Run, planned_kills: Sequence[tuple[str, int, float]] = KILLS) -> dict[str, Any]:
     """Return the seconds of the rollouts without a failure, and the cost of each kill."""
     kills = []
     with run.processes, run.router:
@@ -44,7 +46,7 @@ def measure(run: Run) -> dict[str, Any]:
         rollout = FIRST_ROLLOUT + ROLLOUTS_PER_KILL
         starts = [start_of(run, number) for number in range(FIRST_ROLLOUT, rollout + 1)]
         quiet = [round(end - start, 1) for start, end in pairwise(starts)]
-        for side, number, after_s in KILLS:
+        for side, number, after_s in planned_kills:
             began = start_of(run, rollout)
             time.sleep(max(0.0, began + after_s - time.time()))
             if not run.kill(side, number):
@@ -63,19 +65,21 @@ def main() -> None:
     parser.add_argument("--host-root", help="checkout of slime (default: $SLIME_ROOT)")
     parser.add_argument("--host-python", help="Python of slime's environment (default: $SLIME_PYTHON)")
     parser.add_argument("--output", type=Path, help="JSON file for the results")
+    parser.add_argument("--quick", action="store_true", help="only the run with cells, and its first kill")
     args = parser.parse_args()
     slime, directory = Slime.find(args.host_root, args.host_python), Path(tempfile.mkdtemp(prefix="failure-cost-"))
     print(f"The logs are in {directory}", flush=True)
     runs: dict[str, Any] = {}
-    for name, mode in (("with_cells", "separate"), ("without_cells", "restart")):
-        runs[name] = measure(Run(mode, slime, directory))
+    modes, kills = (MODES[:1], KILLS[:1]) if args.quick else (MODES, KILLS)
+    for name, mode in modes:
+        runs[name] = measure(Run(mode, slime, directory), kills)
         print(name, json.dumps(runs[name]), flush=True)
     lost_s = {
         side: {
             name: round(fmean(kill["lost_s"] for kill in run["kills"] if kill["side"] == side), 1)
             for name, run in runs.items()
         }
-        for side in ("trainer", "server")
+        for side in dict.fromkeys(side for side, _, _ in kills)
     }
     print(json.dumps(lost_s))
     if args.output:

@@ -1,6 +1,6 @@
 """Time the planned attention kernels with other tilings, on a GPU, to choose those in `kernels/planned_attention.py`.
 
-    python -m benchmarks.tuning.tune_attention [--shape gqa|mla|wide]
+    python -m benchmarks.tuning.tune_attention [--shape gqa|mla|wide] [--quick]
 
 Each line has a tiling and its microseconds per layer on several batches. Prefill is also timed with FlashAttention 4.
 """
@@ -32,7 +32,9 @@ DECODES = {
 }
 #: Cached and new tokens.
 PREFILLS = {"turn": (3000, 330), "chunk": (8192, 8192)}
-_LAYERS, _BLOCKS = 4, 6000
+_LAYERS, _BLOCKS, _TOKENS = 4, 6000, 8192
+#: --quick tries one tiling on these batches, in a cache that the simulated GPU can hold.
+_QUICK_DECODES, _QUICK_PREFILLS, _QUICK_BLOCKS, _QUICK_TOKENS = {"short": (2, 100, 1)}, {"turn": (70, 20)}, 8, 32
 
 
 def _microseconds(layer: Callable[[int], object]) -> int:
@@ -52,12 +54,12 @@ def _microseconds(layer: Callable[[int], object]) -> int:
 
 
 class Bench:
-    def __init__(self, shape: str) -> None:
+    def __init__(self, shape: str, blocks: int, tokens: int) -> None:
         self.heads, kv_heads, key, self.width = SHAPES[shape]
         random = functools.partial(torch.randn, dtype=torch.bfloat16, device="cuda")
-        self.cache = random(_LAYERS, 2, _BLOCKS, kv_heads, 64, key).transpose(3, 4)
-        self.q, self.out = random(8192, self.heads, key), random(8192, self.heads, self.width)
-        self.blocks = np.random.default_rng(0).permutation(_BLOCKS)
+        self.cache = random(_LAYERS, 2, blocks, kv_heads, 64, key).transpose(3, 4)
+        self.q, self.out = random(tokens, self.heads, key), random(tokens, self.heads, self.width)
+        self.blocks = np.random.default_rng(0).permutation(blocks)
 
     def _kernel(self, tiling: Tiling) -> PlannedAttention:
         kernel = PlannedAttention(self.heads, self.cache[0, 0], self.width, 0.05)
@@ -94,18 +96,21 @@ def _upload(**arrays: object) -> dict[str, torch.Tensor]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shape", choices=SHAPES, nargs="+", default=["gqa"])
-    for shape in parser.parse_args().shape:
-        bench = Bench(shape)
+    parser.add_argument("--quick", action="store_true", help="only check that the script runs")
+    args = parser.parse_args()
+    decode_cases, prefill_cases = (_QUICK_DECODES, _QUICK_PREFILLS) if args.quick else (DECODES, PREFILLS)
+    for shape in args.shape:
+        bench = Bench(shape, _QUICK_BLOCKS, _QUICK_TOKENS) if args.quick else Bench(shape, _BLOCKS, _TOKENS)
         decodes = itertools.product((16, 32, 64)[: 2 + (shape == "gqa")], (32, 64), (4,), (3, 5), (2, 3, 4))
         prefills = itertools.product((32, 64) if shape == "mla" else (64, 128), (32, 64), (4, 8), (3, 5))
-        for run, tilings, cases in ((bench.decode, decodes, DECODES), (bench.prefill, prefills, PREFILLS)):
+        for run, tilings, cases in ((bench.decode, decodes, decode_cases), (bench.prefill, prefills, prefill_cases)):
             print(shape, "rows, keys, warps, stages, occupancy:", *cases)
-            for tiling in tilings:
+            for tiling in itertools.islice(tilings, 1 if args.quick else None):
                 try:
                     print(*tiling, [run(Tiling(*tiling), *case) for case in cases.values()], flush=True)
                 except triton.OutOfResources:
                     print(*tiling, "does not fit")
-        if shape != "mla" and importlib.util.find_spec("flash_attn"):
+        if shape != "mla" and not args.quick and importlib.util.find_spec("flash_attn"):
             print("FlashAttention 4", [bench.flash(*case) for case in PREFILLS.values()], flush=True)
 
 

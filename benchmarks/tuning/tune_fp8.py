@@ -1,6 +1,6 @@
 """Time the FP8 kernels and tilings against cuBLAS and bfloat16, at the shapes of Qwen3-4B and Qwen3-30B-A3B.
 
-    python -m benchmarks.tuning.tune_fp8 [--write]
+    python -m benchmarks.tuning.tune_fp8 [--write | --quick]
 
 It needs a Hopper GPU to itself. Each line has the microseconds of the best candidates for one entry of the tables in
 kernels/fp8_tilings.py, and --write puts the winners there. A candidate that fails or gives a wrong result is reported
@@ -44,7 +44,8 @@ EXPERT_TILES = [
 DEVICE, DTYPE = "cuda", torch.bfloat16
 #: A measurement goes through this many bytes of weights, so that they do not stay in the L2 cache.
 CYCLE_BYTES = 150e6
-#: All graphs share the memory pool of the first, which must stay alive.
+#: All graphs share one memory pool, which lasts only as long as one of them.
+_pool = functools.cache(torch.cuda.graph_pool_handle)
 _GRAPHS: list[torch.cuda.CUDAGraph] = []
 
 
@@ -102,7 +103,7 @@ def precompile(choice: Any, per_expert: int = 0) -> None:
 def microseconds(calls: Sequence[Callable[[], Tensor]]) -> float:
     """Return the mean time of the calls inside a CUDA graph."""
     graph, events = torch.cuda.CUDAGraph(), [torch.cuda.Event(enable_timing=True) for _ in range(4)]
-    graph.capture_begin(_GRAPHS[0].pool() if _GRAPHS else None)
+    graph.capture_begin(_pool())
     try:
         for call in calls:
             call()
@@ -177,10 +178,15 @@ def tune_experts() -> dict[str, dict[int, Any]]:
     return {"EXPERTS": table}
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--write", action="store_true", help="rewrite the tables in kernels/fp8_tilings.py")
-    args = parser.parse_args()
+def shrink() -> None:
+    """Keep one tiling and one entry of each table, at sizes that the simulated GPU computes in seconds."""
+    global COLUMNS, BATCHES, EXPERTS, HIDDEN, EXPERT_WIDTH, TOKENS_PER_EXPERT, TILES, EXPERT_TILES, CYCLE_BYTES
+    COLUMNS, BATCHES, CYCLE_BYTES = (((128, 256),),), (16,), 1
+    EXPERTS, HIDDEN, EXPERT_WIDTH, TOKENS_PER_EXPERT = TOP_K, 128, 128, (8,)
+    TILES, EXPERT_TILES = TILES[:1], EXPERT_TILES[:1]
+
+
+def precompile_all() -> None:
     with ProcessPoolExecutor(14, multiprocessing.get_context("spawn")) as pool:
         for tokens in TOKENS_PER_EXPERT:
             for choice in expert_choices(tokens):
@@ -188,6 +194,18 @@ def main() -> None:
         for tile in TILES:
             for tma in (0, 1):
                 pool.submit(precompile, (*tile, tma))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--write", action="store_true", help="rewrite the tables in kernels/fp8_tilings.py")
+    mode.add_argument("--quick", action="store_true", help="only check that the script runs")
+    args = parser.parse_args()
+    if args.quick:
+        shrink()
+    else:
+        precompile_all()
     torch.cuda.set_stream(torch.cuda.Stream())  # The default stream cannot be captured.
     source = Path(fp8_tilings.__file__)
     for name, table in (item for tune in (tune_dense, tune_experts) for item in tune().items()):
