@@ -75,7 +75,7 @@ class Step:
 
 def _tests(files: str, *options: str) -> str:
     paths = " ".join(f"tests/gpu/test_{name}.py" for name in files.split())
-    return " ".join(["-m pytest -q -rA --no-header -p no:cacheprovider", *options, paths])
+    return " ".join(["-m pytest -q -rA --no-header -p no:cacheprovider -m ''", *options, paths])
 
 
 def _sglang(*, deep_gemm: bool = False) -> str:
@@ -147,7 +147,7 @@ _CHANGED_OR_NEVER_PASSED = (
     Step("mamba-2", _tests("mamba2", "-n 14"), 180),
     # These print the progress of their runs.
     Step("ppo", _tests("ppo_gpu", "-s -k learns"), 180),
-    Step("ppo-layouts", _tests("ppo_gpu", "-s -k layout"), 420),
+    Step("ppo-layouts", _tests("ppo_gpu", "-s -k 'not learns'"), 420),
     # These tests spend most of their time compiling kernels, so they share the GPU.
     Step("engine", _tests(_ENGINE, "-n 10 -m 'not alone'"), 420),
     Step("combined-features", _tests("combinations random_features", "-n 6"), 600),
@@ -197,7 +197,7 @@ _PASSED_BEFORE = (
     Step("true-on-policy", _tests("same_bits", "-n 5"), 600),
     Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
     Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
-    Step("attention-variants", _tests("attention_variants", "-n 8"), 420),
+    Step("attention-variants", _tests("attention_variants", "-n 8") + " tests/gpu/compat", 420),
     Step("families", _tests("families", "-n 6"), 420),
     Step("sparse-attention", _tests("sparse_attention_gpu", "-n 3"), 300),
 )

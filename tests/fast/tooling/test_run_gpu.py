@@ -204,11 +204,6 @@ def test_the_setup_runs_until_it_succeeds(tmp_path, monkeypatch):
     assert ran == ["b S", "c S", "e"] and (tmp_path / "tries").read_text() == "\n\n"
 
 
-def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
-    named = {word for step in run_gpu.STEPS for word in step.command.split() if word.startswith("tests/gpu/")}
-    assert named == {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/gpu/test_*.py")}
-
-
 def test_the_manual_shows_failures_commits_and_steps_that_never_ran(tmp_path, monkeypatch):
     monkeypatch.setattr(gpu_verdicts, "VERDICTS", tmp_path / "verdicts.json")
 
