@@ -19,7 +19,7 @@ from trainer_hooks.log import read_events
 
 ROOT = Path(__file__).parents[3]
 LIMIT_S = 1200
-#: The steps that run the commands of each page. The step `manual` is this file.
+#: The steps that run the commands of each page, or the name that their parts share. The step `manual` is this file.
 STEPS_OF = {
     "README.md": "manual",
     "docs/agents.md": "slime-only miles-shared-a-l",
@@ -37,7 +37,7 @@ STEPS_OF = {
     "docs/reference/installation.md": "install clients",
     "docs/reference/sampling.md": "manual",
     "docs/trainer.md": "manual recipe-sums-ppo",
-    "docs/trial.md": "slime-trial miles-slow",
+    "docs/trial.md": "slime-trial miles-trial",
     "docs/troubleshooting.md": "manual",
     "docs/zero_advantages.md": "slime-shared-l-r slow-trainer",
 }
@@ -74,7 +74,7 @@ def test_every_page_with_a_command_names_its_steps(monkeypatch):
     assert {str(page.relative_to(ROOT)) for page in pages if blocks(page)} == STEPS_OF.keys()
     monkeypatch.syspath_prepend(ROOT / "tests/release")
     steps = {step.name for step in importlib.import_module("release_steps").STEPS}
-    assert set(" ".join(STEPS_OF.values()).split()) <= steps
+    assert set(" ".join(STEPS_OF.values()).split()) <= steps | {re.sub(r"-\w-\w$", "", name) for name in steps}
 
 
 @pytest.fixture
@@ -96,9 +96,16 @@ def check_learning(run):
 @pytest.mark.slow
 @pytest.mark.timeout(2 * LIMIT_S)
 def test_the_readmes_first_command(clone):
-    """CI runs the second, which is that of the tests."""
     print(shell(command("README.md", "trainer_hooks.trainer"), clone))
     check_learning(clone / "runs/default")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(2 * LIMIT_S)
+def test_the_readmes_command_for_the_tests_finds_them(clone):
+    """CI runs these tests, with the same options."""
+    output = shell(command("README.md", " pytest "), clone, PYTEST_ADDOPTS="--collect-only -q")
+    assert int(re.search(r"(\d+)/\d+ tests collected", output)[1]) > 4000
 
 
 @pytest.mark.slow

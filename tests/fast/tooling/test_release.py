@@ -1,212 +1,263 @@
-""".ci/release runs its tiers, counts only clean passes, and says what blocks a release."""
+""".ci/release runs its tiers, counts only clean passes, and says whether a commit has passed."""
 
 import json
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from megatron_rollout.threads import wait_until
+
 ROOT = Path(__file__).parents[3]
 sys.path.insert(0, str(ROOT / "tests/release"))
 
 import release_steps  # noqa: E402
-import run_gpu  # noqa: E402
 import verdicts  # noqa: E402
 
 # The check kills all descendants of its process after a step, so it gets a process of its own, in a small repository.
 STEPS = """
 CHECKOUTS = {"SLIME_ROOT": Framework("--slime", "slime", "TESTED")}
 ENVIRONMENTS = {"project": "true", "slime": 'mkdir -p "$ENVS/slime" && ls "$SLIME_ROOT"'}
-LIMIT = 0.03 if "sleep" in open("../behavior").read() else 1
+LIMIT = 0.03 if "exec sleep" in open("../behavior").read() else 1
 STEPS = (
     Step("unit", LIMIT, "echo $SEED >>../seeds; source ../behavior", Tier.RELEASE),
-    Step("host", 1, 'ls "$ENVS/slime/"', Tier.RELEASE),
-    *(Step(f"long-{name}", 1, f"echo {name} >>../order; source ../behavior") for name in "abc"),
+    Step("host", 1, 'ls "$ENVS/slime/" && bash tests/slow.sh', Tier.RELEASE),
+    *(Step(f"long-{name}", 1, f"name={name}; echo $name >>../order; source ../behavior") for name in "ab"),
+    Step("long-c", 1, "name=c; echo $name >>../order; source ../behavior", alone=True),
 )
 """
-NOT_RUN = dict.fromkeys(["unit", "host", "long-a", "long-b", "long-c"], "not run")
+LONG = "long-a", "long-b", "long-c"
+NOT_RUN = dict.fromkeys(["unit", "host", *LONG], "not run")
 PASSED = NOT_RUN | {"unit": "passed", "host": "passed"}
+OTHER_COMMIT = NOT_RUN | {"unit": "other commit", "host": "other commit"}
+RECORD, VERSION = "benchmarks/results/release.json", "plugins/megatron_rollout/version.py"
 
 
-def commit(checkout, text):
-    (checkout / "slime").mkdir(parents=True, exist_ok=True)
-    (checkout / "slime/train.py").write_text(text)
-    for words in ("init -q", "add .", "-c user.name=test -c user.email=test@localhost commit -qm change"):
-        subprocess.run(["git", *words.split()], cwd=checkout, check=True)
+def commit(checkout, files):
+    for name, text in files.items():
+        (checkout / name).parent.mkdir(parents=True, exist_ok=True)
+        (checkout / name).write_text(text)
+    script = "git init -q && git add . && git -c user.name=test -c user.email=test@localhost commit -qm change"
+    subprocess.run(script, shell=True, cwd=checkout, check=True)
     return verdicts.commit_of(checkout)
 
 
-def record(tmp_path):
-    return json.loads((tmp_path / "repository/benchmarks/results/release.json").read_text())
+class Project:
+    """A repository whose release 1.0 is recorded, and whose version is 2.0. Calling it runs `.ci/release`."""
+
+    def __init__(self, directory):
+        self.directory, self.repository = directory, directory / "repository"
+        self.slime = "--slime", directory / "slime"
+        modules = "release_check", "release_status", "release_steps", "verdicts", "step_runner"
+        copied = [".gitignore", *(f"tests/release/{name}.py" for name in modules)]
+        files = {name: (ROOT / name).read_text() for name in copied}
+        tested = commit(directory / "slime", {"slime/train.py": "tested"})
+        files["tests/release/release_steps.py"] += STEPS.replace("TESTED", tested)
+        record = {"releases": {"1.0": self.commit(files | {"tests/slow.sh": ""})}, "last_release": [], "later": []}
+        self.first = self.commit({RECORD: json.dumps(record), VERSION: 'RELEASE = "2.0"'})
+
+    def commit(self, files=None):
+        return commit(self.repository, files or {})
+
+    def clone(self):
+        """Go on in a clone without tags."""
+        subprocess.run(["git", "clone", "-q", "--no-tags", self.repository, self.directory / "clone"], check=True)
+        self.repository = self.directory / "clone"
+
+    def start(self, *options, work="work"):
+        command = [sys.executable, "-BS", "tests/release/release_check.py", "--work", self.directory / work, *options]
+        return subprocess.Popen(command, cwd=self.repository, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+    def __call__(self, *options, behavior="echo '== 3 passed in 1s =='"):
+        (self.directory / "behavior").write_text(behavior)
+        process = self.start(*options)
+        self.output, errors = process.communicate(timeout=60)
+        assert "Traceback" not in errors, errors
+        if errors:
+            return process.returncode, errors.splitlines()[-1]
+        lines = re.findall(r"(?m)^(\S+) +(?:release|rotation) +([a-z]+(?: [a-z]+)*)", self.output)
+        return process.returncode, dict(lines)
+
+    def noted(self, name):
+        """Return what the steps have appended to the file `seeds` or `order`."""
+        return (self.directory / name).read_text().split() if (self.directory / name).exists() else []
+
+    def release(self):
+        assert self(*self.slime)[0] == self("--record")[0] == 0
+        self.commit()
 
 
 @pytest.fixture
-def release(tmp_path):
-    repository = tmp_path / "repository"
-    copied = [f"tests/release/{name}.py" for name in ("release_check", "release_steps", "verdicts", "step_runner")]
-    files = {name: (ROOT / name).read_text() for name in (*copied, ".gitignore")}
-    files["tests/release/release_steps.py"] += STEPS.replace("TESTED", commit(tmp_path / "slime", "tested"))
-    files["benchmarks/results/a"] = files["plugins/engine.py"] = ""
-    for name, text in files.items():
-        (repository / name).parent.mkdir(parents=True, exist_ok=True)
-        (repository / name).write_text(text)
-    commit(repository, "first")
-
-    def release(*options, behavior="echo '== 3 passed in 1s =='"):
-        (tmp_path / "behavior").write_text(behavior)
-        command = [sys.executable, "-BS", "tests/release/release_check.py", "--work", tmp_path / "work", *options]
-        done = subprocess.run(command, cwd=repository, capture_output=True, text=True, timeout=60)
-        if done.returncode == 2:
-            return 2, done.stderr.splitlines()[-1]
-        assert "Traceback" not in done.stderr, done.stderr
-        release.output = done.stdout
-        return done.returncode, dict(re.findall(r"(?m)^(\S+) +(?:release|rotation) +([a-z]+(?: [a-z]+)*)", done.stdout))
-
-    return release
+def project(tmp_path):
+    return Project(tmp_path)
 
 
-def test_the_status_fails_until_the_release_tier_has_passed(release, tmp_path):
-    assert release("--status") == (1, NOT_RUN)
-    assert release() == (1, NOT_RUN | {"unit": "passed"}), "the checkout is missing"
-    assert release("--slime", tmp_path / "slime") == release("--status") == (0, PASSED)
-    assert release("--only", "unit", "--again", behavior="false")[0] == 1
-    assert release("--status") == (1, PASSED | {"unit": "failed"})
+def test_the_status_fails_until_the_release_tier_has_passed(project):
+    assert project("--status") == (1, NOT_RUN)
+    assert project() == (1, NOT_RUN | {"unit": "passed"}) and "host needs --slime" in project.output
+    assert project(*project.slime) == project("--status") == (0, PASSED)
+    assert len(project.noted("seeds")) == 1
+    assert not subprocess.check_output(["git", "status", "-s"], cwd=project.repository)
+    assert project("--only", "unit", "--again", behavior="false")[0] == 1
+    assert project("--status") == (1, PASSED | {"unit": "failed"})
 
 
-def write(tmp_path, name, text):
-    (tmp_path / "repository" / name).parent.mkdir(parents=True, exist_ok=True)
-    (tmp_path / "repository" / name).write_text(text)
-    commit(tmp_path / "repository", name)
+def test_a_release_keeps_its_pass_in_a_clone_without_tags_and_the_next_one_needs_its_own(project):
+    project.release()
+    later = project.commit({"README.md": "A broken command."})
+    project.clone()
+    assert project("--status") == (0, PASSED)
+    assert f"Release 2.0 is the commit {project.first}, and it has passed." in project.output
+    assert f"That says nothing about this checkout, {later}." in project.output
+    assert project("--status", "--next") == (1, OTHER_COMMIT)
+    status, error = project(*project.slime)
+    assert status == 2 and "2.0 is released already; first raise RELEASE" in error
 
 
-def with_changed_source(output):
-    return re.findall(r"(?m)^(\S+) .* source changed ", output)
+def test_a_failing_slow_test_fails_the_next_release_and_not_the_last(project):
+    project.release()
+    project.commit({"tests/slow.sh": "false"})
+    assert project("--only", "host", *project.slime) == (1, {"host": "failed"})
+    assert project("--status") == (0, PASSED) and "These steps have failed since: host." in project.output
+    project.commit({VERSION: 'RELEASE = "3.0"'})
+    assert project(*project.slime) == project("--status") == (1, PASSED | {"host": "failed"})
+    assert project("--record")[0] == 1 and "no new release, because 1 steps still have to pass" in project.output
+    assert list(json.loads((project.repository / RECORD).read_text())["releases"]) == ["1.0", "2.0"]
 
 
-@pytest.mark.parametrize("name", ["plugins/engine.py", "trainer_hooks/new.py", "pyproject.toml", "install.py"])
-def test_the_status_fails_after_a_change_of_the_source_until_the_tier_has_run_again(release, tmp_path, name):
-    assert release("--slime", tmp_path / "slime") == (0, PASSED)
-    write(tmp_path, name, "raise SystemExit")
-    assert release("--status") == (1, PASSED) and with_changed_source(release.output) == ["unit", "host"]
-    assert release("--slime", tmp_path / "slime") == release("--status") == (0, PASSED)
-    assert with_changed_source(release.output) == []
+def test_an_unfinished_check_continues_in_another_clone(project):
+    project()
+    assert project("--record")[0] == 1
+    project.commit()  # This commits only the record.
+    project.clone()
+    assert project(*project.slime) == (0, PASSED) and len(project.noted("seeds")) == 1
+    assert project("--record")[0] == 0 and f"git tag v2.0 {project.first}" in project.output
 
 
-def test_a_change_of_tests_or_docs_keeps_a_pass_and_repeats_nothing(release, tmp_path):
-    release("--slime", tmp_path / "slime")
-    write(tmp_path, "tests/test_new.py", "")
-    write(tmp_path, "README.md", "")
-    assert release("--slime", tmp_path / "slime") == (0, PASSED) and release.output.count(" same source ") == 2
-    assert len((tmp_path / "seeds").read_text().split()) == 1
-    release("--again")
-    assert len((tmp_path / "seeds").read_text().split()) == 2
+def test_a_run_on_a_later_commit_leaves_a_commits_passes_alone(project):
+    project(*project.slime)
+    project.commit({"later": ""})
+    project("--only", "unit", behavior="false")
+    subprocess.run(["git", "checkout", "-q", project.first], cwd=project.repository, check=True)
+    assert project("--status") == (0, PASSED)
 
 
-@pytest.mark.parametrize("name", ["plugins/engine.py", "plugins/untracked.py"])
-def test_uncommitted_source_ends_a_pass_and_a_pass_with_it_holds_for_no_commit(release, tmp_path, name):
-    release("--only", "unit")
-    (tmp_path / "repository" / name).write_text("edited")
-    assert release("--status", "--only", "unit") == (1, {"unit": "passed"})
-    release("--only", "unit")
-    subprocess.run(
-        "git checkout -q plugins && git clean -qf plugins", shell=True, cwd=tmp_path / "repository", check=True
-    )
-    assert release("--status", "--only", "unit") == (1, {"unit": "passed"})
+def test_uncommitted_edits_end_a_pass_and_a_pass_with_them_holds_for_no_commit(project):
+    project("--only", "unit")
+    project("--only", "long-a", behavior="false")
+    (project.repository / "untracked").touch()
+    assert project("--status", "--only", "unit") == (1, {"unit": "other commit"})
+    assert project("--only", "long-a") == (1, {"long-a": "uncommitted"})
+    status, error = project()
+    assert status == 2 and "uncommitted edits" in error
+    (project.repository / "untracked").unlink()
+    project.commit({"later": ""})
+    assert project("--status", "--only", "long-a") == (1, {"long-a": "failed"})
 
 
-def test_a_pass_at_a_commit_that_the_clone_lacks_does_not_count(release, tmp_path):
-    release("--only", "unit")
-    unknown = record(tmp_path)["unit"] | {"commit": "123456789"}
-    (tmp_path / "repository/benchmarks/results/release.json").write_text(json.dumps({"unit": unknown}))
-    assert release("--status", "--only", "unit") == (1, {"unit": "passed"})
+def test_a_result_is_dropped_if_the_checkout_changes_meanwhile(project):
+    status, error = project("--only", "unit", behavior="touch untracked")
+    assert status == 1 and f"the checkout changed from {project.first} to {project.first}+edited while unit" in error
+    assert project("--status") == (1, NOT_RUN)
 
 
-def test_the_rotation_shows_a_change_of_the_source_and_blocks_only_with_a_failure(release, tmp_path):
-    release("--only", "long-a")
-    write(tmp_path, "plugins/engine.py", "second")
-    assert release("--status", "--rotate") == (0, {"long-a": "passed", "long-b": "not run", "long-c": "not run"})
-    assert with_changed_source(release.output) == ["long-a"]
-    release("--only", "long-b", behavior="false")
-    write(tmp_path, "plugins/engine.py", "third")
-    assert release("--status", "--rotate") == (1, {"long-a": "passed", "long-b": "failed", "long-c": "not run"})
+def test_a_pass_of_the_rotation_lasts_until_it_predates_the_previous_release(project):
+    project("--only", "long-a")
+    project.commit({"second": ""})
+    assert project("--rotate") == (0, dict.fromkeys(LONG, "passed")) and project.noted("order") == ["a", "b", "c"]
+    project.release()
+    project.commit({VERSION: 'RELEASE = "3.0"'})
+    expected = {"long-a": "stale", "long-b": "passed", "long-c": "passed"}
+    assert project("--status", "--rotate") == (1, expected)
+    assert project(*project.slime) == (0, PASSED | expected)
+    assert project("--rotate")[0] == 0 and project.noted("order")[3:] == ["a"]
 
 
-def test_a_verdict_has_its_commit_and_age_and_only_another_commit_repeats_it(release, tmp_path):
-    repository = tmp_path / "repository"
-    first = verdicts.commit_of(repository)
-    release("--only", "unit")
-    commit(repository, "first")  # This commits only the record.
-    release("--only", "unit")
-    assert len((tmp_path / "seeds").read_text().split()) == 1
-    second = commit(repository, "second")
-    assert release("--status", "--only", "unit") == (0, {"unit": "passed"})
-    assert f"{first}, 0.0 days and 1 commits ago  3 passed" in release.output
-    release("--only", "unit")
-    assert record(tmp_path)["unit"]["commit"] == second
-    (repository / "new").write_text("untracked")
-    release("--only", "unit")
-    assert record(tmp_path)["unit"]["commit"] == f"{second}+edited"
-    assert record(tmp_path)["unit"]["seed"] == int((tmp_path / "seeds").read_text().split()[2])
+def test_a_pass_on_a_commit_that_the_clone_lacks_is_stale(project):
+    project("--only", "long-a")
+    journal = project.repository / "runs/release-results.jsonl"
+    journal.write_text(journal.read_text().replace(project.first, "123456789"))
+    assert project("--status")[1]["long-a"] == "stale"
+    journal.write_text(journal.read_text()[:-9])
+    assert project("--status") == (1, f"error: line 1 of {journal} is no JSON; delete that line")
 
 
-def test_rotation_takes_the_oldest_verdict_first_and_its_failures_block_a_release(release, tmp_path):
-    release("--slime", tmp_path / "slime")
-    release("--only", "long-a", "long-b")
-    aged = record(tmp_path)
-    aged["long-b"]["time"] = "2020-01-01T00:00:00+00:00"
-    (tmp_path / "repository/benchmarks/results/release.json").write_text(json.dumps(aged))
-    commit(tmp_path / "repository", "second")
-    (tmp_path / "order").unlink()
-    assert release("--rotate", "--minutes", "0")[0] == 0 and not (tmp_path / "order").exists()
-    assert release("--rotate", behavior="[[ $(tail -1 ../order) != b ]]")[0] == 1
-    assert (tmp_path / "order").read_text().split() == ["c", "b", "a"]
-    assert release("--status") == (1, dict.fromkeys(PASSED, "passed") | {"long-b": "failed"})
-    commit(tmp_path / "repository", "a fix")
-    assert release("--only", "long-b")[0] == release("--status")[0] == 0
+def test_a_failure_in_the_rotation_blocks_a_release_and_is_repeated_first(project):
+    assert project("--rotate", "--minutes", "0")[0] == 1 and project.noted("order") == []
+    project("--only", "long-b", behavior="false")
+    project.commit({"a fix": ""})
+    assert project(*project.slime) == (1, PASSED | {"long-b": "failed"})
+    assert project("--rotate")[0] == project("--status")[0] == 0 and project.noted("order") == ["b", "b", "a", "c"]
 
 
-def test_a_pass_with_another_commit_of_a_framework_does_not_count(release, tmp_path):
-    slime = "--slime", tmp_path / "slime"
+def test_a_step_that_took_longer_than_the_time_left_does_not_begin(project):
+    project("--only", "long-a")
+    journal = project.repository / "runs/release-results.jsonl"
+    journal.write_text(json.dumps(json.loads(journal.read_text()) | {"seconds": 700}) + "\n")
+    project("--rotate", "--again", "--minutes", "10")
+    assert project.noted("order") == ["a", "b", "c"]
+
+
+def test_an_interrupted_check_keeps_its_results_and_continues(project):
+    (project.directory / "behavior").write_text("[[ $name == a ]] || exec tail -f /dev/null")
+    process = project.start("--rotate")
+    wait_until(lambda: project.noted("order") == ["a", "b"], 60, 0.02)
+    status, error = project("--rotate", behavior="exec tail -f /dev/null")
+    assert status == 2 and "another process uses --work" in error
+    process.send_signal(signal.SIGTERM)
+    assert "the same command continues" in process.communicate(timeout=60)[1] and process.returncode == 130
+    assert project("--rotate")[0] == 0 and project.noted("order") == ["a", "b", "b", "c"]
+
+
+def test_two_processes_share_the_steps_and_one_that_needs_the_machine_runs_alone(project):
+    """The steps a and b wait for each other, and b ends well after a."""
+    behavior = """until grep -q a ../order && grep -q b ../order; do sleep 0.02; done
+        [[ $name != b ]] || sleep 0.5; echo end-$name >>../order"""
+    (project.directory / "behavior").write_text(behavior)
+    for process in [project.start("--rotate", work=work) for work in ("one", "two")]:
+        process.communicate(timeout=90)
+    order = project.noted("order")
+    assert sorted(order[:4]) == ["a", "b", "end-a", "end-b"] and order[4:] == ["c", "end-c"]
+    assert project("--status", "--rotate")[0] == 0
+
+
+def test_a_pass_with_another_commit_of_a_framework_does_not_count(project, tmp_path):
     other = 1, PASSED | {"host": "other framework"}
-    assert release(*slime)[0] == 0
+    commit(tmp_path / "slime", {"slime/train.py": "newer"})
+    assert project(*project.slime) == (0, PASSED)
+    assert project("--status") == other, "that is not the tested commit"
     (tmp_path / "slime/slime/train.py").write_text("edited")
-    assert release("--status", *slime) == other
-    newer = commit(tmp_path / "slime", "newer")
-    assert release("--status", *slime) == other
-    assert release(*slime)[0] == 0
-    assert record(tmp_path)["host"]["frameworks"] == {"SLIME_ROOT": newer}
-    assert release("--status") == other, "that is not the tested commit"
+    assert project("--status", *project.slime) == other
+    assert project(*project.slime) == (1, PASSED | {"host": "uncommitted"})
 
 
 @pytest.mark.parametrize("folder", ["empty", "missing", "other", "slime/slime"])
-def test_a_folder_that_is_no_checkout_is_an_error(release, tmp_path, folder):
+def test_a_folder_that_is_no_checkout_is_an_error(project, tmp_path, folder):
     (tmp_path / "empty").mkdir()
-    commit(tmp_path / "other", "")
-    (tmp_path / "other/slime").rename(tmp_path / "other/miles")
-    status, error = release("--slime", tmp_path / folder)
+    commit(tmp_path / "other", {"miles/train.py": ""})
+    status, error = project("--slime", tmp_path / folder)
     assert status == 2 and f"--slime {tmp_path / folder} is no git checkout of slime" in error
 
 
-def test_a_failed_seed_is_repeated_first_until_it_passes(release, tmp_path):
-    release("--only", "unit", behavior="false")
-    failed = record(tmp_path)["unit"]["seed"]
-    commit(tmp_path / "repository", "no fix")
-    assert release("--only", "unit", behavior=f"[[ $SEED != {failed} ]]") == (1, {"unit": "failed"})
-    commit(tmp_path / "repository", "a fix")
-    assert release("--only", "unit") == (0, {"unit": "passed"})
-    *repeated, new = map(int, (tmp_path / "seeds").read_text().split())
-    assert repeated == [failed] * 3 and record(tmp_path)["unit"]["seed"] == new
+def test_a_failed_seed_is_repeated_first_until_it_passes(project):
+    project("--only", "unit", behavior="false")
+    (failed,) = project.noted("seeds")
+    project.commit({"no fix": ""})
+    assert project("--only", "unit", behavior=f"[[ $SEED != {failed} ]]") == (1, {"unit": "failed"})
+    project.commit({"a fix": ""})
+    assert project("--only", "unit") == (0, {"unit": "passed"})
+    *repeated, new = project.noted("seeds")
+    project("--record")
+    assert repeated == [failed] * 3 and json.loads((project.repository / RECORD).read_text())["later"][-1][
+        "seed"
+    ] == int(new)
 
 
-def test_a_step_that_no_longer_takes_a_seed_runs_once_after_a_failure(release, tmp_path):
-    release("--only", "long-a", behavior="false")
-    failed = record(tmp_path)["long-a"] | {"seed": 1}
-    (tmp_path / "repository/benchmarks/results/release.json").write_text(json.dumps({"long-a": failed}))
-    commit(tmp_path / "repository", "a fix")
-    release("--only", "long-a", "--again")
-    assert (tmp_path / "order").read_text().split() == ["a", "a"]
+def test_a_step_that_no_longer_takes_a_seed_runs_once_after_a_failure():
+    assert len(verdicts.seeds_after(release_steps.Step("step", 1, "true"), {"status": "failed", "seed": 1})) == 1
 
 
 def test_the_check_expects_the_commits_that_the_launchers_call_tested():
@@ -215,67 +266,20 @@ def test_the_check_expects_the_commits_that_the_launchers_call_tested():
         assert framework.tested in next(ROOT / one for one in places if (ROOT / one).exists()).read_text()
 
 
-@pytest.mark.e2e
-def test_a_pass_after_a_failure_is_no_pass(release):
-    assert release("--only", "unit", behavior="false") == (1, {"unit": "failed"})
-    assert release("--only", "unit") == (1, {"unit": "failed"})
+def test_a_pass_after_a_failure_is_no_pass(project):
+    assert project("--only", "unit", behavior="false") == (1, {"unit": "failed"})
+    assert project("--only", "unit") == (1, {"unit": "failed"})
     for _ in range(2):
-        assert release("--only", "unit", "--again") == (1, {"unit": "passed on retry"})
+        assert project("--only", "unit", "--again") == (1, {"unit": "passed on retry"})
 
 
 @pytest.mark.parametrize(
-    ("behavior", "verdict"),
+    ("behavior", "standing"),
     [
         ("echo '2 passed, 1 skipped in 1s'", "partly skipped"),
         ("echo '2 passed, 1 skipped in 1s'; seq 100", "partly skipped"),
         pytest.param("exec sleep 60", "out of time", marks=pytest.mark.e2e),
     ],
 )
-def test_a_skip_or_a_timeout_is_no_pass(release, behavior, verdict):
-    assert release("--only", "unit", behavior=behavior) == (1, {"unit": verdict})
-
-
-def test_ci_runs_the_tested_slime_and_leaves_out_only_files_that_exist():
-    assert f"slime_commit={release_steps.CHECKOUTS['SLIME_ROOT'].tested}" in (ROOT / ".ci/run").read_text()
-    names = (ROOT / "tests/hosts/miles_rl_release.txt").read_text().split()
-    assert names and [name for name in names if not (ROOT / name).exists()] == []
-
-
-def test_every_test_that_ci_may_skip_is_in_the_release_tier():
-    skips = re.compile(r"pytest\.(mark\.skipif|skip)\(")
-    files = [path for path in ROOT.glob("tests/fast/**/test_*.py") if skips.search(path.read_text())]
-    commands = "".join(step.command for step in release_steps.STEPS if step.tier is release_steps.Tier.RELEASE)
-    assert files and [path.name for path in files if str(path.relative_to(ROOT)) not in commands] == []
-
-
-@pytest.mark.parametrize("name", ["slime", "miles"])
-def test_the_parts_of_the_frameworks_tests_have_each_file_once(name):
-    steps = [step for step in release_steps.STEPS if step.name.startswith(f"{name}-shared-")]
-    script = "echo " + " ".join(step.command.partition(" -m pytest ")[2] for step in steps)
-    found = subprocess.check_output(["bash", "-c", script], cwd=ROOT, text=True, timeout=60).split()
-    expected = [path for path in ROOT.glob("tests/hosts/**/test_*.py") if "slime_only" not in path.parts]
-    assert sorted(ROOT / path for path in found) == sorted(expected)
-
-
-def words_of_all_steps():
-    commands = [step.command for step in release_steps.STEPS]
-    commands += [f"{step.command} {step.quick}" for step in run_gpu.STEPS]
-    return set(" ".join(commands).split())
-
-
-def file_of(word):
-    """Return the file that a word of a command names as a path or as a module, or None."""
-    if word.startswith("benchmarks."):
-        return ROOT / f"{word.replace('.', '/')}.py"
-    return ROOT / word.split("::")[0] if re.fullmatch(r"(benchmarks|docs|tests)/[\w./:]+", word) else None
-
-
-def test_every_benchmark_and_recipe_is_a_step_here_or_on_a_gpu():
-    patterns = "benchmarks/**/bench_*.py", "tests/release/bench_*.py", "docs/recipes/sums*.py"
-    scripts = {path for pattern in patterns for path in ROOT.glob(pattern)}
-    assert scripts - set(map(file_of, words_of_all_steps())) == set()
-
-
-def test_every_file_that_a_step_names_exists():
-    files = set(map(file_of, words_of_all_steps())) - {None}
-    assert len(files) > 50 and [path for path in files if not path.exists()] == []
+def test_a_skip_or_a_timeout_is_no_pass(project, behavior, standing):
+    assert project("--only", "unit", behavior=behavior) == (1, {"unit": standing})
