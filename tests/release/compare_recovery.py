@@ -62,12 +62,9 @@ def git(*words: str) -> bytes:
 
 
 def previous_release() -> str:
-    """Return the commit of the newest release whose interfaces tests/fast/compat records."""
-    commits = [path.stem.removeprefix("api_") for path in (ROOT / "tests/fast/compat").glob("api_*.json")]
-    known = git("rev-list", "--no-walk=sorted", "--ignore-missing", "--abbrev=8", "--abbrev-commit", *commits).split()
-    if not known:
-        sys.exit("error: git has none of the recorded releases. Fetch the whole history, or name one with --baseline.")
-    return known[0].decode()
+    """Return the commit of the newest release that `.ci/release` has recorded."""
+    *_, commit = json.loads((ROOT / "benchmarks/results/release.json").read_text())["releases"].values()
+    return commit[:8]
 
 
 def checkout_of(source: str, scratch: Path) -> Path:
