@@ -12,12 +12,11 @@ COMPAT = Path(__file__).parents[1] / "fast/compat"
 
 
 @pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles")
-@pytest.mark.parametrize("release", ["31bfec3", "5eb94af"])
-def test_released_members_exist_and_released_calls_still_bind(release):
+def test_released_members_exist_and_released_calls_still_bind():
     broken_calls = runpy.run_path(str(COMPAT / "api_snapshot.py"))["broken_calls"]
     other = "miles" if no_gpu.FRAMEWORK == "slime" else "slime"
     broken = {}
-    for module, recorded in json.loads((COMPAT / f"api_{release}.json").read_text())["signatures"].items():
+    for module, recorded in json.loads((COMPAT / "api.json").read_text())["signatures"].items():
         if (
             module.startswith(("trainer_hooks.frameworks.", "trainer_hooks.chaos.testbed."))
             and f".{other}." not in module

@@ -1,8 +1,8 @@
-"""Record the public API of a release: `python api_snapshot.py CHECKOUT > api_COMMIT.json`.
+"""Add the public API of a release to api.json: `python api_snapshot.py CHECKOUT`.
 
-It records the names in the packages' `__all__`. The records up to 5eb94af have every name without an underscore.
+It adds the names in the packages' `__all__`. The releases up to 5eb94af added every name without an underscore.
 Run it in an environment with that checkout installed. It needs no RL framework.
-`broken_calls` compares the installed code with such a record.
+`broken_calls` compares the installed code with the record.
 """
 
 import ast
@@ -13,6 +13,8 @@ import re
 import sys
 from pathlib import Path
 
+#: Each callable has a list of all its released signatures. `first_release` is apart, because b584427 promised less.
+RECORD = Path(__file__).with_name("api.json")
 #: Modules with a leading underscore, and frozen code, which is public only under the paths of its own release.
 PRIVATE = r"\._(?!_)|\.compat\.frozen"
 
@@ -96,8 +98,24 @@ def snapshot(checkout):
                 api["commands"].append(module.removesuffix(".__main__"))
             for name, words in signatures(tree.body):
                 for exporter in exporters(declared, module, name.partition(".")[0]):
-                    api["signatures"].setdefault(exporter, {})[name] = words
+                    api["signatures"].setdefault(exporter, {})[name] = [words]
     return api
+
+
+def merged(record, release):
+    """Return a record with the entries of both. A string is a set of words, and a list is a set of its items."""
+    if isinstance(record, dict):
+        shared = {key: merged(record[key], release[key]) for key in record.keys() & release.keys()}
+        return record | release | shared
+    if isinstance(record, str):
+        return " ".join(sorted({*record.split(), *release.split()}))
+    return list(dict.fromkeys([*record, *release]))
+
+
+def add_release(path, release):
+    """Add the snapshot of a release to the record at `path`."""
+    text = json.dumps(merged(json.loads(path.read_text()), release), indent=1, sort_keys=True)
+    path.write_text(re.sub(r'\[\n +(null|".*")\n +\]', r"[\1]", text) + "\n")  # Most lists have one item.
 
 
 def exporters(declared, module, name):
@@ -127,16 +145,17 @@ def takes_host(target, words):
 def broken_calls(module, recorded):
     """List the recorded functions and members of a module that are gone, or no longer take the recorded arguments."""
     broken = []
-    for name, words in recorded.items():
+    for name, released in recorded.items():
         try:
             target = pkgutil.resolve_name(f"{module}:{name}")
         except AttributeError:
             broken.append(f"{name} is gone")
             continue
-        if words is not None and not (binds(target, words) or takes_host(target, words)):
-            broken.append(f"{name}({words})")
+        for words in released:
+            if words is not None and not (binds(target, words) or takes_host(target, words)):
+                broken.append(f"{name}({words})")
     return broken
 
 
 if __name__ == "__main__":
-    print(json.dumps(snapshot(Path(sys.argv[1])), indent=1))
+    add_release(RECORD, snapshot(Path(sys.argv[1])))

@@ -1,11 +1,14 @@
-"""Record the flags and routes of the installed release: `RELEASE_PYTHON interface_snapshot.py > interface_COMMIT.json`."""
+"""Add the flags and routes of the installed release to interface.json: `RELEASE_PYTHON interface_snapshot.py`."""
 
 import argparse
 import contextlib
 import importlib
-import json
+from pathlib import Path
 from unittest import mock
 
+from api_snapshot import add_release
+
+RECORD = Path(__file__).with_name("interface.json")
 COMMANDS = {
     "megatron_rollout.serve": "main",
     "trainer_hooks.audit": "main",
@@ -63,4 +66,4 @@ def snapshot():
 
 
 if __name__ == "__main__":
-    print(json.dumps(snapshot(), indent=1))
+    add_release(RECORD, snapshot())

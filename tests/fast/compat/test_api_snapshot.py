@@ -6,12 +6,14 @@ import importlib.util
 import json
 import pkgutil
 import re
+import subprocess
 import warnings
 from pathlib import Path
 
+import api_snapshot
 import interface_snapshot
 import pytest
-from api_snapshot import binds, broken_calls, declared_names, defined_names, snapshot
+from api_snapshot import add_release, binds, broken_calls, declared_names, defined_names, merged, snapshot
 from packaging.version import Version
 
 from megatron_rollout.compat import first_release as rollout_tables
@@ -21,12 +23,8 @@ from trainer_hooks.compat import moved
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
-RELEASES = [
-    *("b584427", "e1b3eb7", "a5018e4", "31bfec3", "5eb94af"),
-    *("24cfd57", "373a6b7", "1898d3d", "348bd976", "41f1f28b", "d0b159b0", "50edc53b"),
-]
-APIS = {release: json.loads((HERE / f"api_{release}.json").read_text()) for release in RELEASES}
-FIRST = APIS[RELEASES[0]]
+API = json.loads(api_snapshot.RECORD.read_text())
+FIRST = API["first_release"]
 FRAMEWORK_PACKAGES = ("slime", "miles", "sglang", "wrapt", "psutil")
 #: b584427 neither documented these modules nor gave them an `__all__`.
 INTERNAL_THEN = {"megatron_rollout.packing", "trainer_hooks.trainer.data"}
@@ -36,11 +34,6 @@ ADAPTED = {
     *("LayoutConfig", "EngineConfig", "RolloutConfig", "Cluster.__init__", "Cluster.shutdown", "Normalisation"),
     *("MegatronGeneration.__init__", "split_train_data_by_dp", "check_batch", "normalisation", "plan_steps"),
 }
-
-
-def released(kind):
-    """List (release, key) for one kind of entry, in the releases that promised all of their public names."""
-    return [(release, key) for release in RELEASES[1:] for key in APIS[release][kind]]
 
 
 def source_of(module):
@@ -61,31 +54,27 @@ def has_name(module, name):
     return name in ["__name__", *defined_names(ast.parse(source_of(module)))]
 
 
-@pytest.mark.parametrize(("release", "module"), released("modules"))
-def test_released_names_are_importable(release, module):
-    names = ["__name__", *APIS[release]["modules"][module].split()]
+@pytest.mark.parametrize("module", API["modules"])
+def test_released_names_are_importable(module):
+    names = ["__name__", *API["modules"][module].split()]
     assert [name for name in names if not has_name(module, name)] == []
 
 
-@pytest.mark.parametrize("path", sorted({path for _, path in released("class_paths")}))
+@pytest.mark.parametrize("path", sorted(set(API["class_paths"])))
 def test_classes_that_frameworks_load_by_path_exist(path):
     assert has_name(*path.rsplit(".", 1))
 
 
-COMMANDS = {command for api in APIS.values() for command in api["commands"]} - {"megatron_rollout.rank_process"}
-
-
-@pytest.mark.parametrize("command", sorted(COMMANDS))
+@pytest.mark.parametrize("command", sorted(set(API["commands"]) - {"megatron_rollout.rank_process"}))
 def test_released_commands_have_an_entry_point(command):
     is_package = importlib.util.find_spec(command).submodule_search_locations
     assert 'if __name__ == "__main__":' in source_of(f"{command}.__main__" if is_package else command)
 
 
-@pytest.mark.parametrize("release", RELEASES[1:])
-def test_released_members_exist_and_released_calls_still_bind(release):
+def test_released_members_exist_and_released_calls_still_bind():
     """tests/hosts/test_released_adapters.py checks the modules that need a framework."""
     broken = {}
-    for module, recorded in APIS[release]["signatures"].items():
+    for module, recorded in API["signatures"].items():
         if ".testbed" not in module:
             try:
                 broken[module] = broken_calls(module, recorded)
@@ -97,7 +86,7 @@ def test_released_members_exist_and_released_calls_still_bind(release):
 @pytest.mark.parametrize("module", sorted(FIRST["signatures"].keys() - INTERNAL_THEN))
 def test_the_public_modules_of_the_first_release_are_complete(module):
     assert [name for name in FIRST["modules"][module].split() if not has_name(module, name)] == []
-    for name, words in FIRST["signatures"][module].items():
+    for name, (words,) in FIRST["signatures"][module].items():
         if name != "Cluster.world_size":  # An instance attribute now.
             target = pkgutil.resolve_name(f"{module}:{name}")
             assert words is None or name in ADAPTED or binds(target, words), name
@@ -112,12 +101,33 @@ def test_every_alias_of_the_first_release_resolves(tables):
         assert not successors or any(has_name(module, name) for name in FIRST["modules"][module].split()), module
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_released_flags_choices_and_routes_exist(release):
+def test_released_flags_choices_and_routes_exist():
     current = interface_snapshot.snapshot()
     current["routes"] += "".join(f" GET{path}" for path in _ALSO_BY_GET)  # See test_old_request_forms.py.
-    for name, words in json.loads((HERE / f"interface_{release}.json").read_text()).items():
+    for name, words in json.loads(interface_snapshot.RECORD.read_text()).items():
         assert set(words.split()) - set(current[name].split()) == set(), name
+
+
+def test_a_record_keeps_a_signature_that_only_one_release_had(tmp_path):
+    (path := tmp_path / "api.json").write_text("{}")
+    for names, words in [("dedent", "text"), ("dedent fill", "text margin="), ("indent", "text")]:
+        add_release(path, {"modules": {"textwrap": names}, "signatures": {"textwrap": {"dedent": [words]}}})
+    record = json.loads(path.read_text())
+    assert record["modules"] == {"textwrap": "dedent fill indent"}
+    assert broken_calls("textwrap", record["signatures"]["textwrap"]) == ["dedent(text margin=)"]
+
+
+@pytest.mark.parametrize("path", [api_snapshot.RECORD, interface_snapshot.RECORD], ids=lambda path: path.name)
+def test_a_record_only_grows(path):
+    """It has every entry of its committed versions, so an interface cannot be dropped together with its entry."""
+
+    def git(*words):
+        return subprocess.check_output(["git", *words], cwd=HERE, text=True, timeout=60)
+
+    record = json.loads(path.read_text())
+    commits = git("log", "--format=%h", "--", path.name).split()
+    versions = {commit: json.loads(git("show", f"{commit}:./{path.name}")) for commit in commits}
+    assert [commit for commit, version in versions.items() if merged(record, version) != merged(record, record)] == []
 
 
 def test_the_reference_lists_exactly_the_declared_names():
