@@ -16,12 +16,13 @@ from megatron_rollout.threads import Threads
 from trainer_hooks.cells.connectivity import DeadlockWatch, StallWatch, largest_connected, probe_limit_s
 from trainer_hooks.cells.member_calls import MemberCalls
 from trainer_hooks.cells.member_calls import last_result as last_result
+from trainer_hooks.cells.partitions import PROBE_EVERY, Partitions
 from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.cells.recovery_deadline import RecoveryDeadline
 from trainer_hooks.cells.supervision.calls import Call, Failed
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 from trainer_hooks.cells.supervision.errors import death_by, rank_of
-from trainer_hooks.cells.supervision.fleet import OF_LINKS, Cell, Fleet, State
+from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line, is_interrupted, is_link_error
 from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.pace import HangTimeouts
@@ -31,9 +32,6 @@ logger = logging.getLogger(__name__)
 
 #: How often forming a quorum or healing a cell may fail before a cell is killed.
 _TRIES = 3
-#: A quorum's cells are probed in pairs at every second failure of its links. At the fourth, it shrinks in any case.
-_PROBE_EVERY = 2
-_SHRINK_AFTER = 4
 #: Seconds between two checks while a step waits for replacements. Any change in a cell's state ends the wait earlier.
 _POLL_S = 0.5
 
@@ -97,10 +95,7 @@ class Membership(Fleet):
         self._save_watch = SaveWatch(self, fleet["timeouts"])
         self.recovery = RecoveryDeadline(fleet["timeouts"], f"the {role}'s step", num_cells, can_restart)
         self._heals = itertools.count(1)
-        #: For each cell, the sets of nodes from which it has failed to connect to other cells since its last heal. The
-        #: cell with the latest failure comes last.
-        self._cannot_link: dict[int, set[frozenset[str]]] = {}
-        self._is_outage = False  # Whether no pair of several cells could connect, and no cell has healed since.
+        self._partitions = Partitions(self)
         self._served: Counter[int] = Counter()
         self._calls = MemberCalls(self)
         super().__init__(
@@ -130,9 +125,8 @@ class Membership(Fleet):
         return [cell for cell in self.those(State.EMPTY) if not self.stays_out(cell.index)]
 
     def leaving(self, cell: Cell, why: str) -> None:
+        self._partitions.note_death(cell)
         if (cause := cell.cause) is not None:
-            if cause.kind in OF_LINKS and cause.may_be_gpu:
-                self._cannot_link[cell.index] = self._cannot_link.pop(cell.index, set()) | {self._nodes_of(cell)}
             if cause.kind is DeathKind.HANG:
                 self.pace.note_alarm(cell)
             if cell.ready_at:
@@ -189,7 +183,7 @@ class Membership(Fleet):
         """
         while (waiting := self._empty()) and (sources := self.live):
             sources.sort(key=lambda cell: self._served[cell.index])
-            turns = {index: turn for turn, index in enumerate(tuple(self._cannot_link))}
+            turns = self._partitions.turns()
             waiting.sort(key=lambda cell: turns.get(cell.index, -1))
             with self._waiting_for(waiting), Threads(len(waiting)) as pool:
                 list(pool.map(self._heal, waiting, sources))
@@ -221,8 +215,7 @@ class Membership(Fleet):
                 "%s cell %d healed from cell %d: %d bytes in %.1f s",
                 self._name, cell.index, source.index, nbytes, seconds,
             )  # fmt: skip
-            self._is_outage = False
-            self._cannot_link.pop(cell.index, None)
+            self._partitions.note_heal(cell)
             self.holds_state(cell, source, seconds=seconds, bytes=nbytes)
             return
         cause = "; ".join(f"cell {index}: {first_line(error)}" for index, error in errors.items())
@@ -374,7 +367,7 @@ class Membership(Fleet):
         """
         # In a tie, the later cell is killed. A failure to reach the servers counts before a cell's age.
         members = sorted(self.members, key=lambda cell: (cell.has_failed_to_send, cell.ready_at))
-        if failures % _PROBE_EVERY or not all(cell.alive for cell in members):
+        if failures % PROBE_EVERY or not all(cell.alive for cell in members):
             return failures
         with self._waiting_for(members), Threads(len(members)) as pool:
 
@@ -383,14 +376,9 @@ class Membership(Fleet):
                 self._blame(cell for pair, works in zip(pairs, results, strict=True) if not works for cell in pair)
                 return results
 
-            kept = largest_connected(members, connect)
-        # If all pairs work or none does, the cause may be an outage of the whole network.
-        self._is_outage = len(kept) == 1 and len(members) > 2
-        names_no_cell = len(kept) == len(members) or self._is_outage
-        if (names_no_cell and failures < _SHRINK_AFTER) or not all(cell.alive for cell in members):
+            connected = largest_connected(members, connect)
+        if (kept := self._partitions.cells_to_keep(members, connected, failures)) is None:
             return failures
-        if len(kept) == len(members):
-            kept = members[: (len(members) + 1) // 2]
         detail = f"its links to other cells keep failing ({cause})"
         for cell in members:
             if cell not in kept and not self.needed_for(cell.index):
@@ -409,10 +397,7 @@ class Membership(Fleet):
         and the wait doubles each time.
         """
         live = self.live
-        wait_s = self.timeouts.outage_s if self._is_outage else self.timeouts.start_s
-        since = self._clock() - wait_s * 2 ** len(self._relocation.ledger.unreachable)
-        lost = [cell for cell in tuple(self.cells.values()) if len(self._cannot_link.get(cell.index, ())) > 1]
-        if not any(cell.down_since < since for cell in lost) or len(set(map(self._nodes_of, live))) != 1:
+        if not self._partitions.seem_isolated(live, self._clock(), len(self._relocation.ledger.unreachable)):
             return False
         # The last restart found no other GPUs.
         if self._relocation.avoids(slots := self.hardware.slots_of(live[0].index)):
@@ -420,9 +405,6 @@ class Membership(Fleet):
         self._announce(live[0], f"cannot be reached from other nodes, so the run leaves {self.describe(live[0])}.")
         self._relocation.note(self._named(live[0]), slots, "unreachable")
         return True
-
-    def _nodes_of(self, cell: Cell) -> frozenset[str]:
-        return frozenset(slot.node for slot in self.hardware.slots_of(cell.index))
 
     def disconnect(self) -> None:
         """Make the next quorum form new process groups even if its members are unchanged."""

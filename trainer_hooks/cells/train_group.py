@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.integrity import diverged
@@ -28,13 +28,14 @@ from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
 from trainer_hooks.cells.quorum import NoCellCanGoOn as NoCellCanGoOn
 from trainer_hooks.cells.quorum import StepFailed as StepFailed
 from trainer_hooks.cells.rejoin import Rejoin
-from trainer_hooks.cells.retries import Outcome, Retries
+from trainer_hooks.cells.retries import Retries
 from trainer_hooks.cells.stragglers import Stragglers
 from trainer_hooks.cells.supervision.calls import Call as Call
 from trainer_hooks.cells.supervision.calls import Failed as Failed
 from trainer_hooks.cells.supervision.calls import Requests, blame, collect
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
+from trainer_hooks.cells.votes import Discard, cells_not_finite, first_to_fail, is_own_failure, outcomes_of
 
 logger = logging.getLogger(__name__)
 
@@ -58,18 +59,6 @@ class Share:
     tokens: int = 0
     stop_points: int = 0
     skipped: Sequence[Sequence[Any]] = ()
-
-
-class _Discard(NamedTuple):
-    """A discarded attempt: its first objection, and by cell the votes, the objections and the samples."""
-
-    cause: str
-    votes: Mapping[Cell, list[Vote]]
-    causes: Mapping[int, str]
-    samples: Mapping[int, Sequence[Any]]
-
-    def death_of(self, cell: Cell) -> DeathCause:
-        return blame(DeathKind.EXCEPTION, self.causes[cell.index], dict(enumerate(self.votes[cell])))
 
 
 #: Starts the training call, given (actor, reference to the cell's data, attempt number).
@@ -194,7 +183,7 @@ class TrainGroup(Membership):
             if self._started_over == had_started_over:  # Starting over with a replacement is no failure.
                 self._note_failure(f"{left[0]} was discarded: {discard.cause}")
 
-    def _kill_cells_at_fault(self, step: Step, discard: _Discard) -> None:
+    def _kill_cells_at_fault(self, step: Step, discard: Discard) -> None:
         """After a discarded attempt, kill the cells that caused it. Raises StepFailed if no retry can succeed."""
         for cell, cell_votes in discard.votes.items():
             if any(vote.diagnosis.needs_new_process for vote in cell_votes):  # It would fail every attempt.
@@ -207,14 +196,14 @@ class TrainGroup(Membership):
             if cell.cause is not None and cell.cause.kind in (DeathKind.EXCEPTION, DeathKind.NON_FINITE):
                 self._retries.note_replacement(cell.index)
 
-    def _follow_retries(self, step: Step, discard: _Discard) -> None:
-        decision = self._retries.decide(_outcomes(step, discard.votes))
+    def _follow_retries(self, step: Step, discard: Discard) -> None:
+        decision = self._retries.decide(outcomes_of(step, discard.votes))
         failure = f"{step} fails whenever it is tried: {discard.cause}"
         if samples := [sample for index in decision.bad_shares for sample in discard.samples[index]]:
             failure += f" (the error follows the samples {', '.join(map(str, samples))})"
         if decision.needs_restart:
             for cell in self.members:
-                self.suspect(cell, *_first_to_fail(discard.votes[cell]))
+                self.suspect(cell, *first_to_fail(discard.votes[cell]))
             raise NoCellCanGoOn(failure)
         if decision.bad_shares:
             raise StepFailed(failure)
@@ -245,7 +234,7 @@ class TrainGroup(Membership):
 
     def _attempt(
         self, steps: Sequence[Step], shares: Mapping[int, tuple[Share, Any]], work: Work, *, first: int
-    ) -> tuple[int, dict[int, list[Any]], _Discard | None]:
+    ) -> tuple[int, dict[int, list[Any]], Discard | None]:
         """Run one attempt. Return (committed steps, results, None), or (committed steps, {}, the discard) if one fails."""
         self._attempts += 1
         self._turn = 0
@@ -279,13 +268,11 @@ class TrainGroup(Membership):
             if cause := self.arbiter.decide(attempt, causes):
                 self._ask(members, False, None)
                 self._blame(
-                    cell
-                    for cell, cell_votes in votes.items()
-                    if not cell.alive or any(map(_is_own_failure, cell_votes))
+                    cell for cell, cell_votes in votes.items() if not cell.alive or any(map(is_own_failure, cell_votes))
                 )
-                return taken, {}, _Discard(cause, votes, causes, samples)
+                return taken, {}, Discard(cause, votes, causes, samples)
             self.recovery.note_success()
-            unreliable = self._retries.note_commit(_not_finite(votes))
+            unreliable = self._retries.note_commit(cells_not_finite(votes))
             self._unreliable.update(cell for cell in members if cell.index in unreliable)
             gradient = next((vote.gradient for vote in votes[members[0]] if vote.gradient is not None), None)
             following = steps[taken + 1] if taken + 1 < len(steps) else None
@@ -383,7 +370,7 @@ class TrainGroup(Membership):
             for cell, cell_votes in votes.items()
         ):
             return causes  # The step is discarded anyway.
-        not_finite = _not_finite(votes)
+        not_finite = cells_not_finite(votes)
         by_trust = sorted(votes, key=lambda cell: (cell.index in not_finite, cell.ready_at))
         objections = {index: causes[index] or "a gradient is not finite" for index in self._retries.doubts(not_finite)}
         for cell in diverged({cell: tuple(vote.fingerprint for vote in votes[cell]) for cell in by_trust}):
@@ -459,43 +446,3 @@ class TrainGroup(Membership):
         if not finished:
             raise NoLiveCells(f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}")
         return finished
-
-
-def _is_own_failure(vote: Vote) -> bool:
-    """Return whether a rank votes against a step because of its own failure.
-
-    A failure of the cross-cell link does not count, because all cells report that.
-    """
-    return bool(vote.cause) and not vote.link_failed
-
-
-def _first_to_fail(votes: Sequence[Vote]) -> list[int]:
-    """Return the ranks of a cell whose own gradients are not finite, or else those that have failed by themselves."""
-    signs = [(vote.nonfinite, _is_own_failure(vote)) for vote in votes]
-    return [rank for rank, sign in enumerate(signs) if sign == max(signs)]
-
-
-def _not_finite(votes: Mapping[Cell, list[Vote]]) -> list[int]:
-    """Return the cells whose own gradients are not finite."""
-    return [cell.index for cell, cell_votes in votes.items() if any(vote.nonfinite for vote in cell_votes)]
-
-
-def _outcomes(step: Step, votes: Mapping[Cell, list[Vote]]) -> dict[int, Outcome]:
-    """Return how each cell's attempt has ended."""
-    not_finite = _not_finite(votes)
-    outcomes = {}
-    for cell, cell_votes in votes.items():
-        errors = [vote for vote in cell_votes if vote.objection(step.position) and not vote.link_failed]
-        if not_finite:  # The all-reduce has spread the NaNs, so every rank that reached the vote objects.
-            errors = [vote for vote in errors if vote.position != step.position]
-        if cell.index in not_finite:
-            outcomes[cell.index] = Outcome.NOT_FINITE
-        elif any(not vote.diagnosis.may_be_gpu for vote in errors):
-            outcomes[cell.index] = Outcome.OUT_OF_MEMORY
-        elif errors:
-            outcomes[cell.index] = Outcome.RAISED
-        elif all(vote.position == step.position for vote in cell_votes):
-            outcomes[cell.index] = Outcome.FINISHED
-        else:
-            outcomes[cell.index] = Outcome.STOPPED
-    return outcomes

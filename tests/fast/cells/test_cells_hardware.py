@@ -92,7 +92,7 @@ def four_nodes(monkeypatch):
 
 def test_a_cell_is_not_restarted_on_the_node_that_it_has_just_lost(four_nodes, relocation, monkeypatch, tmp_path):
     monkeypatch.setattr(hardware, "_REFRESH_S", 1000.0)
-    monkeypatch.setattr("trainer_hooks.cells.supervision.fleet.RemoteExits", mock.Mock())
+    monkeypatch.setattr("trainer_hooks.cells.supervision.processes.RemoteExits", mock.Mock())
     with EventLog(tmp_path / "fleet") as log, Threads() as threads:
         options = dict(timeouts=CellTimeouts(heartbeat_s=1000.0), restarts=RestartPolicy(backoff_s=0.0), step=lambda: 0)
         fleet = Fleet(

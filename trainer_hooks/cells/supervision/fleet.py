@@ -15,12 +15,10 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, NoReturn
 
 from megatron_rollout import ray_utils
 from megatron_rollout.compat._adapters import old_arguments, old_members
-from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.cell import Cell as Cell
@@ -30,12 +28,11 @@ from trainer_hooks.cells.supervision.errors import death_by, rank_of
 from trainer_hooks.cells.supervision.hardware import Hardware, gpu_set_of
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Hung, first_line
 from trainer_hooks.cells.supervision.places import FleetGpus
+from trainer_hooks.cells.supervision.processes import CellProcesses
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import PATIENCE_S, Relocation
-from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.restarts import RestartBudget
 from trainer_hooks.cells.supervision.restarts import RestartPolicy as RestartPolicy
-from trainer_hooks.cells.supervision.stacks import stacks_of
 from trainer_hooks.compat._adapters import own_exclusions
 from trainer_hooks.log import EventLog
 
@@ -90,7 +87,7 @@ class Fleet:
         self._step = step
         self._clock = clock
         self.hardware = hardware or Hardware()
-        self._lingering: list[Cell] = []
+        self._processes = CellProcesses(self._name, self.hardware)
         self._relocation = relocation or Relocation(log)
         self._places = FleetGpus(self.hardware, self._relocation, self._named)
         self._starts = RayThreads()
@@ -142,7 +139,7 @@ class Fleet:
         return [cell for cell in cells if not self._blocked(cell) or (not soon and self._is_recent(cell))]
 
     def _blocked(self, cell: Cell) -> bool:
-        return cell in self._lingering or not self.hardware.available(cell.index)
+        return cell in self._processes.lingering or not self.hardware.available(cell.index)
 
     def _is_recent(self, cell: Cell) -> bool:
         """Return whether the cell has been down for at most `start_s` seconds."""
@@ -187,12 +184,9 @@ class Fleet:
             cell.ending = True
             self._set_dead(cell, cause)
         try:
-            self._report_death(cell, cause, self._stacks_of(cell) if cause.has_stalled else "")
+            self._report_death(cell, cause, self._processes.stacks(cell) if cause.has_stalled else "")
         finally:
             self._end(cell, str(cause))
-
-    def _stacks_of(self, cell: Cell) -> str:
-        return stacks_of(cell.identities, [slot.node for slot in self.hardware.slots_of(cell.index)])
 
     def _set_dead(self, cell: Cell, cause: DeathCause) -> None:
         cell.cause = cause
@@ -255,26 +249,15 @@ class Fleet:
             try:
                 self.leaving(cell, why)
             finally:
-                gone = self._kill(cell, self.timeouts.kill_s)
+                gone = self._processes.kill(cell, self.timeouts.kill_s)
         finally:
             with self.changed:
                 if not gone:
-                    self._lingering.append(cell)
+                    self._processes.lingering.append(cell)
                 cell.ending = False
                 self.changed.notify_all()
             if gone:
                 self._decide(cell)
-
-    def _kill(self, cell: Cell, timeout_s: float) -> bool:
-        """Kill the cell's processes and return whether they are gone."""
-        try:
-            ray_utils.kill_actors(cell.actors, cell.pids, timeout_s)
-            cell.remote.wait(timeout_s)
-        except TimeoutError as error:
-            if cell not in self._lingering:
-                logger.warning("%s cell %d: %s", self._name, cell.index, error)
-            return False
-        return True
 
     def _decide(self, cell: Cell) -> None:
         """Schedule the next incarnation of a killed cell, or give it up."""
@@ -383,19 +366,15 @@ class Fleet:
         finally:
             self._decide(cell)
 
-    def _identify(self, cell: Cell) -> None:
-        cell.identities = get([actor.identity.remote() for actor in cell.actors], self.timeouts.start_s)
-        cell.remote = RemoteExits(cell.identities, [slot.node for slot in self.hardware.slots_of(cell.index)])
-
     def _bring_up(self, cell: Cell) -> None:
         began = time.monotonic()
         cell.actors = list(self._make_actors(cell.index))
         try:
-            self._identify(cell)
+            self._processes.identify(cell, self.timeouts.start_s)
             self.build(cell)
             cell.heartbeat = Heartbeat(cell.actors, cell.identities, self.timeouts)
         except BaseException:
-            self._kill(cell, self.timeouts.kill_s)
+            self._processes.kill(cell, self.timeouts.kill_s)
             raise
         cell.start_seconds = time.monotonic() - began
         with self.changed:
@@ -405,7 +384,7 @@ class Fleet:
         if wanted:
             self.up(cell)
         else:  # The cell was suspended in the meantime, or the run is ending.
-            self._kill(cell, self.timeouts.kill_s)
+            self._processes.kill(cell, self.timeouts.kill_s)
 
     def _watch(self) -> None:
         while not self._closed.wait(self.timeouts.heartbeat_s):
@@ -446,14 +425,8 @@ class Fleet:
 
     def _retry_kills(self) -> None:
         """Kill lingering processes again. If one survives SIGKILL for `start_s`, restart its cell regardless."""
-        for cell in list(self._lingering):
-            is_stuck = self._clock() - cell.died_at > self.timeouts.start_s
-            if is_stuck and cell.cause is not None:  # It waits in the GPU's driver, or for storage.
-                detail = f"a process survives SIGKILL, after {cell.cause}"
-                cell.cause = replace(cell.cause, kind=DeathKind.HANG, detail=detail)
-                self._announce(cell, f"is restarted although {detail}")
-            if is_stuck or self._kill(cell, 0.0):
-                self._lingering.remove(cell)
+        for cell in list(self._processes.lingering):
+            if self._processes.kill_again(cell, is_stuck=self._clock() - cell.died_at > self.timeouts.start_s):
                 self._decide(cell)
 
     def _find_places(self) -> None:
@@ -485,7 +458,7 @@ class Fleet:
         if starting := [actor for cell in self.those(State.STARTING) for actor in cell.actors]:
             ray_utils.kill_actors(starting, [], self.timeouts.kill_s)  # Their start threads then fail and clean up.
         for cell in self.those(State.EMPTY, State.READY):
-            self._kill(cell, self.timeouts.kill_s)
+            self._processes.kill(cell, self.timeouts.kill_s)
             self._set(cell, State.DEAD)
         self._starts.join(self.timeouts.kill_s)
 

@@ -45,7 +45,7 @@ class RolloutFleet(Fleet):
             cell = self.cells[index]
             if trainers is None:
                 cell.actors = list(rollout_cell.actors)
-                self._identify(cell)
+                self._processes.identify(cell, self.timeouts.start_s)
                 cell.heartbeat = Heartbeat(cell.actors, cell.identities, self.timeouts)
             self._set(cell, State.EMPTY)
             self.set_ready(cell)
