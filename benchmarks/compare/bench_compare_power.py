@@ -32,7 +32,7 @@ from trainer_hooks.compare.budget import ROLLOUTS_PER_START, ROUNDS
 from trainer_hooks.compare.client import Replay
 from trainer_hooks.compare.engines import MEGATRON, SGLANG, Engine
 from trainer_hooks.compare.rounds import Round, times_of
-from trainer_hooks.compare.verdict import judge
+from trainer_hooks.compare.verdict import choose_winner
 
 _START_NOISES = (0.0, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2)
 _USUAL_START_NOISE = 0.02
@@ -61,7 +61,7 @@ def winner_share(
         lengths = [rng.lognormvariate(0, 0.1) for _ in range(rollouts)]
         return Round(1, {engine.name: turn(engine, lengths) for engine in engines})
 
-    winners = (judge(engines, times_of([one_round() for _ in range(rounds)])).winner for _ in range(trials))
+    winners = (choose_winner(engines, times_of([one_round() for _ in range(rounds)])).winner for _ in range(trials))
     return sum(winner is not None and (ratio == 1 or winner.kind == MEGATRON) for winner in winners) / trials
 
 

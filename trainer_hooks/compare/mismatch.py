@@ -45,7 +45,7 @@ class RecordedRun:
         self._pairs = list(_pairs(name, rounds, recordings))
         warm = [pair for pair in self._pairs if not pair.is_cold] or self._pairs
         self._timed = [(pair, pair.time) for pair in warm if pair.time]
-        #: The replays that represent a whole rollout on warm servers. Only these can be judged too fast.
+        #: The replays that represent a whole rollout on warm servers. Only these can count as too fast.
         self._whole = [(pair, time) for pair, time in self._timed if pair.has_longest and not pair.is_cold]
 
     @property

@@ -20,7 +20,7 @@ from trainer_hooks.compare.engines import MEGATRON, Engine
 from trainer_hooks.compare.mismatch import RecordedRun, cached_share
 from trainer_hooks.compare.rounds import Comparison, times_of
 from trainer_hooks.compare.tolerance import DECODING, PREFILL, Entries, Tolerance, tolerance_of
-from trainer_hooks.compare.verdict import Times, Verdict, judge, speed_ratio
+from trainer_hooks.compare.verdict import Times, Verdict, choose_winner, speed_ratio
 
 #: What the report takes from /server_info, which in SGLang also has paths and keys.
 _SERVER_FACTS = (
@@ -104,12 +104,12 @@ def _decide(correct: Sequence[Engine], times: Times, failed: Engine | None) -> V
     """Decide between the engines with correct logprobs. One that has failed can still be beaten, but cannot win."""
     if len(correct) == 1:
         return Verdict(f"There is no winner, because only {correct[0].name} has correct logprobs", None, correct[0])
-    verdict = judge(correct, times)
+    verdict = choose_winner(correct, times)
     if failed is None or verdict.advised is not failed:
         return verdict
     others = [engine for engine in correct if engine is not failed]
     if len(others) > 1 and any(engine.kind == failed.kind for engine in others):  # Another variant takes its place.
-        return judge(others, times)
+        return choose_winner(others, times)
     return Verdict(f"There is no winner, because {failed.name} has failed", None, correct[0])
 
 

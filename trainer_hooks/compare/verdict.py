@@ -67,7 +67,7 @@ def speed_ratio(seconds: Sequence[float], others: Sequence[float]) -> Ratio:
     return Ratio(math.exp(mean), math.exp(mean - half), math.exp(mean + half))
 
 
-def judge(engines: Sequence[Engine], times: Times) -> Verdict:
+def choose_winner(engines: Sequence[Engine], times: Times) -> Verdict:
     """Decide the winner, by comparing the fastest engine with the fastest one of another kind.
 
     Each kind of engine thus competes with its best variant.

@@ -277,7 +277,7 @@ def test_over_sampling_adds_the_groups_that_the_run_has_drawn(at_once, dropped, 
     assert set(prompts.values()) == {2}, "only the samples of one group share a prompt"
 
 
-def judged(comparison, seconds, cached=800, ratio=2):
+def reported(comparison, seconds, cached=800, ratio=2):
     """Return the report of rounds in which the second engine is `ratio` times as fast. `seconds` may be by dump."""
     first, second = (engine.name for engine in comparison.engines)
 
@@ -304,7 +304,7 @@ def judged(comparison, seconds, cached=800, ratio=2):
 def test_a_baseline_that_is_far_from_the_recording_gives_no_winner(seconds, cached, mismatch):
     cache = {"prefix_cache_info": {"cached_tokens": 8, "total_prompt_tokens": 10}}
     record([], samples=[sample | cache for sample in SAMPLES])
-    report = judged(planned("run"), seconds, cached)
+    report = reported(planned("run"), seconds, cached)
     assert re.search(r"^the recorded run +10\.5 s +80%$", summary(report), re.MULTILINE)
     assert [mismatch in line for line in report["warnings"]] == ([True] if mismatch else [])
     expected = (None, "Keep the") if mismatch else ("megatron", "Options ")
@@ -317,29 +317,29 @@ def test_a_baseline_that_is_far_from_the_recording_gives_no_winner(seconds, cach
 )
 def test_a_time_with_tools_or_rewards_is_an_upper_bound_and_gives_the_gain_of_whole_rollouts(waits_in):
     record([], waits_in, seconds=[3.25] * 3)
-    report = judged(planned("run"), 2.0)
+    report = reported(planned("run"), 2.0)
     assert (report["winner"], report["warnings"]) == ("megatron", [])
     assert report["whole_rollout_ratio"] == pytest.approx(3.25 / (1.25 + 2.0 / 2))
     expected = "about 62% of a recorded rollout, so expect whole rollouts to be about 1.44 times as fast with megatron."
     assert expected in summary(report)
-    assert judged(planned("run"), 6.5)["winner"] is None
-    equal = judged(planned("run"), 2.0, ratio=1)
+    assert reported(planned("run"), 6.5)["winner"] is None
+    equal = reported(planned("run"), 2.0, ratio=1)
     assert (equal["winner"], equal["whole_rollout_ratio"]) == (None, None) and "equally fast" in equal["verdict"]
 
 
 def test_each_replay_is_compared_with_its_own_dump():
     record([], seconds=[1.8, 2.0, 5.8])
-    report = judged(planned("run"), [1.8, 2.0, 5.8])
+    report = reported(planned("run"), [1.8, 2.0, 5.8])
     assert (report["winner"], report["whole_rollout_ratio"]) == ("megatron", pytest.approx(2))
     record([], seconds=[4.0, 5.0, 12.0])
     for load in (0.5, 2):
-        assert judged(planned("run"), [load * 4.0, load * 5.0, load * 12.0])["winner"] is None
+        assert reported(planned("run"), [load * 4.0, load * 5.0, load * 12.0])["winner"] is None
 
 
 def test_the_engine_that_is_checked_is_of_the_recorded_kind():
     record(["--rollout-backend", "megatron"])
-    assert judged(planned("run"), 22.0)["winner"] == "megatron"
-    assert judged(planned("run"), 11.0)["winner"] is None
+    assert reported(planned("run"), 22.0)["winner"] == "megatron"
+    assert reported(planned("run"), 11.0)["winner"] is None
 
 
 @pytest.mark.e2e

@@ -8,14 +8,14 @@ import pytest
 
 from trainer_hooks.compare.budget import ROLLOUTS_PER_START, ROUNDS, Budget
 from trainer_hooks.compare.engines import Engine
-from trainer_hooks.compare.verdict import judge, speed_ratio
+from trainer_hooks.compare.verdict import choose_winner, speed_ratio
 
 
 def verdict(seconds, noise=(1.0, 1.005, 0.995)):
-    """Judge engines whose kind is the first word of their name. Each meets the noise in another order."""
+    """Compare engines whose kind is the first word of their name. Each meets the noise in another order."""
     engines = [Engine(name, name.split()[0]) for name in seconds]
     times = {name: [own * noise[(i + n) % 3] for n in range(3)] for i, (name, own) in enumerate(seconds.items())}
-    return judge(engines, times)
+    return choose_winner(engines, times)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_each_kind_counts_with_its_best_variant(seconds, start, winner, advised)
 
 def test_noise_or_a_single_round_gives_no_winner():
     noisy = verdict({"sglang": 12, "megatron": 10}, noise=(1.0, 1.3, 0.8))
-    single = judge([Engine("a", "a"), Engine("b", "b")], {"a": [20.0], "b": [10.0]})
+    single = choose_winner([Engine("a", "a"), Engine("b", "b")], {"a": [20.0], "b": [10.0]})
     for found in (noisy, single):
         assert found.winner is None and "the noise is too large" in found.sentence
 

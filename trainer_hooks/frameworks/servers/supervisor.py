@@ -158,9 +158,16 @@ class ServerSupervisor:
         self.observe_again()
 
     def drop(self, number: int, cause: str, *, stacks: str = "", non_finite: bool = False) -> None:
-        """Stop a server that has failed a call. `Probe` describes the options."""
+        """Stop a server that has failed a call.
+
+        Args:
+            stacks: The Python stacks of its ranks, for the event log.
+            non_finite: Whether it has computed NaN or infinity, for which the weights may be at fault.
+        """
         if self.servers[number].joined:
-            self._stop_for(self.servers[number], Probe(cause, stacks=stacks, non_finite=non_finite), cause)
+            self._stop(self.servers[number], cause, stacks=stacks)
+            if non_finite:
+                self._suspect_weights(self.servers[number])
             self._route()
 
     def observe_again(self) -> None:
@@ -316,14 +323,11 @@ class ServerSupervisor:
 
     def _stop_if_failed(self, server: SupervisedServer, probe: Probe) -> None:
         if cause := probe.failure or self._wrong_version(server, probe.version):
-            self._stop_for(server, probe, cause)
+            self._stop(server, cause, timed_out=probe.timed_out, stacks=probe.stacks)
+            if probe.non_finite:
+                self._suspect_weights(server)
         elif cause := server.silence.check(probe.silent, self._clock(), self._silence_s):
             self._stop(server, cause, timed_out=True)
-
-    def _stop_for(self, server: SupervisedServer, probe: Probe, cause: str) -> None:
-        self._stop(server, cause, timed_out=probe.timed_out, stacks=probe.stacks)
-        if probe.non_finite:
-            self._suspect_weights(server)
 
     def _suspect_weights(self, server: SupervisedServer) -> None:
         if self._restarts is None:
