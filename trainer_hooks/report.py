@@ -144,7 +144,10 @@ def _kind(engine_name: str) -> str:
 
 
 def _failed_comparison(label: str, finished_rounds: int) -> Result:
-    """Return the result of a comparison that an engine's failure has ended. SGLang's says nothing about our engine."""
+    """Return the result of a comparison that an engine's failure has ended.
+
+    A failure of SGLang says nothing about our engine, so the comparison then counts as not run.
+    """
     finding = f"{label} has failed in round {finished_rounds + 1}"
     if label.startswith("sglang"):
         return Result(NOT_RUN, finding, "Read the `compare-*.log` files, and repeat step 3.")
