@@ -5,7 +5,6 @@ python -m trainer_hooks.miles train.py --rollout-backend megatron …
 
 from __future__ import annotations
 
-import functools
 import importlib
 import shlex
 import sys
@@ -17,12 +16,18 @@ from megatron_rollout.patches import Original, patch, patched, wrapper_of
 from trainer_hooks.frameworks.launcher.launch import Framework, launch, submit_by_shell
 from trainer_hooks.frameworks.miles.lora_options import warn_about_per_token_loss
 from trainer_hooks.frameworks.miles.lora_start import use_loaded_adapter
-from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
-from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
+from trainer_hooks.frameworks.miles.options import check_trainer_cells, problems, read, use_launch_command
+from trainer_hooks.frameworks.miles.version import (
+    has_command_backends,
+    has_rollout_manager,
+    is_package,
+    is_v0_1_1,
+    is_v0_2,
+)
 from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
 from trainer_hooks.frameworks.options.args import wants_megatron
+from trainer_hooks.frameworks.releases.needs import Layout
 from trainer_hooks.frameworks.servers.drafts import log_acceptance
-from trainer_hooks.frameworks.servers.process import server_command
 from trainer_hooks.frameworks.servers.router import extend_retries
 
 #: The tested development commit: the head of pull request 2542 of radixark/miles.
@@ -44,20 +49,18 @@ def use_servers(args: Namespace) -> None:
         log_acceptance(args)
         importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").use_servers()
     else:
-        _use_servers_as_workers(server_command(args))
+        _use_servers_as_workers(args)
         authorize_workers(args)
         if args.use_fault_tolerance:
             importlib.import_module("trainer_hooks.frameworks.miles.worker_manager.spares").use_spares(args)
 
 
-def _use_servers_as_workers(command: list[str]) -> None:
-    # Miles' workers would notice only much later that these are missing.
+def _use_servers_as_workers(args: Namespace) -> None:
+    # Miles' workers would notice only much later that this is missing.
     importlib.import_module("miles.backends.megatron_utils.update_weight.update_weight_from_distributed")
-    from miles.ray.placement_group import _RetryableWeightUpdateError  # noqa: F401
     from miles.ray.specs import inference, train
 
-    launch_command = functools.partial(engine_command, inference.compute_engine_launch_cmd, command)
-    patch(inference, "compute_engine_launch_cmd", launch_command, reason="Start the Megatron server instead of SGLang.")
+    use_launch_command(args)
     controller = "trainer_hooks.frameworks.miles.worker_manager.controller.Controller"
     actor = "trainer_hooks.frameworks.miles.worker_manager.weights.Actor"
     patch(inference, "INFERENCE_CONTROLLER_WORKER_CLASS", controller, reason="Find dead servers around weight updates.")
@@ -90,7 +93,7 @@ def use_trainer_cells(args: Namespace) -> None:
 
 def submit(options: str) -> None:
     """Make Miles' launch scripts submit this launcher, with `options` appended."""
-    if not has_rollout_manager():
+    if has_command_backends():
         return _submit_by_backend(options)
     from miles.utils.external_utils import command_utils
 
@@ -120,6 +123,18 @@ def _submit_by_backend(options: str) -> None:
             original(backend, request=request.model_copy(update={"train_script": "-m"}), **named)
 
 
+def _other_version() -> str | None:
+    if is_v0_2():
+        return "trainer_hooks.frameworks.miles.v0_2"
+    return "trainer_hooks.frameworks.miles.v0_1_1" if is_v0_1_1() else None
+
+
+def _layout() -> Layout:
+    if is_package():
+        return Layout.MILES_RL
+    return Layout.MILES_0_1 if has_rollout_manager() else Layout.MILES_DEVELOPMENT
+
+
 FRAMEWORK = Framework(
     name="miles",
     arguments="miles.utils.arguments",
@@ -130,7 +145,9 @@ FRAMEWORK = Framework(
     tested=TESTED,
     read=read,
     also_tested=ALSO_TESTED,
-    other_version=lambda: "trainer_hooks.frameworks.miles.v0_2" if is_v0_2() else None,
+    other_version=_other_version,
+    layout=_layout,
+    tested_release="Miles v0.1.0",
 )
 
 if __name__ == "__main__":

@@ -2,8 +2,8 @@
 
     python -m trainer_hooks.slime train.py --rollout-backend megatron …
 
-slime ignores unknown options, so without this launcher it would silently run SGLang. The launcher is tested against the
-commit `TESTED`; see docs/slime.md.
+slime ignores unknown options, so without this launcher it would silently run SGLang. The launcher is tested against
+slime v0.3.1 and the later commit `TESTED`; see docs/slime.md.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from trainer_hooks.frameworks.checkpoints.data_position import with_early_positi
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, launch, submit_by_shell
 from trainer_hooks.frameworks.options.args import common_problems, group_problems
 from trainer_hooks.frameworks.options.rules import ROLLOUTS, rule_problems
+from trainer_hooks.frameworks.releases.needs import Layout
 from trainer_hooks.frameworks.servers.drafts import log_acceptance
 from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.settings import option
@@ -25,6 +26,8 @@ from trainer_hooks.frameworks.slime.version import is_v0_4
 
 #: THUDM/slime, 2026-08-21
 TESTED = "624b824a898ab0ec1fcb4d373004c7f3852bf515"
+#: Release v0.3.1.
+ALSO_TESTED = ("a6272da0d4f3",)
 
 
 def use_servers(args: argparse.Namespace) -> None:
@@ -94,7 +97,10 @@ FRAMEWORK = Framework(
     parsers=_parsers,
     cells="trainer_hooks.slime",
     tested=TESTED,
+    also_tested=ALSO_TESTED,
     other_version=lambda: "trainer_hooks.frameworks.slime.v0_4" if is_v0_4() else None,
+    layout=lambda: Layout.SLIME,
+    tested_release="slime v0.3.1",
 )
 
 if __name__ == "__main__":

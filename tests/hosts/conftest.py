@@ -40,6 +40,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--transformer-engine"):
         use_transformer_engine()
     config.addinivalue_line("markers", "transformer_engine: trains on Transformer Engine's layers")
+    config.addinivalue_line("markers", "every_release: also runs in the tested releases other than the tested commit")
     config.addinivalue_line("filterwarnings", "ignore")  # The frameworks warn about the missing GPUs.
     config.addinivalue_line("markers", "only(*hosts): run for these; without this mark for slime and miles-rl")
 

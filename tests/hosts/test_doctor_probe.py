@@ -11,10 +11,11 @@ from trainer_hooks.doctor.cli import run_probe
 pytestmark = pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
 
 
+@pytest.mark.every_release
 def test_a_tested_framework_passes():
     facts = run_probe(None, "framework", FRAMEWORK)
     assert [facts.get(name) for name in ("import", "names", "rollouts", "cells", "true_on_policy")] == [""] * 5, facts
-    assert facts["tested"]
+    assert facts["tested"] and not any(facts["obstacles"].values()) and facts["unread_files"] == [], facts
 
 
 def test_a_missing_patch_target_is_named():

@@ -26,6 +26,7 @@ def test_colocated_cells_survive_a_death_in_a_weight_update(tmp_path):
 
 
 @pytest.mark.only("slime", "miles-0.1")
+@pytest.mark.every_release
 def test_rollouts_with_a_token(tmp_path):
     train(tmp_path, f"--rollout-num-gpus 1 {PROTECTED}", 2)
     assert (tmp_path / "job/protected").exists()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from trainer_hooks.frameworks.releases.needs import Feature
 from trainer_hooks.frameworks.servers.nccl import BACKEND_REMEDY, backend_mismatch, dotted
 
 OK, WARNING, ERROR = "ok", "warning", "error"
@@ -55,13 +56,31 @@ def check_framework(facts: Facts) -> Iterator[Finding]:
     yield _outcome("framework", untested, facts["version"], _VERSIONS, WARNING)
     if (names := facts.get("names")) is not None:  # A run may not use the feature that needs a name.
         yield _outcome("names", names, "it has every function and option that the plugin uses", _VERSIONS, WARNING)
-    yield _outcome("rollouts", facts["rollouts"], "the patches for --rollout-backend megatron apply", _VERSIONS)
-    yield _outcome("cells", facts["cells"], "the patches for --num-trainer-cells apply", _VERSIONS)
-    if (exact := facts.get("true_on_policy")) is not None:
-        yield _outcome("on-policy", exact, "the patches for --true-on-policy apply", _VERSIONS, WARNING)
+    yield from _check_features(facts)
     remedy = "For --control-port, run: pip install starlette uvicorn httptools orjson prometheus-client"
     yield _outcome("dashboard", facts["dashboard"], "its dependencies are installed", remedy, WARNING)
     yield _check_driver("trainer GPUs", facts)
+
+
+def _check_features(facts: Facts) -> Iterator[Finding]:
+    """Report each feature. If the launcher refuses the engine or cells, that is only a warning while the other works."""
+    obstacles = facts.get("obstacles", {})
+    has_one = not (facts["rollouts"] and facts["cells"])
+    for subject, feature in (("rollouts", Feature.ROLLOUTS), ("cells", Feature.CELLS)):
+        level = WARNING if has_one and obstacles.get(feature) else ERROR
+        yield _outcome(subject, facts[subject], f"the patches for {feature} apply", _VERSIONS, level)
+    if (exact := facts.get("true_on_policy")) is not None:
+        yield _outcome("on-policy", exact, f"the patches for {Feature.ON_POLICY} apply", _VERSIONS, WARNING)
+    if not obstacles:
+        return
+    for subject, feature in (("low memory", Feature.LOW_MEMORY), ("ahead", Feature.AHEAD)):
+        yield _outcome(subject, obstacles[feature], f"it has what {feature} needs", _VERSIONS, WARNING)
+    if (files := facts["unread_files"]) and not obstacles[Feature.LEAN_STEPS]:
+        text = f"no work is omitted, because the training step is unknown in {', '.join(files)}"
+        yield Finding(WARNING, "lean steps", text, "See --trust-training-step in docs/zero_advantages.md.")
+    else:
+        known = f"it has a training step in which {Feature.LEAN_STEPS} omits work"
+        yield _outcome("lean steps", obstacles[Feature.LEAN_STEPS], known, _VERSIONS, WARNING)
 
 
 def _check_driver(subject: str, facts: Facts) -> Finding:

@@ -113,21 +113,32 @@ class _Defaults(argparse.Namespace):
 
 
 def framework(name: str) -> dict[str, Any]:
-    """Probe slime or Miles by applying the patches that a run would apply."""
+    """Probe slime or Miles: ask what the launcher asks, and then apply the patches of the features that it accepts."""
     from trainer_hooks.frameworks.launcher import launch
     from trainer_hooks.frameworks.options.args import add_launcher_arguments
+    from trainer_hooks.frameworks.releases.installed import OPTIONS
+    from trainer_hooks.frameworks.releases.needs import Feature, Layout
 
     facts = _environment()
     adapters = importlib.import_module(f"trainer_hooks.{name}").FRAMEWORK
     args = _Defaults(**vars(add_launcher_arguments(argparse.ArgumentParser()).parse_args(["--output-dir", "unused"])))
-    facts["import"] = _failure(importlib.import_module, adapters.arguments)
+    facts["import"] = _failure(importlib.import_module, adapters.arguments) or _failure(adapters.for_installed_version)
     facts["version"] = launch.framework_version(adapters)
-    facts["tested"] = any(tested[:12] in facts["version"] for tested in (adapters.tested, *adapters.also_tested))
+    facts["tested"] = adapters.is_tested(facts["version"])
     if not facts["import"]:
-        facts["names"] = _failure(_check_names, name)
-        facts["rollouts"] = _failure(_patch_for_rollouts, adapters, args)
-        facts["cells"] = _failure(_patch_for_cells, adapters, args)
-        facts["true_on_policy"] = _failure(_patch_for_exactness, name)
+        adapters = adapters.for_installed_version()
+        installed = adapters.installed()
+        facts["obstacles"] = {feature: installed.obstacle(feature) for feature in OPTIONS}
+        facts["unread_files"] = installed.unread_files
+        if installed.layout is not Layout.MILES_0_1_1:  # Its adapter uses only what the launch command needs.
+            facts["names"] = _failure(_check_names, name)
+        patches = {
+            "rollouts": (Feature.ROLLOUTS, _patch_for_rollouts),
+            "cells": (Feature.CELLS, _patch_for_cells),
+            "true_on_policy": (Feature.ON_POLICY, _patch_for_exactness),
+        }
+        for fact, (feature, apply) in patches.items():
+            facts[fact] = installed.obstacle(feature) or _failure(apply, adapters, args)
     facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.control")
     return facts | _backend()
 
@@ -142,14 +153,14 @@ def _check_names(name: str) -> None:
 
 
 def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:
-    from trainer_hooks.frameworks.miles.version import has_rollout_manager
+    from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_v0_1_1
 
-    adapters.for_installed_version().use_servers(args)
+    adapters.use_servers(args)
     if adapters.name == "slime":
         importlib.import_module("trainer_hooks.frameworks.slime.server")
     elif has_rollout_manager():
         importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").prepare_manager(args)
-    else:
+    elif not is_v0_1_1():
         importlib.import_module("trainer_hooks.frameworks.miles.worker_manager.controller")
 
 
@@ -157,17 +168,17 @@ def _patch_for_cells(adapters: Framework, args: argparse.Namespace) -> None:
     from trainer_hooks.frameworks.miles.version import is_package
     from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
-    importlib.import_module(str(adapters.for_installed_version().cells)).use_trainer_cells(args)
+    importlib.import_module(str(adapters.cells)).use_trainer_cells(args)
     adapter = (
         "slime.actor" if adapters.name == "slime" else "miles.rollout_manager.pypi" if is_package() else "miles.actor"
     )
     importlib.import_module(f"trainer_hooks.frameworks.{adapter}").install(FrameworkRank())
 
 
-def _patch_for_exactness(name: str) -> None:
+def _patch_for_exactness(adapters: Framework, args: argparse.Namespace) -> None:
     from trainer_hooks.frameworks.rank.on_policy import try_patches
 
-    try_patches(name)
+    try_patches(adapters.name)
 
 
 if __name__ == "__main__":

@@ -463,3 +463,17 @@ def test_several_cells_cannot_stream_their_optimizer_state_to_disk(cells, reject
     args = host_args("", "--num-trainer-cells", cells, stream_optimizer_state_to_disk=True, **gpus)
     named = [problem.partition(":")[0] for problem in trainer_cell_problems(args)]
     assert named == ["--stream-optimizer-state-to-disk"] * rejected
+
+
+def test_slime_0_4_gets_its_dropped_options_before_any_shared_code_reads_them():
+    """Without `rollout_global_dataset`, a resume would accept a checkpoint that has lost its dataset position."""
+    args, _ = v0_4.adapt(slime.FRAMEWORK).read(Namespace)
+    assert args.rollout_global_dataset and not args.keep_old_actor
+
+
+@pytest.mark.parametrize(("interval", "versions", "warns"), [(1, 0, False), (4, 0, True), (0, 0, True), (4, 3, False)])
+def test_a_flush_interval_that_our_servers_would_ignore_gets_a_warning(interval, versions, warns, monkeypatch, caplog):
+    monkeypatch.setattr(v0_4, "derive_actor", lambda *_: None)
+    given = dict(flush_cache_interval=interval, rollout_prefix_cache_versions=versions)
+    v0_4.adapt(slime.FRAMEWORK).use_servers(Namespace(rollout_external=False, deterministic=False, **given))
+    assert ("--rollout-prefix-cache-versions" in caplog.text) == warns

@@ -15,8 +15,8 @@ def options(**given):
     return Namespace(**plain | {"custom_megatron_init_path": None} | given)
 
 
-def hooks(args, framework="slime", is_tested=True):
-    use_memory_hooks(framework, args, is_tested)
+def hooks(args, framework="slime"):
+    use_memory_hooks(framework, args)
     return [path.split(".")[-2] for path in Settings(args).init_hooks]
 
 
@@ -30,22 +30,20 @@ def test_only_runs_with_a_feature_of_ours_get_the_advice():
     assert hooks(plain) == [] and plain.custom_megatron_init_path is None
     for feature in (dict(num_trainer_cells=1), dict(rollout_backend="megatron")):
         assert hooks(options(low_memory_logprobs=False, **feature)) == ["out_of_memory"]
-        assert hooks(options(low_memory_logprobs=False, **feature), is_tested=False) == []
 
 
 @pytest.mark.parametrize(
-    ("framework", "given", "is_tested", "named"),
+    ("framework", "given", "named"),
     [
-        ("slime", dict(loss_type="custom_loss"), True, "--loss-type custom_loss"),
-        ("miles", dict(loss_type="loss_of_a_later_release"), True, "--loss-type loss_of_a_later_release"),
-        ("slime", dict(rollout_top_p=0.9), True, "--rollout-top-p 0.9"),
-        ("miles", dict(train_backend="fsdp"), True, "--train-backend fsdp"),
-        ("slime", {}, False, "the losses of this slime"),
+        ("slime", dict(loss_type="custom_loss"), "--loss-type custom_loss"),
+        ("miles", dict(loss_type="loss_of_a_later_release"), "--loss-type loss_of_a_later_release"),
+        ("slime", dict(rollout_top_p=0.9), "--rollout-top-p 0.9"),
+        ("miles", dict(train_backend="fsdp"), "--train-backend fsdp"),
     ],
 )
-def test_what_may_read_the_logits_is_rejected_in_one_line(framework, given, is_tested, named):
+def test_what_may_read_the_logits_is_rejected_in_one_line(framework, given, named):
     with pytest.raises(ConfigError) as error:
-        hooks(options(**given), framework, is_tested)
+        hooks(options(**given), framework)
     (problem,) = error.value.problems
     assert problem.startswith(f"--low-memory-logprobs cannot run this: {named}")
 

@@ -9,6 +9,7 @@ import pytest
 from megatron_rollout import __version__
 from trainer_hooks import report
 from trainer_hooks.doctor import cli
+from trainer_hooks.frameworks.releases.installed import OPTIONS
 
 COMMON = dict(plugin="1", torch="2.11.0", cuda="13.0", nccl=22809, nccl_backend="nccl-legacy", gpus=8, cuda_works=True)
 HEALTHY = {
@@ -21,9 +22,12 @@ HEALTHY = {
         "rollouts": "",
         "cells": "",
         "true_on_policy": "",
+        "obstacles": dict.fromkeys(OPTIONS, ""),
+        "unread_files": [],
         "dashboard": "",
     },
 }
+NO_CELLS = dict.fromkeys(OPTIONS, "") | {"--num-trainer-cells": "it lacks create"}
 
 
 @pytest.mark.parametrize(
@@ -39,6 +43,14 @@ HEALTHY = {
         ("framework", {"nccl_backend": "nccl2"}, 1, "the NCCL backend nccl2 and the servers' has nccl-legacy"),
         ("framework", {"tested": False}, 0, "not a tested version"),
         ("framework", {"cells": "train_one_step does not exist"}, 1, "train_one_step does not exist"),
+        ("framework", {"cells": "it lacks create", "obstacles": NO_CELLS}, 0, "it lacks create"),
+        (
+            "framework",
+            {"cells": "it lacks create", "rollouts": "it lacks more", "obstacles": NO_CELLS},
+            1,
+            "lacks more",
+        ),
+        ("framework", {"unread_files": ["slime/loss.py"]}, 0, "the training step is unknown in slime/loss.py"),
         ("framework", {"import": "No module named 'megatron'"}, 1, "PYTHONPATH"),
     ],
 )

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 from framework_runs import LIMIT_S, forks
 
 from trainer_hooks.audit import audit
@@ -16,12 +17,14 @@ from trainer_hooks.log import read_events
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):
     """Draw a batch of prompts and fail unless it is this rollout's. Return the job's synthetic samples."""
-    from slime.observability.rollout_data_utils import load_debug_rollout_data
+    from slime.utils.types import Sample
 
     assert data_source.get_samples(PROMPTS)[0][0].index == rollout_id * PROMPTS * ANSWERS
-    return load_debug_rollout_data(str(Path(args.hf_checkpoint).parent / "{rollout_id}.pt"), rollout_id=rollout_id)
+    saved = torch.load(Path(args.hf_checkpoint).parent / f"{rollout_id}.pt", weights_only=False)
+    return [Sample.from_dict(sample) for sample in saved["samples"]]
 
 
+@pytest.mark.every_release
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeypatch):

@@ -8,6 +8,7 @@ from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.log import read_events
 
 
+@pytest.mark.every_release
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("layout", ["", "--colocate"], ids=["separate", "colocated"])

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from conftest import HERE
+from installed_framework import Start
 
 from trainer_hooks.chaos.testbed.job import options
 from trainer_hooks.chaos.testbed.train_host import live_options
@@ -13,6 +14,7 @@ from trainer_hooks.chaos.testbed.train_host import live_options
 pytestmark = pytest.mark.only("slime")
 
 ROLLOUTS, CELLS = "--rollout-backend megatron", "--num-trainer-cells 2 --actor-num-gpus-per-node 2"
+LEAN = "--lean-steps --use-kl-loss --kl-loss-coef 0 --num-trainer-cells 1 --rollout-backend sglang"
 STARTS = {
     "doctor": "",
     "rollouts": ROLLOUTS,
@@ -22,31 +24,43 @@ STARTS = {
     "colocated cells": f"{ROLLOUTS} {CELLS} --colocate",
     "true on policy": f"{ROLLOUTS} --true-on-policy",
     "true on policy in cells": f"{ROLLOUTS} {CELLS} --true-on-policy",
+    "lean steps": LEAN,
+    "trusted lean steps": f"{LEAN} --trust-training-step",
 }
 REJECTED = {
-    "--max-rollouts-ahead 1 --use-tis": "this version of slime is not supported",
+    "--max-rollouts-ahead 1 --use-tis": "no adapter for that in slime 0.4.0",
+    "--low-memory-logprobs": "are not known to do without the logits",
     "--rollout-http-token auto": "slime 0.4.0 would abort requests without it",
     "--prefill-num-servers 1": "prefill-decode disaggregation is not supported",
 }
 
 
 @pytest.fixture(scope="module")
-def errors(dense, tmp_path_factory):
+def starts(dense, tmp_path_factory):
     directory = tmp_path_factory.mktemp("slime-0.4")
     cases = {}
     for number, (name, line) in enumerate((STARTS | {line: f"{ROLLOUTS} {line}" for line in REJECTED}).items()):
         more = *line.split(), "--output-dir", f"{directory}/{number}"
         cases[name] = options(dense, *live_options(dense), *more, generates=True)
+    for arguments in cases.values():
+        arguments += ["--ref-load", f"{dense}/hf"]
     (directory / "cases.json").write_text(json.dumps(cases))
     command = [sys.executable, HERE / "support/later_release.py", "slime-0.4", directory / "cases.json"]
-    return json.loads(subprocess.check_output(command, text=True, timeout=280).splitlines()[-1])
+    outcomes = json.loads(subprocess.check_output(command, text=True, timeout=280).splitlines()[-1])
+    return {name: Start(*outcome) for name, outcome in outcomes.items()}
 
 
 @pytest.mark.parametrize("name", STARTS)
-def test_a_feature_starts(errors, name):
-    assert errors[name] == ""
+def test_a_feature_starts(starts, name):
+    assert starts[name].error == ""
 
 
 @pytest.mark.parametrize("line", REJECTED)
-def test_what_is_unsupported_gets_one_line(errors, line):
-    assert REJECTED[line] in errors[line] and "\n" not in errors[line]
+def test_what_is_unsupported_gets_one_line(starts, line):
+    assert REJECTED[line] in starts[line].error and "\n" not in starts[line].error
+
+
+def test_lean_steps_omit_work_only_if_the_user_vouches_for_the_step(starts):
+    plain, trusted = starts["lean steps"], starts["trusted lean steps"]
+    assert not plain.options["lean_steps"] and "because of slime/backends/megatron_utils/actor.py" in plain.messages
+    assert "--lean-steps omits the reference pass" in trusted.messages and "you vouch that" in trusted.messages

@@ -16,6 +16,7 @@ import forked
 import ray
 import torch
 from framework_modules import framework_module
+from installed_framework import use_omissions
 from megatron.core.transformer.moe import moe_utils
 from worlds import (
     IS_MILES_RELEASE,
@@ -31,8 +32,7 @@ from worlds import (
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import ROLLOUTS
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.frameworks.options.args import add_launcher_arguments, smallest_cell
-from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
+from trainer_hooks.frameworks.options.args import TRUST_STEP, add_launcher_arguments, smallest_cell
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.rank.train_actor import cell_actor
@@ -163,7 +163,7 @@ def cells_of(
     injected = [word for fault in faults for word in ("--inject-fault", fault)]
     given = ["--num-trainer-cells", str(cells), "--output-dir", str(output), *injected]
     given += ["--on-cell-failure", "wait"] if wait else []
-    given += [switch for switch in (SKIP, LEAN, LOW_MEMORY) if switch in more]
+    given += [switch for switch in (SKIP, LEAN, LOW_MEMORY, TRUST_STEP) if switch in more]
     for name, value in vars(parser.parse_args(given)).items():
         setattr(args, name, value)
     args.world_size = cells * size
@@ -171,9 +171,9 @@ def cells_of(
     args.num_rollout = rollouts
     args.debug_train_only = manager is None
     module: Any = importlib.import_module(forked.CELLS_MODULE)
-    use_memory_hooks(FRAMEWORK, args, is_tested=True)
+    use_memory_hooks(FRAMEWORK, args)
     prepare(args)
-    use_lean_steps(FRAMEWORK, args, is_tested=True)
+    use_omissions(args)
     module.use_trainer_cells(args)
     places = (None, list(range(cells * size)), list(range(cells * size)))
     groups: list[Any] = []

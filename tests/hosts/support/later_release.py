@@ -3,8 +3,8 @@
     python tests/hosts/support/later_release.py VERSION CASES.json
 
 For each case, which is a name with a command line, a fork takes that line through the launcher's parsing and imports. The
-last output line has each case's error, which is "" if the run would start. The case `doctor` also applies the patches of the
-train actor.
+last output line has each case's `Start`, whose error is "" if the run would start. The case `doctor` also applies the
+patches of the train actor.
 """
 
 import importlib
@@ -12,7 +12,6 @@ import importlib.machinery
 import inspect
 import json
 import sys
-import traceback
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -23,7 +22,6 @@ use_testbed()
 import ray  # noqa: E402
 from framework_uses import attribute_of  # noqa: E402
 
-from megatron_rollout.config import ConfigError  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
 from trainer_hooks.doctor.framework_names import read_record, recorded_names  # noqa: E402
 
@@ -103,6 +101,14 @@ def _change_options(record):
     parser.parse_args = parse_later_args
 
 
+def _change_training_step():
+    """The later release has other code in the files of its training step, which are still the tested ones here."""
+    from trainer_hooks.frameworks.releases import training_step
+
+    digest = training_step.digest
+    training_step.digest = lambda source, file: "later" if file.endswith("/actor.py") else digest(source, file)
+
+
 def become(version):
     record = read_record(version)
     adapters = [name for name in sys.modules if name.startswith(f"trainer_hooks.frameworks.{FRAMEWORK}.")]
@@ -112,24 +118,18 @@ def become(version):
     _add(record["added"])
     _remove(record["removed"])
     _change_options(record)
+    _change_training_step()
 
 
-def _error_of(name, argv):
+def _outcome_of(name, argv):
+    from installed_framework import start
+
     from trainer_hooks.doctor import probe
-    from trainer_hooks.frameworks.launcher.launch import install
 
     if name == "doctor":
         facts = probe.framework(FRAMEWORK)
-        return "".join(facts[part] for part in ("import", "rollouts", "cells", "true_on_policy"))
-    sys.argv = ["train.py", *argv]
-    try:
-        install(importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK)
-        importlib.import_module(f"{FRAMEWORK}.utils.arguments").parse_args()
-    except ConfigError as error:
-        return str(error)
-    except BaseException:  # argparse exits.
-        return traceback.format_exc()
-    return ""
+        return "".join(facts[part] for part in ("import", "rollouts", "cells", "true_on_policy")), "", {}
+    return tuple(start(argv))
 
 
 if __name__ == "__main__":
@@ -137,4 +137,4 @@ if __name__ == "__main__":
     from scripts import alone  # It imports the launcher.
 
     cases = json.loads(Path(sys.argv[2]).read_text())
-    print("\n" + json.dumps({name: alone(_error_of, name, argv) for name, argv in cases.items()}))
+    print("\n" + json.dumps({name: alone(_outcome_of, name, argv) for name, argv in cases.items()}))

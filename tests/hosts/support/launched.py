@@ -28,7 +28,10 @@ async def reward_if_protected(args, sample):
 
 
 def train(directory, options, rollouts):
-    """Run the launcher, and check that every trained sample was generated with the trainer's weights."""
+    """Run the launcher, and check that every trained sample was generated with the trainer's weights.
+
+    Return the largest mean difference between the rollout's and the trainer's logprobs.
+    """
     options += f" --num-rollout {rollouts} --rollout-python {PYTHON} --heartbeat-misses 120"
     options += f" --save-debug-train-data {directory}/trained/{{rollout_id}}.pt --output-dir {directory}/events"
     if PACKAGED:
@@ -37,7 +40,10 @@ def train(directory, options, rollouts):
         assert run.wait(LIMIT_S) == 0, (directory / "log").read_text()[-4000:]
     trained = list((directory / "trained").iterdir())
     assert {int(path.name[0]) for path in trained} == set(range(rollouts))
+    differences = []
     for path in trained:
         saved, columns = torch.load(path, weights_only=False), ("log_probs", "rollout_log_probs")
         data = saved.get("rollout_data") or {name: [sample[name] for sample in saved["samples"]] for name in columns}
-        assert (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().mean() < 1e-5
+        differences.append(float((torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().mean()))
+    assert all(difference < 1e-5 for difference in differences), differences
+    return max(differences)

@@ -41,7 +41,6 @@ RELIED_ON = {
         "slime/backends/megatron_utils/update_weight/update_weight_from_tensor.py": "UpdateWeightFromTensor",
         "slime/backends/sglang_utils/external.py": "ExternalRolloutServer",
         "slime/backends/sglang_utils/sglang_engine.py": "SGLangEngine.*",
-        "slime/observability/logging_utils.py": "log",
         "slime/ray/actor_group.py": "RayTrainGroup.* RayTrainGroup._allocate_gpus_for_actor",
         "slime/ray/ray_actor.py": "RayActor",
         "slime/ray/rollout.py": "SGLangEngine RolloutManager RolloutManager.clear_updatable_num_new_engines "
@@ -100,6 +99,10 @@ RELIED_ON = {
 }
 
 
+#: Functions that the tested trees of a framework have in different files. We find them through their callers.
+MOVING = {"gather_and_reduce_log_dict", "rollout_log_metric_contribution", "tensorize_rollout_data_for_training"}
+
+
 def used_names(version: str, defined: Names) -> Names:
     """Return those of a checkout's names that we use, with their signatures."""
     ours = uses(version)
@@ -139,7 +142,7 @@ def _derived(ours: Uses, defined: Names):
             for name, parameters in entries.items()
             if parameters and name.rpartition(".")[2] == member
         ]
-        yield functions[0] if len(functions) == 1 else (ANYWHERE, member)
+        yield functions[0] if len(functions) == 1 and member not in MOVING else (ANYWHERE, member)
     for option in ours.optional | ours.required:
         if (flag := "--" + option.replace("_", "-")) in defined[ANYWHERE]:
             yield ANYWHERE, flag

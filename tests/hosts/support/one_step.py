@@ -108,7 +108,7 @@ def started(
         return [word for word in options(directory, *given, gpus=ranks) if not (is_tied and "--untie" in word)]
 
     with Harness(job, *f"{ONE_STEP} {more}".split(), options=command, add=add_launcher_arguments) as host:
-        use_memory_hooks(FRAMEWORK, host.args, is_tested=True)
+        use_memory_hooks(FRAMEWORK, host.args)
         roles = ("critic", "actor") if host.args.use_critic else ("actor",)
         host.worlds = [World(actor, host.args_of(role), ranks, host.log, role) for role in roles]
         without_failures(answers(host.worlds))

@@ -46,8 +46,9 @@ _fork: Any = multiprocessing.get_context("fork")
 
 def tracking_module() -> Any:
     """Return the module whose `log` gets all of the framework's metrics."""
-    name = {"miles": "utils.tracking_utils", "slime": "observability.logging_utils"}[FRAMEWORK]
-    return framework_module(f"{name}.tracking" if IS_MILES_RELEASE else name)
+    if FRAMEWORK == "slime":
+        return framework_module("backends.megatron_utils.model").logging_utils
+    return framework_module("utils.tracking_utils.tracking" if IS_MILES_RELEASE else "utils.tracking_utils")
 
 
 class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrainRayActor):  # type: ignore[misc]

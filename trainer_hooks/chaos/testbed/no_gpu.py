@@ -138,13 +138,24 @@ def register_cpu(accelerator: Any) -> None:
 @wrapt.when_imported("slime.utils.reloadable_process_group")
 def take_the_nccl_branch(module: Any) -> None:
     """Make slime destroy all process groups when it offloads, which it otherwise does only with NCCL."""
-    _stand_in(module, "_uses_accelerator_backend", lambda backend: True)
+    if hasattr(module, "_uses_accelerator_backend"):
+        _stand_in(module, "_uses_accelerator_backend", lambda backend: True)
+    elif hasattr(module, "_uses_nccl"):  # This is its name in v0.3.1.
+        _stand_in(module, "_uses_nccl", lambda backend: True)
+
+
+@wrapt.when_imported("slime.utils.distributed_utils")
+def _push_slimes_weights_over_gloo(distributed_utils: Any) -> None:
+    """Use gloo for weight updates, for which slime's releases hard-code NCCL."""
+    if not on_gpu():
+        join = distributed_utils.init_process_group
+        _stand_in(distributed_utils, "init_process_group", lambda backend=None, **more: join(backend="gloo", **more))
 
 
 @wrapt.when_imported("slime.ray.actor_group")
 def start_without_memory_saver(module: Any) -> None:
     """Do not preload torch_memory_saver into slime's train actors on a machine without a GPU."""
-    if not on_gpu():
+    if not on_gpu() and hasattr(module, "add_default_ray_env_vars"):
         add_defaults = module.add_default_ray_env_vars
         _stand_in(module, "add_default_ray_env_vars", lambda variables: add_defaults(variables | {"LD_PRELOAD": ""}))
 

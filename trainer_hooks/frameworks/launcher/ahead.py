@@ -28,11 +28,11 @@ def _problems(args: Namespace) -> Iterator[str]:
         yield "it needs a weight update after each rollout; use train.py"
 
 
-def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None:
+def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool = True) -> None:
     """Make the framework use the rollout function of `--max-rollouts-ahead`. Raise ConfigError for unsupported options."""
     if is_tested:
         problems = list(_problems(args))
-    else:  # Such a version may lack the options that the other checks read.
+    else:  # Only earlier releases' callers pass this. The launcher asks `releases/needs.py`.
         problems = [f"this version of {framework} is not supported; see docs/compatibility.md"]
     raise_if(problems, f"--max-rollouts-ahead {args.max_rollouts_ahead}")
     if args.custom_generate_function_path or args.multimodal_keys:

@@ -31,7 +31,7 @@ from typing import Any
 from megatron_rollout import __version__
 from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.config import ConfigError
-from megatron_rollout.patches import Original, PatchError, patch, wrapper_of
+from megatron_rollout.patches import Original, PatchError, wrapper_of
 from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.compat._adapters import host_keyword
@@ -45,12 +45,15 @@ from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, is_re
 from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.last_save import save_live_state
+from trainer_hooks.frameworks.imported_names import replace_everywhere
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
 from trainer_hooks.frameworks.launcher.failed_nodes import avoid_failed_nodes, note_failed_start
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
+from trainer_hooks.frameworks.launcher.start_check import StartCheck
+from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.options.args import (
     add_launcher_arguments,
     raise_if,
@@ -61,6 +64,9 @@ from trainer_hooks.frameworks.options.delayed_scaling import warn_about_delayed_
 from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.options.zero_advantages import skip_problems
+from trainer_hooks.frameworks.releases.installed import Installed
+from trainer_hooks.frameworks.releases.needs import Feature, Layout
+from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
 from trainer_hooks.frameworks.servers.drafts import announce_speculation
 from trainer_hooks.frameworks.servers.interpreter import check_version
@@ -75,6 +81,8 @@ type _AddArguments = Callable[[argparse.ArgumentParser], argparse.ArgumentParser
 _SUBMIT = "ray job submit"
 #: The options of this process's run with trainer cells, once the script has parsed them.
 _cell_runs: list[argparse.Namespace] = []
+#: The check of this process's run, if it has our servers or trainer cells.
+_start_checks: list[StartCheck] = []
 
 
 @dataclass(frozen=True)
@@ -108,6 +116,10 @@ class Framework:
     #: Returns the name of the adapter module for the installed version, or None if the fields above apply to it. That
     #: module's `adapt` function replaces the fields.
     other_version: Callable[[], str | None] = lambda: None
+    #: Returns the installed version's entry in `releases/needs.py`, or None if its features are not checked.
+    layout: Callable[[], Layout | None] = lambda: None
+    #: The name of the release with which every feature is tested.
+    tested_release: str = ""
 
     def for_installed_version(self) -> Framework:
         """Return the `Framework` for the version that is installed, so that later code deals with only one version."""
@@ -115,6 +127,16 @@ class Framework:
             return self
         chosen: Framework = importlib.import_module(module).adapt(self)
         return replace(chosen, other_version=lambda: None)
+
+    def installed(self) -> Installed:
+        """Return what can be asked about the installed version. Call this on the result of `for_installed_version`."""
+        layout = self.layout()
+        source = None if layout is None else Source(Path(next(iter(importlib.import_module(self.name).__path__))))
+        return Installed(framework_version(self), self.tested_release or f"commit {self.tested}", layout, source)
+
+    def is_tested(self, version: str) -> bool:
+        """Return whether whole runs are tested with the version that `framework_version` describes."""
+        return any(tested[:12] in version for tested in (self.tested, *self.also_tested))
 
 
 @adapted(host_keyword)
@@ -146,6 +168,8 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
             with _explained(framework):
                 install(framework)
         runpy.run_path(argv[0], run_name="__main__")
+        while _start_checks:
+            _start_checks.pop().warn_if_skipped()
     except Exception as error:
         # A program that calls `launch` itself gets the exception instead of being ended or run again.
         if isinstance(error, ConfigError) and _is_command(framework):
@@ -183,7 +207,6 @@ def _is_command(framework: Framework) -> bool:
 def install(framework: Framework) -> None:
     """Patch the framework's `parse_args` to accept and apply our options."""
     module = importlib.import_module(framework.arguments)
-    is_tested = framework.other_version() is None
     framework = framework.for_installed_version()
 
     @wrapper_of(module, "parse_args")
@@ -203,42 +226,69 @@ def install(framework: Framework) -> None:
         if framework.parsers is not None:
             seen += framework.parsers()
             refuse_unknown(sys.argv[1:], args, seen, framework.name)
-        if is_tested:
+        installed = framework.installed()
+        features = _requested_features(args)
+        installed.require(*features)
+        if installed.has(Feature.DUMP_SETTINGS):
             record_settings(framework.name, args, seen, sys.argv[1:])
         if args.skip_zero_advantages:
             raise_if(skip_problems(args), SKIP)
         if args.max_rollouts_ahead:
-            use_rollouts_ahead(framework.name, args, is_tested)
-        if (has_engines := option(args, "starts_inference_engines")) is None:
-            has_engines = not option(args, "debug_train_only")
-        if wants_megatron(args) and has_engines:
-            with _explained(framework):
+            use_rollouts_ahead(framework.name, args)
+        if Feature.ROLLOUTS in features:
+            with _explained(framework, Feature.ROLLOUTS):
                 choose_token(args)
                 raise_if(framework.problems(args))
                 check_version(args)
                 check_nccl(args)
                 announce_speculation(args)
                 framework.use_servers(args)
-        if args.scratch_dir and is_tested:
+        if args.scratch_dir and installed.has(Feature.INIT_HOOKS):
             add_init_hook(framework.name, args, "trainer_hooks.frameworks.rank.step_lines.install")
-        use_memory_hooks(framework.name, args, is_tested)
-        use_lean_steps(framework.name, args, is_tested)
+        if installed.has(Feature.LOW_MEMORY):
+            use_memory_hooks(framework.name, args)
+        if gate_omissions(installed, args):
+            use_lean_steps(framework.name, args, is_tested=True)
         if args.true_on_policy:
             use_exact_training(framework.name, args)
-        elif wants_megatron(args) and has_engines:
+        elif Feature.ROLLOUTS in features:
             warn_about_rope(args)
-        if args.num_trainer_cells is not None and not option(args, "debug_rollout_only"):
+        _check_start(framework.name, installed, args, features)
+        if Feature.CELLS in features:
             use_trainer_cells(framework, args)
         elif args.recovery_save_interval:
             logger.warning("--recovery-save-interval has no effect, because this run has no trainer cells.")
-        if is_tested:
+        if installed.has(Feature.OPEN_SAMPLES):
             keep_open_samples(args)
-        version = framework_version(framework)
-        if not any(tested[:12] in version for tested in (framework.tested, *framework.also_tested)):
-            logger.warning("this is %s; whole runs are tested with commit %s only", version, framework.tested)
+        if not framework.is_tested(installed.version):
+            tested = " and ".join(filter(None, (framework.tested_release, f"commit {framework.tested}")))
+            logger.warning("this is %s; whole runs are tested with %s only", installed.version, tested)
         if args.scratch_dir:
-            write_run_facts(args, version)
+            write_run_facts(args, installed.version)
         return parsed
+
+
+def _requested_features(args: argparse.Namespace) -> list[Feature]:
+    """Return the features without which this run must not start. `--lean-steps` is not one, as it can omit nothing."""
+    if (has_engines := option(args, "starts_inference_engines")) is None:
+        has_engines = not option(args, "debug_train_only")
+    requested = {
+        Feature.ROLLOUTS: wants_megatron(args) and has_engines,
+        Feature.CELLS: args.num_trainer_cells is not None and not option(args, "debug_rollout_only"),
+        Feature.ON_POLICY: args.true_on_policy,
+        Feature.LOW_MEMORY: args.low_memory_logprobs,
+        Feature.AHEAD: args.max_rollouts_ahead,
+    }
+    return [feature for feature, is_requested in requested.items() if is_requested]
+
+
+def _check_start(framework: str, installed: Installed, args: argparse.Namespace, features: Sequence[Feature]) -> None:
+    """Make the driver verify that our servers and cells have started. No patch starts external servers."""
+    started = {*features} & {Feature.CELLS, *[Feature.ROLLOUTS] * (not option(args, "rollout_external"))}
+    if started and installed.layout not in (None, Layout.MILES_0_2):  # Miles 0.2.0 has `CheckingController` instead.
+        _start_checks.append(check := StartCheck(installed, args, started))
+        if installed.has(Feature.START_CHECK):
+            check.install(framework)
 
 
 @adapted(host_keyword)
@@ -285,7 +335,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     if (resumes or is_restart()) and _is_command(framework) and not framework.keeps_gpus():
         fit_to_cluster(args)
     run_directory = shlex.quote(os.path.abspath(args.output_dir))  # The adapter of slime 0.4.0 removes that option.
-    with _explained(framework):
+    with _explained(framework, Feature.CELLS):
         if not framework.keeps_gpus():
             avoid_failed_nodes(framework.name, args)
         importlib.import_module(str(framework.cells)).use_trainer_cells(args)
@@ -293,16 +343,17 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
 
 
 @contextlib.contextmanager
-def _explained(framework: Framework) -> Iterator[None]:
-    """Turn an error about a name that the framework lacks into a ConfigError that reports a version mismatch."""
+def _explained(framework: Framework, feature: Feature | None = None) -> Iterator[None]:
+    """Turn an error about a name that the framework lacks, while `feature` is set up, into a ConfigError."""
     try:
         yield
     except (AttributeError, ImportError, PatchError) as error:
         if framework.name not in str(error):  # The error is about another package.
             raise
-        raise ConfigError(
-            [f"this {framework_version(framework)} is not the tested commit {framework.tested}: {error}"]
-        ) from error
+        problem = f"this {framework_version(framework)} is not the tested commit {framework.tested}: {error}"
+        if feature is not None:
+            problem = f"{feature} cannot run this: {problem.rstrip('.')}. {framework.installed().alternatives(feature)}"
+        raise ConfigError([problem]) from error
 
 
 @adapted(host_keyword)
@@ -344,12 +395,12 @@ def submit_by_shell(command_utils: ModuleType, name: str, framework: str, option
 
 
 def derive_actor(module: str, name: str, derive: Callable[[type], type]) -> None:
-    """Replace the Ray actor class `name` in `module` with the subclass that `derive` returns."""
+    """Replace the Ray actor class `name` in `module`, and in its importers, with the subclass that `derive` returns."""
     owner = importlib.import_module(module)
     upstream = getattr(owner, name).__ray_actor_class__
     derived = derive(upstream)
     derived.__name__ = derived.__qualname__ = upstream.__name__
-    patch(owner, name, ray.remote(derived), reason="The framework starts our subclass of its rollout manager.")
+    replace_everywhere(owner, name, ray.remote(derived))
 
 
 def tie_to_driver(manager: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import copy
+import functools
 import importlib
 import inspect
 import logging
@@ -13,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from megatron_rollout.model.families import FAMILIES
-from megatron_rollout.patches import Original, require, wrapper_of
+from megatron_rollout.patches import Original, patch, require, wrapper_of
 from megatron_rollout.serve.args import option_problems
 from trainer_hooks.frameworks.auth import uses_miles_router
 from trainer_hooks.frameworks.miles import lora_options
@@ -28,7 +29,7 @@ from trainer_hooks.frameworks.options.args import (
     wants_megatron,
 )
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, rule_problems
-from trainer_hooks.frameworks.servers.process import replace_sglang
+from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -165,6 +166,14 @@ def _counts_stages() -> bool:
     from miles.backends.sglang_utils.sglang_engine import compute_engine_launch_cmd
 
     return "pp_size" in inspect.signature(compute_engine_launch_cmd).parameters
+
+
+def use_launch_command(args: argparse.Namespace) -> None:
+    """Make Miles' worker manager start Megatron servers. Call this in the driver."""
+    from miles.ray.specs import inference
+
+    launch_command = functools.partial(engine_command, inference.compute_engine_launch_cmd, server_command(args))
+    patch(inference, "compute_engine_launch_cmd", launch_command, reason="Start the Megatron server instead of SGLang.")
 
 
 def engine_command(launch_command: Callable[..., str], command: Sequence[str], *given: object, **named: object) -> str:

@@ -20,6 +20,7 @@ from trainer_hooks.frameworks.auth import token_of, uses_miles_router
 from trainer_hooks.frameworks.launcher.launch import Framework
 from trainer_hooks.frameworks.miles.options import engine_command, problems_with, read_with
 from trainer_hooks.frameworks.options.args import add_launcher_arguments, raise_if, wants_megatron
+from trainer_hooks.frameworks.releases.needs import Layout
 from trainer_hooks.frameworks.servers.process import server_command
 from trainer_hooks.frameworks.settings import option
 
@@ -28,7 +29,13 @@ logger = logging.getLogger(__name__)
 
 def adapt(tested: Framework) -> Framework:
     """Return the `Framework` for Miles 0.2.0, given the one for the tested versions."""
-    return replace(tested, use_servers=lambda args: use_command(server_command(args)), problems=_problems, read=_read)
+    return replace(
+        tested,
+        use_servers=lambda args: use_command(server_command(args)),
+        problems=_problems,
+        read=_read,
+        layout=lambda: Layout.MILES_0_2,
+    )
 
 
 def _read(parse: Callable[[], Any]) -> tuple[Namespace, object]:
@@ -67,8 +74,6 @@ def _problems(args: Namespace) -> list[str]:
     problems = problems_with(args, lambda args: args.sglang.models)
     if option(args, "opd_topk_per_position") and not uses_miles_router(args):  # Its router is not probed.
         logger.warning("--opd-topk-per-position: sglang-router 0.3.2 drops its request field; add --use-miles-router")
-    if args.true_on_policy:
-        problems.append("--true-on-policy: Miles 0.2.0 cannot pass it to its trainer; use Miles v0.1.0 or leave it out")
     if token_of(args):
         problems.append("--rollout-http-token: Miles 0.2.0 cannot send it; use Miles v0.1.0 or leave it out")
     return problems

@@ -21,6 +21,18 @@ def has_rollout_manager() -> bool:
     return is_package() or _has("ray/rollout/server_group.py")
 
 
+def is_v0_1_1() -> bool:
+    """Return whether this is like v0.1.1 and v0.1.2, whose worker manager does not repeat a failed weight update."""
+    if has_rollout_manager() or is_v0_2():
+        return False
+    return not hasattr(importlib.import_module("miles.ray.placement_group"), "_RetryableWeightUpdateError")
+
+
+def has_command_backends() -> bool:
+    """Return whether launch scripts submit their job through a backend class, and not with a shell command."""
+    return _has("utils/external_utils/command_utils/base_backend.py")
+
+
 def is_v0_2() -> bool:
     """Return whether this is Miles 0.2.0 or later, which has a typed configuration."""
     return hasattr(importlib.import_module("miles.utils.arguments"), "AllConfig")

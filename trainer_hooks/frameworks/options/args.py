@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from trainer_hooks.frameworks.server_protocols import ServerGroupConfig
 
 BACKEND = "megatron"
+TRUST_STEP = "--trust-training-step"
 
 #: The --sglang-* options that the frameworks read themselves.
 _READ_BY_FRAMEWORKS = ("config", "server-concurrency", "router-")
@@ -41,7 +42,10 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     lean = (
         "In nine of ten rollouts, omit the trainer's work that cannot change the gradient. Some metrics become sparse"
     )
-    option_group(parser, "Work without a gradient")(LEAN, None, lean)
+    add = option_group(parser, "Work without a gradient")
+    add(LEAN, None, lean)
+    trust = "Omit that work also in a training step that the plugin does not know. The start says what you vouch for"
+    add(TRUST_STEP, None, trust)
     for action in parser._actions:
         if getattr(action, "needs", "") == "--use-fault-tolerance":  # Here, trainer cells always replace what dies.
             action.needs = ""  # type: ignore[attr-defined]

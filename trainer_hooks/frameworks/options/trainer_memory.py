@@ -26,7 +26,7 @@ def can_keep_activations(args: Namespace) -> bool:
     return recomputes == ("full", "uniform") and not (always_recomputes or has_graphs)
 
 
-def use_memory_hooks(framework: str, args: Namespace, is_tested: bool) -> None:
+def use_memory_hooks(framework: str, args: Namespace) -> None:
     """Add the train actors' hooks for --low-memory-logprobs and for advice after an out-of-memory error.
 
     Call this before `use_exact_training`, whose logprobs must replace those of --low-memory-logprobs.
@@ -35,9 +35,8 @@ def use_memory_hooks(framework: str, args: Namespace, is_tested: bool) -> None:
         ConfigError: The run cannot use --low-memory-logprobs.
     """
     if args.low_memory_logprobs:
-        unknown = [f"the losses of this {framework} are not known to do without the logits; leave it out"]
-        raise_if(low_memory_problems(framework, args) if is_tested else unknown, LOW_MEMORY)
+        raise_if(low_memory_problems(framework, args), LOW_MEMORY)
         add_init_hook(framework, args, "trainer_hooks.frameworks.rank.low_memory.install")
     has_cells = args.num_trainer_cells is not None
-    if is_tested and (args.low_memory_logprobs or has_cells or wants_megatron(args)):
+    if args.low_memory_logprobs or has_cells or wants_megatron(args):
         add_init_hook(framework, args, "trainer_hooks.frameworks.rank.out_of_memory.install")

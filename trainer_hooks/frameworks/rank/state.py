@@ -35,6 +35,7 @@ from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.checkpoints.background import finalize_write
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
 from trainer_hooks.frameworks.options.delayed_scaling import check_scaling_history, uses_delayed_scaling
+from trainer_hooks.frameworks.rank.changed_options import ChangedOptions
 from trainer_hooks.frameworks.rank.offloading import Offloading
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups
@@ -81,6 +82,10 @@ class StatefulRank(CellRank):
     @functools.cached_property
     def offloading(self) -> Offloading:
         return Offloading()
+
+    @functools.cached_property
+    def changed_options(self) -> ChangedOptions:
+        return ChangedOptions(self.args)
 
     def save_model(
         self, rollout_id: int, force_sync: bool = False, *, keep_checkpoint: bool = False, for_recovery: bool = False
@@ -220,7 +225,7 @@ class StatefulRank(CellRank):
                 ) from error
 
     def state(self) -> dict[str, Any]:
-        """Return everything that this rank's next step depends on.
+        """Return the state on which this rank's next step depends. Other variables of forks and hooks are not in it.
 
         The backup "actor" normally equals the model and is left out. In the middle of a rollout it holds the old
         policy.
@@ -233,6 +238,7 @@ class StatefulRank(CellRank):
             "scheduler": self.opt_param_scheduler.state_dict(),
             "random": [torch.get_rng_state(), random_states(), random.getstate(), numpy_state],
             "random_cuda": torch.cuda.get_rng_state(),
+            "options": self.changed_options.values(),
             "unfinished": self._unfinished,
             "sleeps": self.offloading.sleeps_after_heal,
         }
@@ -260,6 +266,7 @@ class StatefulRank(CellRank):
         load_random_states(tracker)
         random.setstate(python_state)
         np.random.set_state(numpy_state)
+        self.changed_options.load(state.get("options", {}))
         self._unfinished = state["unfinished"]
         self.offloading.follow(state.get("sleeps"))
         if "actor" not in state["backups"]:

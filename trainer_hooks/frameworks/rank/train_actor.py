@@ -34,6 +34,7 @@ from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
 from trainer_hooks.frameworks.options.zero_advantages import model_skip_problems
 from trainer_hooks.frameworks.phases import PHASES
+from trainer_hooks.frameworks.rank.changed_options import ChangedOptions
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory, GpuMeter
 from trainer_hooks.frameworks.rank.padding import Padding
 from trainer_hooks.frameworks.rank.process import gradients, outwait_other_cells, set_cpu_affinity
@@ -116,6 +117,7 @@ class FrameworkRank(StatefulRank):
         self.awaits_heal = place.is_replacement
         start = super().init(args, role, **options)  # type: ignore[misc]
         self.awaits_heal = False
+        self.changed_options = ChangedOptions(self.args)  # Changes count from here on.
         self.record.restore_schedule(self.opt_param_scheduler)
         device = torch.device("cuda", torch.cuda.current_device()) if place.over_nccl else None
         if device is not None:
@@ -174,7 +176,7 @@ class FrameworkRank(StatefulRank):
 
     def _get_rollout_data(self, *arguments: object) -> Batch:
         data = super()._get_rollout_data(*arguments)  # type: ignore[misc]
-        self.rows = data["partition"]
+        self.rows = data.get("partition", self.rows)  # slime v0.3.1 removes it, after `read_shards` has noted it.
         return without_filler_reward(data)
 
     def parallel_config(self) -> dict[str, int]:

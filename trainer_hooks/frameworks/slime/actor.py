@@ -19,6 +19,7 @@ from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches import Original, patch, wrapper_of
 from megatron_rollout.refit.checksums import tensor_checksum
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.imported_names import home_of
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.engine_guard import (
     EngineGuard,
@@ -38,8 +39,11 @@ _NO_UPDATER = SimpleNamespace(update_weights=lambda: None, connect_rollout_engin
 def install(rank: FrameworkRank) -> None:
     """Patch slime in the process of `rank`, before its model is built."""
     from slime.backends.megatron_utils import actor, model
-    from slime.observability import logging_utils, train_metric_utils
     from slime.utils import distributed_utils
+
+    # v0.3.1 logs a rollout's metrics in `data`, and reduces them in `cp_utils`. Later commits do both in one module.
+    train_metric_utils = home_of(getattr(actor, "train_metric_utils", actor).log_rollout_data)
+    reductions = home_of(train_metric_utils.gather_and_reduce_log_dict)
 
     @wrapper_of(train_metric_utils, "rollout_log_metric_contribution", params=("dp_size",))
     def contribution_over_cells(original: Original, total: float, *, dp_size: int, **options: object) -> Any:
@@ -58,8 +62,9 @@ def install(rank: FrameworkRank) -> None:
     hooks.install(rank, model)
     allow_masked_samples("slime.backends.megatron_utils.loss")
     read_shards(rank, actor)
-    hooks.log_once(rank, logging_utils)
-    patch(train_metric_utils, "dist", hooks.OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
+    hooks.log_once(rank, model.logging_utils)
+    for module in {train_metric_utils, reductions}:
+        patch(module, "dist", hooks.OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
     patch(
         distributed_utils,
         "dist",

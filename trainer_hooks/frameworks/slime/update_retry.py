@@ -19,6 +19,7 @@ from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.driver.weight_update import repeat_update
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineProxy, rotating_once
+from trainer_hooks.frameworks.settings import option
 
 #: How many server deaths one weight update survives. slime has no restart budget that would bound the retries.
 _DEATHS = 2
@@ -110,7 +111,9 @@ def use_update_retries(args: Namespace) -> None:
 
     It does nothing with trainer cells, --rollout-external, --release-train or --debug-rollout-only.
     """
-    if not (args.num_trainer_cells or args.rollout_external or args.release_train or args.debug_rollout_only):
+    if not (
+        args.num_trainer_cells or args.rollout_external or option(args, "release_train") or args.debug_rollout_only
+    ):
         require(
             actor_group.RayTrainGroup,
             "_reload_rollout_weights_from_disk",

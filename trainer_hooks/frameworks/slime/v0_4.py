@@ -6,15 +6,21 @@ for this version are in `v0_4_cells.py`.
 
 from __future__ import annotations
 
+import logging
 from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor
+from trainer_hooks.frameworks.releases.needs import Layout
 from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
+from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.slime.request_migration import retry_streams
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
+
+logger = logging.getLogger(__name__)
 
 
 def adapt(tested: Framework) -> Framework:
@@ -26,23 +32,40 @@ def adapt(tested: Framework) -> Framework:
         read=_read,
         cells="trainer_hooks.frameworks.slime.v0_4_cells",
         keeps_gpus=lambda: True,
+        layout=lambda: Layout.SLIME_0_4,
     )
 
 
-def _read(parse: Callable[[], object]) -> tuple[object, object]:
+def _read(parse: Callable[[], Any]) -> tuple[Namespace, object]:
     """Call slime's `parse_args`, and return (the options, its whole result), which may also name a checkpoint to restore."""
     parsed = parse()
-    return parsed[0] if isinstance(parsed, tuple) else parsed, parsed
+    args = parsed[0] if isinstance(parsed, tuple) else parsed
+    # This version has dropped two options that our shared code reads. It always saves the dataset position.
+    args.rollout_global_dataset = True
+    args.keep_old_actor = bool(option(args, "keep_old_actor"))
+    return args, parsed
 
 
 def _use_servers(args: Namespace) -> None:
     adapt_options(args)
+    _warn_about_prefix_cache(args)
     if args.rollout_external:
         derive_actor("slime.ray.rollout", "RolloutManager", with_megatron_servers)
     else:
         watch_servers()
         derive_actor("slime.ray.rollout", "RolloutManager", _with_stream_retries)
         derive_actor("slime.ray.serving", "ServingCluster", with_megatron_servers)
+
+
+def _warn_about_prefix_cache(args: Namespace) -> None:
+    """Warn if slime would keep SGLang's prefix cache across weight updates, and our servers would not."""
+    interval = option(args, "flush_cache_interval")
+    if interval not in (None, 1) and not args.rollout_prefix_cache_versions and not args.rollout_external:
+        logger.warning(
+            "--flush-cache-interval %d: Megatron servers still drop their prefix cache at every weight update. To keep "
+            "it through N updates, add --rollout-prefix-cache-versions N.",
+            interval,
+        )
 
 
 def _with_stream_retries(manager: type) -> type:

@@ -40,7 +40,6 @@ class _Rank(SlimeRank):
     """A rank for slime 0.4.0. It emulates --keep-old-actor, which a retried rollout needs for its old logprobs."""
 
     def init(self, args: Namespace, role: str, **options: object) -> int:
-        vars(args).setdefault("keep_old_actor", False)
         start = super().init(args, role, **options)
         if not hasattr(self.weights_backuper, "copy"):
             self.weights_backuper.copy = self._copy_backup  # type: ignore[method-assign]
@@ -259,5 +258,4 @@ def use_trainer_cells(args: Namespace) -> None:
         watch_servers()
     _Cells.withheld = _withhold(args)
     install_cells(_Cells, _with_borrowed_engines)  # The manager's class keeps the withheld options.
-    args.rollout_global_dataset = True  # This version always saves the dataset position, and has dropped the option.
     _end_cells_first()

@@ -1,0 +1,51 @@
+"""Ask about this environment's framework as the launcher does, without starting a job."""
+
+import contextlib
+import functools
+import importlib
+import io
+import logging
+import sys
+import traceback
+from typing import NamedTuple
+
+from megatron_rollout.config import ConfigError
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.frameworks.launcher.launch import install
+from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
+from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
+
+
+@functools.cache
+def installed():
+    return importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK.for_installed_version().installed()
+
+
+class Start(NamedTuple):
+    """What the launcher makes of a command line: its refusal or traceback, its messages, and the framework's options."""
+
+    error: str
+    messages: str
+    options: dict
+
+
+def start(argv):
+    """Take a command line through the launcher's parsing and patches. Call this in a process of its own."""
+    sys.argv, messages = ["train.py", *argv], io.StringIO()
+    logging.getLogger("trainer_hooks").addHandler(logging.StreamHandler(messages))
+    try:
+        with contextlib.redirect_stderr(messages), contextlib.redirect_stdout(io.StringIO()):
+            install(importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK)
+            args = importlib.import_module(f"{FRAMEWORK}.utils.arguments").parse_args()
+    except ConfigError as error:
+        return Start(str(error), messages.getvalue(), {})
+    except BaseException:  # argparse exits.
+        return Start(traceback.format_exc(), messages.getvalue(), {})
+    plain = {name: value for name, value in vars(args).items() if isinstance(value, bool | int | float | str)}
+    return Start("", messages.getvalue(), plain)
+
+
+def use_omissions(args):
+    """Apply --lean-steps and --skip-zero-advantages, if the launcher would in this tree."""
+    if gate_omissions(installed(), args):
+        use_lean_steps(FRAMEWORK, args, is_tested=True)

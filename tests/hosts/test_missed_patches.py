@@ -1,0 +1,83 @@
+"""If a patch of ours has missed its target, the driver ends the run before its first rollout."""
+
+import importlib
+import os
+from pathlib import Path
+
+import pytest
+import sglang_servers
+from framework_runs import LIMIT_S, PLAIN_PYTHON, PYTHON, running
+
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(LIMIT_S + 60)]
+
+CHECKOUT = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).parent
+SCRIPT = Path(__file__).with_name("support") / "miles_rl_train.py" if PACKAGED else CHECKOUT / "train.py"
+#: A script like a fork's that has kept its own reference to what we replace. It takes the patch back after parsing.
+UNDOING = """
+import importlib, runpy
+from {framework}.utils import arguments
+
+owners = [importlib.import_module("{framework}." + module) for module in {modules}]
+originals = [vars(owner).get("{name}") for owner in owners]
+parse_args = arguments.parse_args
+
+def parse_and_undo(*given, **named):
+    args = parse_args(*given, **named)
+    for owner, original in zip(owners, originals):
+        if original is not None:
+            setattr(owner, "{name}", original)
+    return args
+
+arguments.parse_args = parse_and_undo
+runpy.run_path("{script}", run_name="__main__")
+"""
+#: Makes our server answer as SGLang does, for a framework in which no real one runs on a CPU.
+AS_SGLANG = """
+import orjson
+dumps = orjson.dumps
+orjson.dumps = lambda *given, **named: dumps(*given, **named).replace(b'"backend":"megatron"', b'"backend":"sglang"')
+"""
+
+
+def run_without(directory, modules, name, *options):
+    """Return the last line of a job in which our replacement of `name` has no effect."""
+    script = directory / "fork.py"
+    script.write_text(UNDOING.format(framework=FRAMEWORK, modules=modules, name=name, script=SCRIPT))
+    options = "--script", str(script), "--num-rollout", "1", "--output-dir", f"{directory}/run", *options
+    dumps = "--save-debug-train-data", f"{directory}/trained/{{rollout_id}}.pt"
+    with running(directory / "job", directory / "log", *options, *dumps) as run:
+        assert run.wait(LIMIT_S) not in (0, None), (directory / "log").read_text()[-4000:]
+    output = (directory / "log").read_text()
+    assert not (directory / "trained").exists() and "Rollout generation" not in output and "(restart 1" not in output
+    (line,) = (line for line in output.splitlines() if "a patch of the plugin has missed it" in line)
+    return line
+
+
+@pytest.mark.only("slime", "miles-0.1", "miles-rl")
+def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
+    for name, value in sglang_servers.job_variables().items():
+        monkeypatch.setenv(name, value)
+    servers = "--rollout-python", PYTHON, "--rollout-num-gpus", "1", "--no-rollout-drafts", *sglang_servers.OPTIONS
+    line = run_without(
+        tmp_path, ["ray.rollout", "ray.placement_group"], "RolloutManager", *servers, "--sglang-dtype", "auto"
+    )
+    assert "--rollout-backend megatron cannot run this" in line and "SGLang or another engine at http://" in line
+
+
+@pytest.mark.only("miles")
+def test_another_engine_under_a_worker_manager(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(AS_SGLANG)
+    (python := tmp_path / "python").write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path} exec {PLAIN_PYTHON} "$@"\n')
+    os.chmod(python, 0o755)
+    servers = "--rollout-python", str(python), "--rollout-num-gpus", "1"
+    line = run_without(tmp_path, ["ray.specs.inference"], "INFERENCE_CONTROLLER_WORKER_CLASS", *servers)
+    assert "SGLang or another engine at http://" in line
+
+
+@pytest.mark.only("slime", "miles-0.1", "miles-rl")
+def test_the_frameworks_own_train_group_in_place_of_cells(tmp_path):
+    name = "RayTrainGroup" if FRAMEWORK == "slime" else "allocate_train_group"
+    line = run_without(tmp_path, ["ray.placement_group"], name, "--num-trainer-cells", "1")
+    assert "--num-trainer-cells cannot run this" in line and "its own RayTrainGroup instead of trainer cells" in line

@@ -1,0 +1,63 @@
+"""Recognize the code of a framework's training step, in which `--lean-steps` and `--skip-zero-advantages` omit work.
+
+The rules on what has no effect on the gradient come from reading that code, so they hold only for code that has been read.
+`known_steps.json` lists each such step as the digests of its files. tests/hosts/support/known_steps.py writes it.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+from trainer_hooks.frameworks.releases.source import Source
+
+KNOWN_STEPS = Path(__file__).with_name("known_steps.json")
+
+
+def digest(source: Source, file: str) -> str:
+    """Return a digest of a file's code, or "" if it is missing. Comments, docstrings and layout do not change it."""
+    path = source.package / file
+    if not path.is_file():
+        return ""
+    return hashlib.sha256("\n".join(_tokens(source.parse(path))).encode()).hexdigest()[:12]
+
+
+def differing_files(source: Source) -> list[str]:
+    """Return the files in which the framework's training step differs from the nearest known one."""
+    steps: list[dict[str, str]] = list(json.loads(KNOWN_STEPS.read_text())[source.package.name].values())
+    digests = {file: digest(source, file) for file in {file for step in steps for file in step}}
+    nearest = min(([file for file in step if digests[file] != step[file]] for step in steps), key=len)
+    return [f"{source.package.name}/{file}" for file in nearest]
+
+
+def _tokens(node: object) -> Iterator[str]:
+    """Serialize a syntax tree. `ast.dump` would do, but its output changes with the version of Python."""
+    if isinstance(node, ast.Constant):
+        yield ascii(node.value)
+    elif isinstance(node, ast.AST):
+        yield f"({type(node).__name__}"
+        for name, value in ast.iter_fields(node):
+            if isinstance(value, list):
+                value = [child for child in value if not _has_no_effect(child, node)]
+            if value not in (None, []):  # A newer Python has further fields, which are empty for older syntax.
+                yield name
+                yield from _tokens(value)
+        yield ")"
+    elif isinstance(node, list):
+        for child in node:
+            yield from _tokens(child)
+    else:
+        yield ascii(node)
+
+
+def _has_no_effect(node: object, parent: ast.AST) -> bool:
+    """Return whether `node` is a docstring, or the empty text that some releases of Python add to an f-string."""
+    match node:
+        case ast.Expr(ast.Constant(str())):
+            return True
+        case ast.Constant(""):
+            return isinstance(parent, ast.JoinedStr)
+    return False
