@@ -1,11 +1,15 @@
-"""Which nodes a restart avoids. `cells/test_restarts.py` has whole runs, and `tests/hosts/test_failed_nodes.py` real Ray."""
+"""Which nodes a restart avoids. `cells/test_restarts.py` has whole runs, and `tests/hosts/test_restarts.py` real Ray."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
+import ray
 
-from trainer_hooks.frameworks.launcher.failed_nodes import failed_nodes, nodes_to_avoid
-from trainer_hooks.log import Event
+from trainer_hooks import run_base
+from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.launcher.failed_nodes import failed_nodes, nodes_to_avoid, note_failed_start, suspects_of
+from trainer_hooks.log import Event, EventLog
 
 DAY = 24 * 3600.0
 CELL = dict(side="trainer", cell=0, incarnation=1, gpus="")
@@ -44,6 +48,27 @@ def test_only_a_confirmed_fault_is_remembered_after_a_day_and_until_it_is_lifted
 @pytest.mark.parametrize(("outcome", "expected"), [("failed", "a"), ("unreachable", "a"), ("stopped", "")])
 def test_the_ledgers_entries_count_too(outcome, expected):
     assert ranking(first=[("place", dict(CELL, outcome=outcome, places=[["a", 0], ["a", 1]]))]) == expected
+
+
+def test_a_start_over_remembers_the_failures_in_the_logs_that_it_has_set_aside(tmp_path):
+    for name, node in (("events.jsonl.1", "a"), ("events.jsonl.2", "b"), ("events.jsonl", "c")):
+        with EventLog(tmp_path / name) as log:
+            log.append("nodes_suspected", nodes=[node])
+    assert sorted(suspects_of(SimpleNamespace(output_dir=tmp_path))) == ["a", "b", "c"]
+
+
+def test_a_failed_start_counts_against_the_innermost_actors_node(tmp_path, monkeypatch):
+    manager, server = "a" * 32, "b" * 32
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray._private.state, "actors", lambda actor: {"Address": {"NodeID": f"node {actor[0]}"}})
+    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
+    monkeypatch.setattr(run_base, "StoreServer", lambda host: None)
+    monkeypatch.setattr(Run, "current", None)
+    args = SimpleNamespace(output_dir=str(tmp_path))
+    error = RuntimeError(f"ray::RolloutManager.__init__() (actor_id={manager})\nray::Server.init() (actor_id={server})")
+    with Run(args.output_dir, 1, False, ()).log:
+        note_failed_start(args, error)
+    assert suspects_of(args) == ["node b"]
 
 
 def test_the_rest_of_nodes_that_another_job_uses_replaces_no_node():

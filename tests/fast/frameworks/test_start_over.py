@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from copy import copy
 from pathlib import Path
 
 import pytest
@@ -123,6 +124,29 @@ def test_a_start_over_is_refused_if_the_initial_weights_have_changed(tmp_path, c
     with pytest.raises(ConfigError, match="holds other weights than those that it began with"):
         script.run_in_cells(1)
     assert log.read_bytes() == before
+
+
+@pytest.mark.parametrize("name", ["model-00001-of-00002.safetensors", "pytorch_model.bin", "mp_rank_00/model.pt"])
+def test_a_start_over_notices_a_changed_file_in_each_format_of_weights(tmp_path, name):
+    (file := tmp_path / "model" / name).parent.mkdir(parents=True)
+    file.write_text("weights")
+    args = unsaved_script(tmp_path).parse()
+    args.load = str(tmp_path / "model")
+    script = unsaved_script(tmp_path)
+    script.parse = lambda more="": copy(args)
+    fail_after(script, 2)
+    fail_after(script, 3)
+    file.write_text("other weights")
+    with pytest.raises(ConfigError, match="holds other weights than those that it began with"):
+        script.run_in_cells(1)
+
+
+def test_a_start_over_is_no_first_launch_for_servers_that_outlive_the_driver(tmp_path):
+    script = unsaved_script(tmp_path)
+    fail_after(script, 2)
+    assert script.run.is_first_launch
+    script.run_in_cells(0)
+    assert script.run.history.first is None and not script.run.is_first_launch
 
 
 def kill_once_a_role_has_saved(script):
