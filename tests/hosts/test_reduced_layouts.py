@@ -9,7 +9,7 @@ import pytest
 import ray
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
-from trainer_hooks.frameworks.checkpoints.resize import Size, sizes
+from trainer_hooks.frameworks.restart.resize import Size, sizes
 
 pytestmark = pytest.mark.only("slime", "miles-0.1", "miles-rl")
 NODE = 8

@@ -14,7 +14,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.nodes import local_nodes
 from trainer_hooks.chaos.testbed.ray_node import add_node
-from trainer_hooks.frameworks.launcher import failed_nodes
+from trainer_hooks.frameworks.restart import failed_nodes
 from trainer_hooks.log import read_events
 
 pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(LIMIT_S)]

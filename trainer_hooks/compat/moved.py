@@ -33,7 +33,10 @@ MODULES = moved_modules(
     compat -> compat.frozen: host_engine.frameworks host_engine.options host_engine.versions
     compat.cell_group -> megatron_rollout.compat.frozen.adapters
     compat.host_cells -> megatron_rollout.compat.frozen.adapters
-    frameworks -> frameworks.checkpoints: data_position resize restart resume
+    frameworks -> frameworks.checkpoints: data_position resume
+    frameworks -> frameworks.restart: resize
+    frameworks.checkpoints -> frameworks.restart: resize
+    frameworks.checkpoints.restart -> frameworks.restart.relaunch
     frameworks._checkpoints -> frameworks.checkpoints.directories
     frameworks._saves -> frameworks.checkpoints.role_saver
     frameworks.checkpoints.saves -> frameworks.checkpoints.role_saver
@@ -58,7 +61,9 @@ MODULES = moved_modules(
     frameworks.slime.push -> frameworks.slime.sender
     frameworks.slime.weights -> frameworks.rank.engine_guard
     hosts -> compat.frozen: miles_engine_pool slime_engine_restarts slime_engine_start slime_engine_watch
-    hosts -> frameworks.checkpoints: data_position resize restart resume
+    hosts -> frameworks.checkpoints: data_position resume
+    hosts -> frameworks.restart: resize
+    hosts.restart -> frameworks.restart.relaunch
     hosts -> frameworks.servers: partial_response port_claims
     hosts -> frameworks: actor_start args auth hooks launch run schedule stored_batch tracking
     hosts.chaos -> chaos.slime
@@ -132,6 +137,11 @@ NAMES = moved_names(
     frameworks.options.args -> frameworks.options.args: add_host_arguments=add_launcher_arguments
     frameworks.checkpoints.resume -> frameworks.checkpoints.roles: miles_critic_options
     frameworks.checkpoints.role_saver -> frameworks.checkpoints.role_saver: Saver=RoleSaver
+    frameworks.restart -> frameworks.restart.losses: fatal_loss
+    frameworks.restart -> frameworks.restart.relaunch: grow restart
+    frameworks.restart -> frameworks.server_losses: NoLiveEngines
+    frameworks.restart.relaunch -> frameworks.server_losses: NoLiveEngines
+    frameworks.restart.resize -> frameworks.driver.growth: MoreGpus
     frameworks.auth -> frameworks.options.args: token_problems
     frameworks.rollouts.ahead -> frameworks.launcher.ahead: use_rollouts_ahead
     frameworks.driver.cell_group -> frameworks.driver.cell_group: HostCells=FrameworkCells

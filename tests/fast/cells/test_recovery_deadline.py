@@ -7,7 +7,7 @@ import pytest
 from trainer_hooks.cells import recovery_deadline
 from trainer_hooks.cells.recovery_deadline import RecoveryDeadline, RecoveryTimeout
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, spares_trainers
+from trainer_hooks.frameworks.restart.losses import fatal_loss, spares_trainers
 
 HOUR = 3600.0
 

@@ -32,7 +32,7 @@ from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.driver import run
-from trainer_hooks.frameworks.launcher import failed_nodes
+from trainer_hooks.frameworks.restart import failed_nodes
 from trainer_hooks.frameworks.servers import routing
 from trainer_hooks.log import EventLog
 

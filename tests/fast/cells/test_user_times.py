@@ -11,7 +11,7 @@ from simulation.user_runs import play
 
 from trainer_hooks.cells.recovery_deadline import RecoveryDeadline
 from trainer_hooks.cells.supervision.fleet import Fleet
-from trainer_hooks.frameworks.launcher import failed_nodes
+from trainer_hooks.frameworks.restart import failed_nodes
 
 pytestmark = pytest.mark.e2e
 

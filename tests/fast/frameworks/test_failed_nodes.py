@@ -8,7 +8,7 @@ import ray
 
 from trainer_hooks import run_base
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.launcher.failed_nodes import failed_nodes, nodes_to_avoid, note_failed_start, suspects_of
+from trainer_hooks.frameworks.restart.failed_nodes import failed_nodes, nodes_to_avoid, note_failed_start, suspects_of
 from trainer_hooks.log import Event, EventLog
 
 DAY = 24 * 3600.0

@@ -10,8 +10,9 @@ import torch
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
 from trainer_hooks.cells.train_group import NoCellCanGoOn, StepFailed
-from trainer_hooks.frameworks.driver import last_save
+from trainer_hooks.frameworks.driver import live_groups
 from trainer_hooks.frameworks.rank.state import StatefulRank
+from trainer_hooks.frameworks.restart import last_save
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.settings import Settings
 
@@ -71,7 +72,8 @@ def start_groups(monkeypatch, actor=(), critic=(), **options):
     vars(groups["actor"]).update(actor)
     vars(groups["critic"]).update(critic)
     Settings(args).position_directory = "."
-    monkeypatch.setattr(last_save, "live_groups", groups)
+    for role, group in groups.items():
+        monkeypatch.setitem(live_groups.live_groups, role, group)
     return calls
 
 
@@ -142,8 +144,8 @@ def test_a_run_can_restart_if_it_has_a_checkpoint_or_could_save_one(
     calls = start_groups(monkeypatch, **changes)
     (tmp_path / "events.jsonl").touch()
     last_save.live_groups["actor"].run.log = SimpleNamespace(path=tmp_path / "events.jsonl")
-    monkeypatch.setattr(last_save.History, "resume_point", lambda *_: checkpoint)
-    assert last_save.can_restart() == (can_save or checkpoint is not None) and calls == []
+    monkeypatch.setattr(live_groups.History, "resume_point", lambda *_: checkpoint)
+    assert live_groups.can_restart() == (can_save or checkpoint is not None) and calls == []
 
 
 def test_the_servers_are_not_ended_for_a_save_that_is_refused(monkeypatch):

@@ -19,7 +19,7 @@ def launch(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", [])
     monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.fake"])
     monkeypatch.setattr(launcher, "trainer_cell_problems", lambda args: [])
-    monkeypatch.setattr(launcher, "_cell_runs", [])
+    monkeypatch.setattr("trainer_hooks.frameworks.restart.launches._cell_runs", [])
 
     def run(options, strict=False):
         def parse_args(add_custom_arguments=None):

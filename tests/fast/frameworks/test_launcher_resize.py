@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from trainer_hooks.frameworks.checkpoints import resize
+from trainer_hooks.frameworks.restart import resize
 from trainer_hooks.frameworks.settings import Settings
 
 

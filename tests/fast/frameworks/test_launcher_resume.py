@@ -19,11 +19,14 @@ from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.frameworks.checkpoints import history, refusals, restart, resume
+from trainer_hooks.frameworks.checkpoints import history, refusals, resume
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.driver import run as host_run
+from trainer_hooks.frameworks.restart import relaunch
+from trainer_hooks.frameworks.restart.losses import fatal_loss
+from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
 from trainer_hooks.log import Event, EventLog, read_events
 
 LOSS = NoLiveCells("no cell is left")
@@ -284,7 +287,7 @@ def test_without_a_checkpoint_one_message_names_the_loss_and_the_options(args):
     drive(args, (0, 1, 2))
     args.save = None
     with pytest.raises(SystemExit, match="no cell is left.*rollouts 0 to 2 is lost. Set --save .* --save-interval"):
-        restart.restart(args, LOSS)
+        relaunch.restart(args, LOSS)
 
 
 def test_restarts_from_one_checkpoint_are_bounded(args, monkeypatch):
@@ -294,40 +297,40 @@ def test_restarts_from_one_checkpoint_are_bounded(args, monkeypatch):
         commands.append(command)
         monkeypatch.setenv(*variables.popitem())
 
-    monkeypatch.setattr(restart, "_replace_process", replace_process)
+    monkeypatch.setattr(relaunch, "_replace_process", replace_process)
     drive(args, (0, 1, 2, 3))
     for checkpoint in (1, 1, 3, 3):
         save(args, checkpoint)
-        restart.restart(args, LOSS)
+        relaunch.restart(args, LOSS)
     assert commands[0][-2:] == ["--output-dir", args.output_dir]
     with pytest.raises(SystemExit, match="restarted 2 times from the checkpoint of rollout 3"):
-        restart.restart(args, LOSS)
+        relaunch.restart(args, LOSS)
 
 
-@pytest.mark.parametrize("kind", [RecoveryTimeout, restart.UpdateKeepsFailing])
+@pytest.mark.parametrize("kind", [RecoveryTimeout, UpdateKeepsFailing])
 def test_one_rollout_between_two_failed_recoveries_is_no_progress(args, monkeypatch, kind):
-    monkeypatch.setattr(restart, "_replace_process", lambda _, variables: monkeypatch.setenv(*variables.popitem()))
+    monkeypatch.setattr(relaunch, "_replace_process", lambda _, variables: monkeypatch.setenv(*variables.popitem()))
     drive(args, range(7))
     save(args, 0)
     for _ in range(2):  # Other failures do not count towards the row.
-        restart.restart(args, LOSS)
+        relaunch.restart(args, LOSS)
     for checkpoint in (1, 2, 4, 5):
         save(args, checkpoint)
-        restart.restart(args, kind("it keeps failing"))
+        relaunch.restart(args, kind("it keeps failing"))
     save(args, 6)
     with pytest.raises(
         SystemExit, match="restarted 2 times in a row, and has only reached the checkpoint of rollout 6"
     ):
-        restart.restart(args, kind("it keeps failing"))
+        relaunch.restart(args, kind("it keeps failing"))
 
 
 def test_only_lost_processes_cause_a_restart():
-    assert restart.fatal_loss(ray.exceptions.RayTaskError("train", "", LOSS)) == "no cell is left"
-    assert "rollout manager" in restart.fatal_loss(ray.exceptions.ActorDiedError())
-    assert restart.fatal_loss(ray.exceptions.RayTaskError("reward", "", KeyError("label"))) == ""
-    assert restart.fatal_loss(StepFailed("a gradient is not finite")) == ""
+    assert fatal_loss(ray.exceptions.RayTaskError("train", "", LOSS)) == "no cell is left"
+    assert "rollout manager" in fatal_loss(ray.exceptions.ActorDiedError())
+    assert fatal_loss(ray.exceptions.RayTaskError("reward", "", KeyError("label"))) == ""
+    assert fatal_loss(StepFailed("a gradient is not finite")) == ""
     lost = first_line(ray.exceptions.OwnerDiedError("00", None, ""))
-    assert "rollout manager" in restart.fatal_loss(StepFailed(f"a step fails whenever it is tried: cell 0: {lost}"))
+    assert "rollout manager" in fatal_loss(StepFailed(f"a step fails whenever it is tried: cell 0: {lost}"))
 
 
 def test_a_forked_checkpoint_writer_dies_with_its_rank():
@@ -387,11 +390,11 @@ def test_a_restart_shuts_ray_down_only_to_stop_its_own_node(monkeypatch, is_head
 
     hooks, ran = [ray.shutdown], []
     exit_hooks = SimpleNamespace(unregister=hooks.remove, _run_exitfuncs=lambda: ran.extend(hooks))
-    monkeypatch.setattr(restart, "atexit", exit_hooks)
+    monkeypatch.setattr(relaunch, "atexit", exit_hooks)
     monkeypatch.setattr(ray._private.worker, "_global_node", SimpleNamespace(is_head=lambda: is_head))
-    monkeypatch.setattr(restart.os, "set_inheritable", lambda *_: None)
-    monkeypatch.setattr(restart.os, "execve", lambda program, *_: ran.append(program))
-    restart._replace_process(["python"], {})
+    monkeypatch.setattr(relaunch.os, "set_inheritable", lambda *_: None)
+    monkeypatch.setattr(relaunch.os, "execve", lambda program, *_: ran.append(program))
+    relaunch._replace_process(["python"], {})
     assert ran == [ray.shutdown] * is_head + ["python"]
 
 

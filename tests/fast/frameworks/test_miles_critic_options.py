@@ -5,8 +5,8 @@ from argparse import Namespace
 import pytest
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks.frameworks.checkpoints import resize
 from trainer_hooks.frameworks.miles import options
+from trainer_hooks.frameworks.restart import resize
 
 
 def ppo(**changed):

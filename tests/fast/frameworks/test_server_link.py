@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, fatal_loss
+from trainer_hooks.frameworks.restart.losses import fatal_loss
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.link import LinkServer
 
 

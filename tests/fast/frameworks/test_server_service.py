@@ -13,8 +13,9 @@ import pytest
 from dist_utils import wait_for
 from simulated_servers import ServerWorld
 
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, fatal_loss
 from trainer_hooks.frameworks.driver.pool import ServerPool
+from trainer_hooks.frameworks.restart.losses import fatal_loss
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers import manager as manager_module
 from trainer_hooks.frameworks.servers import service
 from trainer_hooks.frameworks.servers.control import LogEntry, ServerReport

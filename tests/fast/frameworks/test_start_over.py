@@ -10,8 +10,10 @@ from saving_runs import Killed, Script, rollouts_in
 
 from megatron_rollout.config import ConfigError
 from trainer_hooks.cells.quorum import NoLiveCells
-from trainer_hooks.frameworks.checkpoints import restart, start_over
+from trainer_hooks.frameworks.checkpoints import initial_weights
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track
+from trainer_hooks.frameworks.restart import relaunch
+from trainer_hooks.frameworks.restart.losses import RestartFailed
 from trainer_hooks.log import read_events
 
 LOSS = NoLiveCells("no cell is left")
@@ -21,8 +23,8 @@ LOSS = NoLiveCells("no cell is left")
 def launcher(monkeypatch):
     """Let a restart return, with the environment of the next process."""
     monkeypatch.setattr(os, "environ", dict(os.environ))
-    monkeypatch.setattr(start_over, "_initial_weights", {})
-    monkeypatch.setattr(restart, "_replace_process", lambda command, variables: os.environ.update(variables))
+    monkeypatch.setattr(initial_weights, "_initial_weights", {})
+    monkeypatch.setattr(relaunch, "_replace_process", lambda command, variables: os.environ.update(variables))
 
 
 def unsaved_script(root, **options):
@@ -31,7 +33,7 @@ def unsaved_script(root, **options):
 
 def fail_after(script, rollouts, error=LOSS):
     script.run_in_cells(rollouts)
-    restart.restart(script.parse(), error)
+    relaunch.restart(script.parse(), error)
 
 
 def test_a_run_starts_over_within_its_restarts(tmp_path, capsys):
@@ -47,8 +49,8 @@ def test_a_run_starts_over_within_its_restarts(tmp_path, capsys):
 def test_a_start_over_that_fails_before_it_looks_at_its_weights_uses_another_restart(tmp_path, capsys):
     script = unsaved_script(tmp_path)
     fail_after(script, 2)
-    start_over._initial_weights.clear()  # This is a new process.
-    restart.restart(script.parse(), restart.RestartFailed("its event log cannot be opened"))
+    initial_weights._initial_weights.clear()  # This is a new process.
+    relaunch.restart(script.parse(), RestartFailed("its event log cannot be opened"))
     assert "Starting over from the initial weights (restart 2 of 3)" in capsys.readouterr().err
 
 
@@ -73,7 +75,7 @@ def test_a_failed_start_counts_as_a_restart_but_belongs_to_no_rollout(tmp_path):
     script = unsaved_script(tmp_path)
     fail_after(script, 3)
     for _ in range(2):
-        fail_after(script, 0, restart.RestartFailed("it did not come up"))
+        fail_after(script, 0, RestartFailed("it did not come up"))
     with pytest.raises(SystemExit, match="the limit of --max-run-restarts"):
         fail_after(script, 0)
 
@@ -102,7 +104,7 @@ def test_a_second_stage_does_not_start_over_from_other_weights(tmp_path, origin)
     else:
         Script(tmp_path).run_alone(2)
     with pytest.raises(SystemExit, match="rollouts 2 to 4 is lost"):
-        restart.restart(args, LOSS)
+        relaunch.restart(args, LOSS)
 
 
 @pytest.mark.parametrize("change", ["a checkpoint appears", "the tracker file moves", "a file is rewritten"])
@@ -164,7 +166,7 @@ def kill_once_a_role_has_saved(script):
 def test_a_ppo_run_in_which_only_one_role_has_saved_starts_over(tmp_path, options):
     script = unsaved_script(tmp_path, use_critic=True, **options)
     kill_once_a_role_has_saved(script)
-    restart.restart(script.parse(), LOSS)
+    relaunch.restart(script.parse(), LOSS)
     script.run_in_cells(0)
     assert [(trainer.loaded, trainer.weights) for trainer in script.trainers.values()] == [(None, [])] * 2
     script.run_in_cells(3)
@@ -181,6 +183,6 @@ def test_a_ppo_run_that_could_once_have_resumed_does_not_start_over(tmp_path, ro
     script.run_in_cells(2)
     shutil.rmtree(tmp_path / f"save{role}")
     with pytest.raises(SystemExit, match="should have a checkpoint"):
-        restart.restart(script.parse(), LOSS)
+        relaunch.restart(script.parse(), LOSS)
     with pytest.raises(ConfigError, match="should have a checkpoint"):
         script.run_in_cells(1)

@@ -25,9 +25,10 @@ from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.roles import miles_critic_options
-from trainer_hooks.frameworks.driver import cell_group, last_save
+from trainer_hooks.frameworks.driver import cell_group
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.rank import state
+from trainer_hooks.frameworks.restart import last_save
 from trainer_hooks.frameworks.settings import SETTINGS, Settings
 
 #: The optimizer steps of a rollout.

@@ -1,4 +1,4 @@
-"""Saves, restarts and resumes of slime and Miles with trainer cells.
+"""Saves and resumes of slime and Miles with trainer cells.
 
 Start with `retention.py`, which decides what may be deleted or overwritten, and with `resume.py`, which decides what a
 launch loads. Most modules run in the driver. `record.py`, `background.py` and `loading.py` run in the train actors, and

@@ -16,10 +16,10 @@ from trainer_hooks.frameworks.checkpoints import directories, load_options
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, position_file
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
+from trainer_hooks.frameworks.checkpoints.initial_weights import note_initial_weights
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.refusals import choices, explain_loss, explain_undone_rollback, remedy_for
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
-from trainer_hooks.frameworks.checkpoints.start_over import note_initial_weights
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.log import EventLog, LogCorrupt, LogInUse
 

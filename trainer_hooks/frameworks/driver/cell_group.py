@@ -40,7 +40,7 @@ from trainer_hooks.frameworks.cell_data import CellData, CellPlace
 from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
-from trainer_hooks.frameworks.driver.last_save import can_restart, live_groups
+from trainer_hooks.frameworks.driver.live_groups import can_restart, live_groups
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, SKIPPED, Omissions, longest_trained, zero_share

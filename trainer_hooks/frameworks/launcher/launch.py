@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import copy
 import importlib.metadata
 import itertools
 import logging
@@ -37,17 +36,11 @@ from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.compat._adapters import host_keyword
 from trainer_hooks.failures import needed_directory, reject, reject_usage, suggestion
 from trainer_hooks.frameworks.auth import choose_token
-from trainer_hooks.frameworks.checkpoints.directories import is_full
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
-from trainer_hooks.frameworks.checkpoints.resize import MoreGpus, fit_to_cluster
-from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, is_restart, restart
 from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume
-from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.driver.last_save import save_live_state
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
-from trainer_hooks.frameworks.launcher.failed_nodes import avoid_failed_nodes, note_failed_start
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
@@ -61,6 +54,7 @@ from trainer_hooks.frameworks.options.delayed_scaling import warn_about_delayed_
 from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.options.zero_advantages import skip_problems
+from trainer_hooks.frameworks.restart.launches import choose_gpus, handle_failure, watch_launch
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
 from trainer_hooks.frameworks.servers.drafts import announce_speculation
 from trainer_hooks.frameworks.servers.interpreter import check_version
@@ -73,8 +67,6 @@ logger = logging.getLogger(__name__)
 type _AddArguments = Callable[[argparse.ArgumentParser], argparse.ArgumentParser]
 
 _SUBMIT = "ray job submit"
-#: The options of this process's run with trainer cells, once the script has parsed them.
-_cell_runs: list[argparse.Namespace] = []
 
 
 @dataclass(frozen=True)
@@ -148,30 +140,14 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
         runpy.run_path(argv[0], run_name="__main__")
     except Exception as error:
         # A program that calls `launch` itself gets the exception instead of being ended or run again.
+        if _is_command(framework):
+            handle_failure(error)
         if isinstance(error, ConfigError) and _is_command(framework):
             raise SystemExit(reject(error)) from None
         if isinstance(error, subprocess.CalledProcessError) and _SUBMIT in str(error.cmd) and _is_command(framework):
             # A traceback would bury the job's own error.
             raise SystemExit(error.returncode if error.returncode > 0 else 128 - error.returncode) from None
-        if _cell_runs and _is_command(framework):
-            if isinstance(error, MoreGpus):
-                grow()
-            failure = note_failed_start(_cell_runs[-1], error)
-            save_live_state(failure)
-            if fatal_loss(failure):
-                restart(_cell_runs[-1], failure)
-            _note_full_disk(_cell_runs[-1], error)
         raise
-
-
-def _note_full_disk(args: argparse.Namespace, error: Exception) -> None:
-    """Add a note to `error` if the disk of a --save directory is full, because torch reports only a stream error."""
-    directories = [option(role_args, "save") for role_args in (args, *options_by_role(args).values())]
-    if full := next(filter(is_full, dict.fromkeys(filter(None, directories))), None):
-        error.add_note(
-            f"error: The disk of --save {full} is full. Free space there, or pass a --save on another disk. The same "
-            f"command with --output-dir {args.output_dir} then resumes from the last complete checkpoint."
-        )
 
 
 def _is_command(framework: Framework) -> bool:
@@ -274,7 +250,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     Settings(args).load_options = dict(given_load_options(sys.argv[1:], args))
     Settings(args).position_directory = option(args, "save") or ""
     Settings(args).ignores_epochs = bool(option(args, "num_rollout") and option(args, "num_epoch"))
-    _cell_runs.append(copy.copy(args))
+    watch_launch(args)
     try:
         with needed_directory("--output-dir", args.output_dir):
             pass
@@ -282,12 +258,10 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
         raise ConfigError([str(error)]) from None
     resumes = not only_evaluates and prepare_resume(args)
     keep_wandb_run(args, resumes)
-    if (resumes or is_restart()) and _is_command(framework) and not framework.keeps_gpus():
-        fit_to_cluster(args)
     run_directory = shlex.quote(os.path.abspath(args.output_dir))  # The adapter of slime 0.4.0 removes that option.
     with _explained(framework):
         if not framework.keeps_gpus():
-            avoid_failed_nodes(framework.name, args)
+            choose_gpus(framework.name, args, resumes=resumes, is_command=_is_command(framework))
         importlib.import_module(str(framework.cells)).use_trainer_cells(args)
     print(f"To open the dashboard of this run: megatron-rollout view {run_directory}", file=sys.stderr)
 

@@ -22,7 +22,6 @@ from trainer_hooks.cells.ranks import rank
 from trainer_hooks.cells.supervision import exits, health, remote_exits, save_watch, stacks
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.frameworks import actor_start
-from trainer_hooks.frameworks.checkpoints import restart
 from trainer_hooks.frameworks.driver import cell_group, pool
 from trainer_hooks.frameworks.rank import engine_guard
 from trainer_hooks.frameworks.servers import manager, supervisor
@@ -101,7 +100,7 @@ def simulated(verbose=False):
         replace(save_watch, _storage_answers=lambda directories: world.storage.answers())
         replace(rank, CrossCellGroup=links.Link, send_state=links.send_state, receive_state=links.receive_state)
         replace(rank, synchronize=lambda: None, fault_point=lambda name: None, _PROBE_ELEMENTS=1)
-        for module in filter(None, (restart, launcher.start_over)):
+        for module in launcher.ENVIRONMENT_READERS:
             replace(module, os=SimpleNamespace(environ=_Current("environment")))
         replace(log, os=_Current("storage"))
         replace(actor_start, _thread=kernel.Local())
@@ -109,7 +108,7 @@ def simulated(verbose=False):
         no_exit_hooks = SimpleNamespace(register=lambda hook: None, unregister=lambda hook: None)
         replace(cell_group, atexit=no_exit_hooks, report_memory=lambda *_: None)
         replace(run_base, StoreServer=lambda host: SimpleNamespace(address=""))
-        replace(restart, _replace_process=_raise_restart, print=print if verbose else lambda *_, **__: None)
+        replace(launcher.relaunch, _replace_process=_raise_restart, print=print if verbose else lambda *_, **__: None)
         replace(
             manager,
             CellProcess=lambda: SimpleNamespace(begin_process=lambda: None),

@@ -107,7 +107,7 @@ BUGS = {
         "cell_crashes",
     ),
     "the limit of run restarts is never counted": (
-        "frameworks/checkpoints/restart.py",
+        "frameworks/restart/relaunch.py",
         "return int(count) if 0 <= rollout - int(previous) <= tolerated else 0",
         "return 0",
         "drivers_crash",

@@ -4,10 +4,10 @@ from collections import Counter
 
 from simulation import kernel
 from simulation.cluster import are_cut
+from simulation.launcher import NoLiveEngines
 from simulation.links import LINK_FAULTS
 from simulation.stall_rules import is_last_resort
 from trainer_hooks.cells.train_group import NoCellCanGoOn
-from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.driver import run
 
 #: The least throughput during a lasting fault, relative to what the working hardware allows.

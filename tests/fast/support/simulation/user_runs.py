@@ -20,6 +20,7 @@ from unittest import mock
 import ray
 
 from simulation import cluster, kernel, patching, ranks
+from simulation.launcher import last_save, losses
 from simulation.plan import Fault, Plan
 from simulation.stall_rules import is_last_resort
 from simulation.timed import run_directory
@@ -28,9 +29,7 @@ from trainer_hooks import log
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.fleet import State
 from trainer_hooks.frameworks import actor_start
-from trainer_hooks.frameworks.checkpoints.restart import fatal_loss
 from trainer_hooks.frameworks.driver import pool
-from trainer_hooks.frameworks.driver.last_save import save_live_state
 from trainer_hooks.frameworks.servers import service
 
 #: The cells are polled as usual for this long after a fault or a change of the cluster.
@@ -100,9 +99,9 @@ class UserWorld(World):
         return True
 
     def _save_before_restart(self, error):
-        self.losses.append(fatal_loss(error))
+        self.losses.append(losses.fatal_loss(error))
         self.counts["last resorts"] += is_last_resort(error)
-        save_live_state(error)
+        last_save.save_live_state(error)
 
     def _may_end_with(self, error):
         self.ending = f"after {kernel.now() / 3600:.1f} h: {error}"

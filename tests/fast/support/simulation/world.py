@@ -14,6 +14,7 @@ from unittest import mock
 
 from megatron_rollout.config import ConfigError
 from simulation import cluster, faults, kernel, launcher, patching, ranks, servers
+from simulation.launcher import MoreGpus, failed_nodes, last_save, losses, relaunch
 from simulation.patching import Restart
 from simulation.plan import BROKEN_GPU, LASTING, draw
 from simulation.recovery_rules import RecoveryRules
@@ -25,9 +26,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.frameworks import timeouts
-from trainer_hooks.frameworks.checkpoints import restart, resume
-from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
-from trainer_hooks.frameworks.driver.last_save import save_live_state
+from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples
 
@@ -168,10 +167,10 @@ class World:
                 self._script(args)
             except MoreGpus:
                 self._phase = "exit"
-                restart.grow()
+                relaunch.grow()
             except Exception as error:
-                failure = error if isinstance(error, ConfigError) else launcher.note_failed_start(args, error)
-                if not restart.fatal_loss(failure):
+                failure = error if isinstance(error, ConfigError) else failed_nodes.note_failed_start(args, error)
+                if not losses.fatal_loss(failure):
                     raise
                 self.rules.check_loss(error)
                 self._save_before_restart(failure)
@@ -180,7 +179,7 @@ class World:
                     self._repair()
                 self._phase = "exit"
                 try:
-                    restart.restart(self.plan.args(self.storage), failure)
+                    relaunch.restart(self.plan.args(self.storage), failure)
                 except Restart:
                     self.recovery.check_run_restart()
                     raise
@@ -207,7 +206,7 @@ class World:
 
     def _save_before_restart(self, error):
         if is_last_resort(error):
-            save_live_state(error)
+            last_save.save_live_state(error)
             self.stalls.check_last_resort(error)
 
     def _may_end_with(self, error):

@@ -23,8 +23,9 @@ from megatron_rollout.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import live_nodes
 from trainer_hooks.cells.supervision.health import first_line, node_of_actor
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
-from trainer_hooks.frameworks.checkpoints.restart import RestartFailed, is_restart
 from trainer_hooks.frameworks.driver.run import Run, run_of
+from trainer_hooks.frameworks.restart.losses import RestartFailed
+from trainer_hooks.frameworks.restart.relaunch import is_restart
 from trainer_hooks.ledger import MEMORY_S, Ledger
 from trainer_hooks.log import Event
 

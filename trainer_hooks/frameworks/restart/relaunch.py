@@ -9,7 +9,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-import re
 import sys
 from argparse import Namespace
 from pathlib import Path
@@ -17,15 +16,13 @@ from typing import NoReturn
 
 from megatron_rollout.patches import require
 from megatron_rollout.ray_utils import ray
-from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
-from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.failures import save_traceback
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.refusals import explain_loss
-from trainer_hooks.frameworks.checkpoints.start_over import CannotStartOver, plan_start_over
-from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing
+from trainer_hooks.frameworks.restart.losses import RestartFailed, fatal_loss
+from trainer_hooks.frameworks.restart.start_over import CannotStartOver, plan_start_over
+from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
 from trainer_hooks.log import iter_events
 
 #: Holds "ROLLOUT:COUNT[:recovery]": the last restart's checkpoint, the restarts in a row, and if a recovery had failed.
@@ -34,38 +31,9 @@ _RESTARTS = "TRAINER_HOOKS_RESTARTS"
 _ENVIRONMENT = dict(os.environ)
 
 
-class RestartFailed(NoLiveCells):
-    """The launcher has restarted the run, and its cells, its servers or their first weight update have failed."""
-
-
 def is_restart() -> bool:
     """Return whether the launcher itself has run this command again. Such a command has worked before."""
     return _RESTARTS in os.environ
-
-
-def fatal_loss(error: BaseException | None) -> str:
-    """If `error` comes from losing processes, so that a restart can help, describe that loss. Otherwise return ""."""
-    while error is not None:
-        if isinstance(error, NoLiveCells | NoLiveEngines):
-            return first_line(error).partition(": ")[2]
-        # Ranks fetch their samples from the rollout manager, and report a failure only as text.
-        if isinstance(error, StepFailed) and re.search(r"\b(OwnerDied|ObjectLost)Error\b", str(error)):
-            return "the samples were lost with the rollout manager or its node"
-        if isinstance(error, ray.exceptions.RayActorError) and getattr(error, "actor_init_failed", False):
-            return ""
-        losses = ray.exceptions.RayActorError, ray.exceptions.ObjectLostError, ray.exceptions.OutOfMemoryError
-        if isinstance(error, losses):
-            return f"the rollout manager or another actor outside the cells died ({first_line(error)})"
-        error = getattr(error, "cause", None) or error.__cause__
-    return ""
-
-
-def spares_trainers(error: BaseException | None) -> bool:
-    """Return whether the trainer cells survived the `fatal_loss` behind `error`, and their weights did not cause it."""
-    loss = fatal_loss(error)
-    while error is not None and not isinstance(error, NoLiveCells):
-        error = getattr(error, "cause", None) or error.__cause__
-    return bool(loss) and isinstance(error, RecoveryTimeout | None) and "weights are not finite" not in loss
 
 
 def restart(args: Namespace, error: Exception) -> NoReturn:

@@ -15,14 +15,11 @@ from fractions import Fraction
 
 from megatron_rollout.placement import connected_ray
 from megatron_rollout.ray_utils import ray
+from trainer_hooks.frameworks.driver.growth import GpuRequest
 from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.settings import Settings, option, roles
 
 logger = logging.getLogger(__name__)
-
-
-class MoreGpus(RuntimeError):
-    """A run that has resumed on too few GPUs has just saved a checkpoint, and should restart on more GPUs."""
 
 
 @dataclass(frozen=True)
@@ -119,17 +116,6 @@ def fit_to_cluster(args: Namespace) -> None:
     args.data_parallel_size = args.data_parallel_size // full.cells * size.cells
     args.num_trainer_cells = size.cells
     args.rollout_num_gpus = size.rollout_gpus
-
-
-class GpuRequest:
-    """A pending reservation of GPUs, which also makes an autoscaler add nodes."""
-
-    def __init__(self, gpus: int) -> None:
-        self.group = ray.util.placement_group([{"GPU": 1, "CPU": 1}] * gpus)
-
-    def granted(self) -> bool:
-        """Return whether Ray has reserved all the GPUs."""
-        return bool(ray.util.placement_group_table(self.group)["state"] == "CREATED")
 
 
 def _await_gpus(candidates: list[Size], wait_s: float, timeout_s: float) -> Size:

@@ -1,7 +1,4 @@
-"""Decide whether the launcher starts a run over that has failed before its first checkpoint.
-
-A start-over begins a new event log, so the environment carries what the next driver must know of the earlier ones.
-"""
+"""Remember which weights a run has begun with, so that it starts over only from those."""
 
 from __future__ import annotations
 
@@ -14,22 +11,14 @@ from pathlib import Path
 
 from megatron_rollout.config import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
-from trainer_hooks.frameworks.checkpoints.history import History
-from trainer_hooks.frameworks.checkpoints.roles import options_by_role, overwrite_each_other
 from trainer_hooks.frameworks.settings import option
 
 #: Holds a digest of the weights that the run began with.
 _WEIGHTS = "TRAINER_HOOKS_INITIAL_WEIGHTS"
-#: Holds the rollouts in which the earlier drivers have failed, separated by spaces.
-_FAILED_ROLLOUTS = "TRAINER_HOOKS_FAILED_ROLLOUTS"
 _WEIGHT_FILES = ("*.safetensors", "*.bin", "*.distcp", "mp_rank_*/*.pt")
 
 #: The digest of the weights that this process loads, by output directory. A resumed run has none.
 _initial_weights: dict[str, str] = {}
-
-
-class CannotStartOver(Exception):
-    """The message is a sentence with a trailing space, or empty if `explain_loss` gives the reason."""
 
 
 def note_initial_weights(args: Namespace, roles: Mapping[str, Namespace]) -> None:
@@ -61,26 +50,8 @@ def _describe_weights(args: Namespace) -> list[tuple[str, int, int]]:
     return files
 
 
-def plan_start_over(args: Namespace, history: History, *, has_begun: bool) -> dict[str, str]:
-    """Return the environment variables with which the same command starts the run over. Raises CannotStartOver.
-
-    A run that never saves would lose all its training at every failure. One that has not trained a step, or fails in one
-    rollout twice, probably has a cause that a restart does not remove.
-
-    Args:
-        has_begun: False if this driver has failed in its start, and so in no rollout.
-    """
-    saves = option(args, "save") and (option(args, "save_interval") or option(args, "recovery_save_interval"))
-    can_resume_later = saves and not overwrite_each_other(options_by_role(args))
-    has_trained = history.trained or _WEIGHTS in os.environ
+def initial_weights_variable(args: Namespace) -> dict[str, str]:
+    """Return the environment variable that passes the digest on to a start-over, or nothing for a resumed run."""
     # A start-over can fail before it has looked at its weights, as on a full disk.
     weights = _initial_weights.get(args.output_dir) or os.environ.get(_WEIGHTS)
-    if not (can_resume_later and has_trained and weights and history.began_with_weights and history.is_unsaved(args)):
-        raise CannotStartOver("")
-    failed = os.environ.get(_FAILED_ROLLOUTS, "").split()
-    if has_begun:
-        rollout = str(max(history.covered, default=-1) + 1)
-        if rollout in failed:
-            raise CannotStartOver(f"It has failed in rollout {rollout} twice, so it does not start over again. ")
-        failed.append(rollout)
-    return {_WEIGHTS: weights, _FAILED_ROLLOUTS: " ".join(failed)}
+    return {_WEIGHTS: weights} if weights else {}

@@ -1,0 +1,75 @@
+"""The cell groups that are running in this driver, and whether they could save a checkpoint now."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from typing import Protocol
+
+from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
+from trainer_hooks.frameworks.checkpoints.history import History
+from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
+from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
+from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.settings import option, roles_in
+from trainer_hooks.log import iter_events
+
+
+class SavingCells(Protocol):
+    """The part of `FrameworkCells` that the last save needs."""
+
+    args: Namespace
+    role: str
+    run: Run
+    saver: RoleSaver
+    timeouts: CellTimeouts
+    trained: int | None
+
+    @property
+    def is_within_rollout(self) -> bool: ...
+
+    def has_finite_weights(self) -> bool: ...
+
+    def take_gpus_from_servers(self) -> bool: ...
+
+
+#: The cell groups of this process's run that have started and not ended, by role.
+live_groups: dict[str, SavingCells] = {}
+
+
+class CannotSave(RuntimeError):
+    """The live cells cannot save a checkpoint from which the run could resume. The message says why."""
+
+
+def can_restart() -> bool:
+    """Return whether the run has a checkpoint to restart from, or its live cells could save one now."""
+    actor = live_groups["actor"]
+    if History(iter_events(actor.run.log.path)).resume_point(actor.args) is not None:
+        return True
+    rollout = last_trained()
+    try:
+        check_savable(groups_in(rollout), rollout)
+    except CannotSave:
+        return False
+    return bool(option(actor.args, "save"))
+
+
+def last_trained() -> int:
+    """Return the last rollout that a role has finished under this driver, or -1."""
+    return max((group.trained for group in live_groups.values() if group.trained is not None), default=-1)
+
+
+def groups_in(rollout: int) -> list[SavingCells]:
+    """Return the groups whose roles train in a rollout."""
+    roles = roles_in(live_groups["actor"].args, rollout)
+    return [group for role, group in live_groups.items() if role in roles]
+
+
+def check_savable(due: list[SavingCells], rollout: int) -> None:
+    """Raise CannotSave if a role still needs a checkpoint of `rollout`, but the run could not resume from one saved now."""
+    if all(group.saver.latest == rollout for group in due):
+        return
+    if not all(group.trained == rollout and not group.is_within_rollout for group in due):
+        raise CannotSave("a rollout is only partly trained")
+    if not script_saves_after(due[0].args, rollout) and (problem := recovery_save_problem(due[0].args, rollout)):
+        raise CannotSave(problem)
