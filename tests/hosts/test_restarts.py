@@ -58,7 +58,7 @@ def test_a_run_without_a_checkpoint_starts_over_although_its_first_spare_is_brok
         assert run.finish() == {spare.node_id}
     assert [event["nodes"] for event in run.events("nodes_suspected")] == [[broken_spare.node_id]]
     assert len(run.events("accepted", "events.jsonl.1")) == 2 and len(run.events("accepted")) == 3
-    assert "Starting over from the initial weights (restart 2 of 3)" in run.log.read_text()
+    assert "Starting over from the initial weights (restart 2 of 6)" in run.log.read_text()
 
 
 @pytest.mark.slow

@@ -152,7 +152,7 @@ def test_a_recovery_that_never_succeeds_saves_restarts_and_then_ends_the_run(mon
     monkeypatch.setattr(World, "_may_end_with", lambda *given: endings.append(str(given[1])) or may_end_with(*given))
     monkeypatch.setattr(Fleet, "mark_dead", lambda *_: None)
     monkeypatch.setattr(World, "_spares_after", lambda *_: 0)
-    outcome = stall_with_a_partition(4, spares=0, save_interval=100, recovery_timeout=timeout_s)
+    outcome = stall_with_a_partition(4, spares=0, save_interval=100, recovery_timeout=timeout_s, max_run_restarts=3)
     assert outcome.violation == "" and (outcome.counts[LAST_RESORTS], outcome.counts["restarts"]) == (4, 3)
     (ending,) = endings
     assert re.search(r"Most failures: trainer cell 0 \(GPU 0 of node-0\).*rollout 2, the limit of --max-run-", ending)

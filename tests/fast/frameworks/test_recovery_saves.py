@@ -17,6 +17,7 @@ from trainer_hooks.frameworks.checkpoints import directories, role_saver
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.launcher import launch
+from trainer_hooks.frameworks.restart import launches
 from trainer_hooks.log import read_events
 
 
@@ -41,7 +42,7 @@ def test_a_whole_run_leaves_the_frameworks_files(tmp_path, options, recovery, as
 @pytest.mark.parametrize(("given_rollouts", "saved"), [(None, [3, 6, 7, 11, 13]), (14, [3, 7, 11, 13])])
 def test_an_epoch_ends_with_a_save_only_if_the_framework_counts_epochs(tmp_path, monkeypatch, given_rollouts, saved):
     monkeypatch.setattr(launch, "trainer_cell_problems", lambda args: [])
-    monkeypatch.setattr("trainer_hooks.frameworks.restart.launches._cell_runs", [])
+    monkeypatch.setattr(launches, "_cell_runs", [])
     monkeypatch.setattr(launch.importlib, "import_module", mock.Mock())
     args = Script(tmp_path, save_interval=4, num_epoch=2, num_rollout=given_rollouts).parse()
     launch.use_trainer_cells(mock.Mock(), args)
@@ -216,7 +217,7 @@ def test_a_full_disk_is_called_that(tmp_path, monkeypatch, number, is_full):
     assert not directories.is_full(str(tmp_path))
     monkeypatch.setattr(os, "fsync", fail)
     error = RuntimeError("basic_ios::clear: iostream error")
-    launch._note_full_disk(Namespace(save=str(tmp_path), output_dir="run"), error)
+    launches._note_full_disk(Namespace(save=str(tmp_path), output_dir="run"), error)
     assert (f"The disk of --save {tmp_path} is full" in str(vars(error).get("__notes__"))) == is_full
 
 

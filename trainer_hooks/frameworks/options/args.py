@@ -69,7 +69,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     add("--recovery-save-interval", count, between)
     add = option_group(parser, "Advanced: trainer cells")
     restarts = "Automatic restarts from the same checkpoint after a failure that the trainer cells cannot absorb"
-    add("--max-run-restarts", natural, restarts, 3)
+    add("--max-run-restarts", natural, restarts, 6)
     wait = "Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and servers"
     add("--restart-gpu-wait", natural, wait, 120)
     add("--cell-start-timeout", positive, "Seconds that a cell or server may take to start", 3600.0)

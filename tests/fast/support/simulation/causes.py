@@ -161,7 +161,7 @@ def _spare_lost(world, fault):
 
 def _drivers_crash(world, fault):
     """All cells crash in their next step, under this driver and under the next few."""
-    world.doomed_drivers = world.counts["drivers"] + kernel.current.rng.randrange(6)
+    world.doomed_drivers = world.counts["drivers"] + kernel.current.rng.randrange(9)
 
 
 INJECT = {

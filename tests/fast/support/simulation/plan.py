@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 
 from simulation.cluster import CUT_PAIRS, CUTS
+from simulation.defaults import launcher_defaults
 from simulation.ranks import INITIAL_WEIGHTS, gradient_of, stepped
 
 #: With these short timeouts, a schedule takes less time, and more of its faults outlast a timeout.
@@ -194,7 +195,7 @@ class Plan:
             cell_save_timeout=40.0,
             distributed_timeout_minutes=2,
             distributed_backend="gloo",
-            max_run_restarts=3,
+            max_run_restarts=launcher_defaults()["max_run_restarts"],
             no_warm_spares=True,
             check_weights=False,
             inject_fault=(),
