@@ -28,7 +28,7 @@ _FOR_THIS_ENVIRONMENT = [
         ("backends/sglang_utils/arguments.py", f"= args.sglang_{long}_parallel_size", f"= args.sglang_{short}_size")
         for short, long in (("dp", "data"), ("pp", "pipeline"), ("ep", "expert"))
     ),
-    ("backends/megatron_utils/arguments.py", '"norm_epsilon", equal),\n        ("rope', '"layernorm_epsilon", equal),\n        ("rope'),
+    ("backends/megatron_utils/arguments.py", '"norm_epsilon", equal),\n    ]', '"layernorm_epsilon", equal),\n    ]'),
     ("backends/megatron_utils/model_provider.py", "def wrapped_provider(pre_process=True, post_process=True, vp_stage=None)",
      "def wrapped_provider(pre_process=True, post_process=True, vp_stage=None, **newer)"),
 ]  # fmt: skip
