@@ -6,6 +6,7 @@ import importlib
 import io
 import logging
 import sys
+import tempfile
 import traceback
 from typing import NamedTuple
 
@@ -22,7 +23,7 @@ def installed():
 
 
 class Start(NamedTuple):
-    """What the launcher makes of a command line: its refusal or traceback, its messages, and the framework's options."""
+    """What the launcher makes of a command line: its refusal or traceback, its messages, and the switches that result."""
 
     error: str
     messages: str
@@ -31,18 +32,21 @@ class Start(NamedTuple):
 
 def start(argv):
     """Take a command line through the launcher's parsing and patches. Call this in a process of its own."""
-    sys.argv, messages = ["train.py", *argv], io.StringIO()
-    logging.getLogger("trainer_hooks").addHandler(logging.StreamHandler(messages))
-    try:
-        with contextlib.redirect_stderr(messages), contextlib.redirect_stdout(io.StringIO()):
-            install(importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK)
-            args = importlib.import_module(f"{FRAMEWORK}.utils.arguments").parse_args()
-    except ConfigError as error:
-        return Start(str(error), messages.getvalue(), {})
-    except BaseException:  # argparse exits.
-        return Start(traceback.format_exc(), messages.getvalue(), {})
-    plain = {name: value for name, value in vars(args).items() if isinstance(value, bool | int | float | str)}
-    return Start("", messages.getvalue(), plain)
+    sys.argv, error, options = ["train.py", *argv], "", {}
+    with tempfile.TemporaryFile("w+") as messages:  # Megatron needs a stderr with a file descriptor.
+        logging.getLogger("trainer_hooks").addHandler(logging.StreamHandler(messages))
+        try:
+            with contextlib.redirect_stderr(messages), contextlib.redirect_stdout(io.StringIO()):
+                install(importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK)
+                options = vars(importlib.import_module(f"{FRAMEWORK}.utils.arguments").parse_args())
+        except ConfigError as refusal:
+            error = str(refusal)
+        except BaseException:  # argparse exits.
+            error = traceback.format_exc()
+        messages.seek(0)
+        return Start(
+            error, messages.read(), {name: value for name, value in options.items() if isinstance(value, bool)}
+        )
 
 
 def use_omissions(args):

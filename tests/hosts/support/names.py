@@ -100,7 +100,9 @@ RELIED_ON = {
 
 
 #: Functions that the tested trees of a framework have in different files. We find them through their callers.
-MOVING = {"gather_and_reduce_log_dict", "rollout_log_metric_contribution", "tensorize_rollout_data_for_training"}
+MOVING = {"gather_and_reduce_log_dict", "rollout_log_metric_contribution"}
+#: Functions that we patch only for speed, if a tree has them.
+OPTIONAL = {"tensorize_rollout_data_for_training"}
 
 
 def used_names(version: str, defined: Names) -> Names:
@@ -135,7 +137,7 @@ def _methods(ours: Uses, defined: Names, classes: set[tuple[str, str]]):
 def _derived(ours: Uses, defined: Names):
     for path in ours.paths:
         yield from _resolve(path.split("."), defined)
-    for member in ours.members & defined[ANYWHERE].keys():
+    for member in (ours.members - OPTIONAL) & defined[ANYWHERE].keys():
         functions = [
             (file, name)
             for file, entries in defined.items()

@@ -55,8 +55,9 @@ class Splitter:
             with redirected_puts(splitting, put), ExitStack() as patches:
                 params = "total_lengths", "global_batch_size"
                 wrapper_of(splitting, "build_dp_schedule", params=params, until=patches)(separately)
-                if hasattr(splitting, "tensorize_rollout_data_for_training"):
-                    wrapper_of(splitting, "tensorize_rollout_data_for_training", until=patches)(_tensorize_arrays)
+                names = "tensorize_rollout_data_for_training", "_tensorize_rollout_data_for_training"
+                if any(hasattr(splitting, name) for name in names):
+                    wrapper_of(splitting, names, until=patches)(_tensorize_arrays)
                 self.split(args, {"dp_size": len(rows)}, padded)
 
         return store_batch(batch, package, args, plan=lambda: scheduled_steps(splitting.build_dp_schedule, args, batch))
