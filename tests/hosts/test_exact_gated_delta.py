@@ -9,7 +9,17 @@ import torch
 from delta_job import delta_options, replace_by_delta
 from framework_runs import LIMIT_S
 from interpreted_kernels import servers_python
-from test_true_on_policy import CP2, EP2, TP2, assert_exact, gpus, launch, record, with_transformer_engine
+from test_true_on_policy import (
+    CP2,
+    EP2,
+    TP2,
+    assert_exact,
+    assert_no_difference_is_reported,
+    gpus,
+    launch,
+    record,
+    with_transformer_engine,
+)
 
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
@@ -33,7 +43,7 @@ def run_exactly(directory, monkeypatch, family, options, **sizes):
     )
     print(f"{int(differences.count_nonzero())} of {len(differences)} logprobs differ")
     assert_exact(differences, metric, rollouts=2)
-    assert "although the samples" not in (directory / "log").read_text()
+    assert_no_difference_is_reported(directory, rollouts=2)
 
 
 @pytest.mark.slow
@@ -62,6 +72,33 @@ def test_layouts_that_differ_between_the_two_sides(tmp_path, monkeypatch, family
     run_exactly(tmp_path, monkeypatch, family, options, num_key_value_heads=kv_heads)
 
 
+def short_job(directory, family):
+    """Write a model of `family` and one recorded rollout of two steps, and return their options."""
+    replace_by_delta(make_job(directory, rollouts=1) / "hf", family)
+    recorded = torch.load(directory / "0.pt")
+    for sample in recorded["samples"]:  # The interpreter takes tens of milliseconds per token.
+        sample.update(tokens=sample["tokens"][:7], response_length=4, rollout_log_probs=sample["rollout_log_probs"][:4])
+    torch.save(recorded | {"samples": recorded["samples"][:8]}, directory / "0.pt")
+    # With one step, slime would compute no old logprobs.
+    sizes = "--make-vocab-size-divisible-by 2 --rollout-batch-size 2 --global-batch-size 4"
+    return f"{delta_options(FRAMEWORK, family)} {sizes}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [TP2, "--tensor-model-parallel-size 2"], ids=["sequence-parallel", "plain"])
+def test_replicated_weights_stay_equal_on_tp_ranks_that_round_differently(tmp_path, options):
+    """In float32, where a gradient's last bit reaches the weights at once. Without the option, the copies diverge."""
+    options += f" {short_job(tmp_path, 'qwen3_5')}"
+
+    def unequal_replicas(exact):
+        first, second = (rank["weights"] for rank in record(tmp_path, options, 2, exact, with_transformer_engine))
+        replicated = [name for name in first if "linear_attn" in name or "norm" in name]
+        return [name for name in replicated if not np.array_equal(first[name], second[name])]
+
+    assert unequal_replicas(exact=False)
+    assert not unequal_replicas(exact=True)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "options", "ranks"),
@@ -69,13 +106,7 @@ def test_layouts_that_differ_between_the_two_sides(tmp_path, monkeypatch, family
 )
 def test_the_option_changes_logprobs_and_gradients_only_by_rounding(tmp_path, family, options, ranks):
     """In float32. The framework's own layers are the reference."""
-    replace_by_delta(make_job(tmp_path, rollouts=1) / "hf", family)
-    recorded = torch.load(tmp_path / "0.pt")
-    for sample in recorded["samples"]:  # The interpreter takes tens of milliseconds per token.
-        sample.update(tokens=sample["tokens"][:7], response_length=4, rollout_log_probs=sample["rollout_log_probs"][:4])
-    torch.save(recorded | {"samples": recorded["samples"][:8]}, tmp_path / "0.pt")
-    options += f" {delta_options(FRAMEWORK, family)} --make-vocab-size-divisible-by 2 --rollout-batch-size 2"
-    options += " --global-batch-size 4"  # With one step, slime would compute no old logprobs.
+    options += f" {short_job(tmp_path, family)}"
     exact, plain = (record(tmp_path, options, ranks, flag, with_transformer_engine) for flag in (True, False))
     pairs = list(zip(exact, plain, strict=True))
     logprobs, expected = (

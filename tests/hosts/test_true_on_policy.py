@@ -36,20 +36,28 @@ TP2 = "--tensor-model-parallel-size 2 --sequence-parallel"
 EP2 = "--expert-model-parallel-size 2 --expert-tensor-parallel-size 1"
 CP2 = "--context-parallel-size 2"
 RECOMPUTE = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
+REPORTER = "trainer_hooks.frameworks.rank.on_policy"
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
 
 
 def interpret(args):
-    """Run in each train actor. In a whole run, also write its metrics to a file."""
+    """Run in each train actor. In a whole run, also write its metrics and its reports of differences to files.
+
+    The driver's log has no output of Ray's workers.
+    """
     use_interpreter()
     if not args.save_debug_train_data:
         return
+    directory = Path(args.save_debug_train_data).parents[1]
+    reporter = logging.getLogger(REPORTER)
+    reporter.setLevel(logging.INFO)
+    reporter.addHandler(logging.FileHandler(directory / "differences.log"))
     trackers = tracking_module()
     log = trackers.log
 
     def record(args, metrics, step_key):
-        with Path(args.save_debug_train_data).parents[1].joinpath("metrics.jsonl").open("a") as file:
+        with (directory / "metrics.jsonl").open("a") as file:
             file.write(json.dumps(metrics, default=float) + "\n")
         log(args, metrics, step_key)
 
@@ -89,6 +97,11 @@ def assert_exact(differences, metric, rollouts=3):
     assert len(differences) >= rollouts * 8 and not differences.any()
     assert metric("train_rollout_logprob_abs_diff") == metric("train_rollout_logprob_max_diff") == [0.0, 0.0] * rollouts
     assert metric("ppo_kl")[0::2] == [0.0] * rollouts and all(metric("ppo_kl")[1::2])
+
+
+def assert_no_difference_is_reported(directory, rollouts):
+    reports = (directory / "differences.log").read_text().splitlines()
+    assert reports == ["--true-on-policy: logprobs differ from the rollout's by at most 0"] * (2 * rollouts)
 
 
 def gpus(trainer, server):
@@ -175,7 +188,7 @@ def test_slime_is_exact_in_bfloat16_over_a_weight_update(tmp_path, monkeypatch, 
     differences, metric = launch(tmp_path, options, rollouts=2, prepare=prepare)
     print(f"{int(differences.count_nonzero())} of {len(differences)} logprobs differ")
     assert_exact(differences, metric, rollouts=2)
-    assert "although the samples" not in (tmp_path / "log").read_text()
+    assert_no_difference_is_reported(tmp_path, rollouts=2)
 
 
 @pytest.mark.only("slime")
@@ -196,7 +209,7 @@ class Recording(TrainActor):
         self.found = {"log_probs": {}, "ref_log_probs": {}, "gradients": {}, "warnings": []}
         handler = logging.Handler(logging.WARNING)
         handler.emit = lambda record: self.found["warnings"].append(record.getMessage())
-        logging.getLogger("trainer_hooks.frameworks.rank.on_policy").addHandler(handler)
+        logging.getLogger(REPORTER).addHandler(handler)
         step = self.optimizer.step
 
         def record_first_gradients():
@@ -215,7 +228,8 @@ class Recording(TrainActor):
         return found
 
     def recorded(self):
-        return self.found
+        parameters = self.model[0].named_parameters()
+        return self.found | {"weights": {name: parameter.detach().numpy().copy() for name, parameter in parameters}}
 
 
 def exact_arguments(args, *options):
@@ -414,6 +428,19 @@ def test_layouts_change_no_logprob_and_the_option_no_gradient(request, job, opti
     assert other_logprobs != logprobs
     assert len(norms) == 2 and norms == pytest.approx(other_norms, rel=1e-4)
     assert distance(start, end) > 1e-3 and distance(end, other_end) < 1e-5
+
+
+@pytest.mark.only("slime")
+def test_experts_that_each_tp_rank_holds_whole_are_trained_as_on_one_rank(experts):
+    """With neither EP nor expert TP, megatron-core leaves each TP rank's experts the gradient of its own tokens."""
+    common = "--make-vocab-size-divisible-by 2"
+    first, second = (rank["weights"] for rank in record(experts, f"{common} {TP2} --expert-tensor-parallel-size 1", 2))
+    (alone,) = record(experts, common)
+    names = [name for name in first if ".experts." in name]
+    assert names
+    for name in names:
+        assert np.array_equal(first[name], second[name]), name
+        assert abs(first[name] - alone["weights"][name]).max() < 1e-5, name
 
 
 def test_what_is_not_covered_is_rejected_by_name(experts):

@@ -71,9 +71,10 @@ CASES = (
     Case("live-separate-tp2", servers=f"{_OURS} {_TWO_GPUS}", server_gpus=2),
     Case(
         "live-true-on-policy-qwen3.5",
-        servers=f"{_OURS} {_TWO_GPUS} --true-on-policy",
+        _TP2,  # Each TP rank then tunes its own kernels of fla.
+        f"{_OURS} {_TWO_GPUS} --colocate --true-on-policy",
         model="qwen3_5",
-        server_gpus=2,
+        cell_gpus=2,
     ),
     Case("live-true-on-policy", servers=f"{_OURS} --colocate --true-on-policy"),
     Case("recorded-offloaded-optimizer", _OFFLOADED),

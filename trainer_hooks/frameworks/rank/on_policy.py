@@ -9,7 +9,7 @@ import importlib
 import logging
 import warnings
 from argparse import Namespace
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from megatron_rollout.device import device
 from megatron_rollout.model.exact.agreement import compare_in_job
+from megatron_rollout.model.exact.replicas import equalize_replica_gradients
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.rope_tables import use_checkpoint_rope
 from megatron_rollout.patches import Original, wrapper_of
@@ -75,15 +76,26 @@ def _patch_setup(framework: str) -> ModuleType:
             # Only a KL term and the frameworks' own checks compare the reference model with the policy.
             is_compared = bool(args.kl_coef or args.kl_loss_coef or args.ci_test)
             logprobs = _Logprobs(framework, architecture.vocab_size, exact_reference=is_compared)
-            for chunk in unwrap_model(built[0]):
+            chunks, optimizer = unwrap_model(built[0]), built[1]
+            for chunk in chunks:
                 use_checkpoint_rope(chunk, architecture)
                 make_exact(chunk, architecture, is_on=lambda: logprobs.is_on)
+            if optimizer is not None:
+                _keep_replicas_equal(chunks, optimizer)
             ours = fingerprint(architecture, args.params_dtype, tp=mpu.get_tensor_model_parallel_world_size())
             compare_in_job(f"trainer rank {dist.get_rank()}", ours)
             logprobs.install(model)
         return built
 
     return model
+
+
+def _keep_replicas_equal(chunks: Sequence[torch.nn.Module], optimizer: Any) -> None:
+    @wrapper_of(optimizer, "step")
+    def step_with_equal_replicas(original: Original, *arguments: object, **options: object) -> Any:
+        """Keep replicated weights equal on all TP ranks."""
+        equalize_replica_gradients(chunks, mpu.get_tensor_model_parallel_group())
+        return original(*arguments, **options)
 
 
 class _Logprobs:

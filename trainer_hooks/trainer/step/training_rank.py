@@ -26,6 +26,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron_rollout.device import device
 from megatron_rollout.model.build import build_model, transformer_config
 from megatron_rollout.model.exact.agreement import compare_in_job
+from megatron_rollout.model.exact.replicas import equalize_replica_gradients
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.layers.rope import rotate_packs_at_once
 from megatron_rollout.model.weights import WeightMap, load_hf, save_hf
@@ -193,6 +194,8 @@ class TrainerRank:
 
     def step(self) -> dict[str, float]:
         """Apply the gradient, which the caller has checked to be finite, and return `grad_norm` and `lr`."""
+        if self.spec.true_on_policy:
+            equalize_replica_gradients([self.model], self.groups.tp)
         success, grad_norm, _ = self.optimizer.step()
         if not success:
             raise FloatingPointError("the optimizer found an overflow (NaN or infinite gradients), and took no step")

@@ -1,0 +1,36 @@
+"""Keep the weights that every TP rank holds whole equal on all of those ranks, for `--true-on-policy`.
+
+The exact forward pass uses each rank's own copy, and a weight update sends only one of them. megatron-core assumes that
+the copies get equal gradients, but their last bits can differ:
+
+- slime and Miles run a whole Gated DeltaNet layer on every TP rank, with kernels that each process tunes by timing them.
+- Without sequence parallelism, each rank computes the gradients of the norms by itself.
+- With trainer cells, each TP rank has its own all-reduce across cells, and so its own order of sums.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch.distributed as dist
+from torch.nn import Module
+
+
+def equalize_replica_gradients(chunks: Iterable[Module], tp: dist.ProcessGroup) -> None:
+    """Give each replicated parameter the same gradient on all ranks of `tp`, in place.
+
+    Call this on all those ranks after every other reduction, just before the optimizer's step.
+    """
+    if tp.size() == 1:
+        return
+    first_rank = dist.get_global_rank(tp, 0)  # megatron-core's gradient norm also counts that rank's copy.
+    for chunk in chunks:
+        for name, parameter in chunk.named_parameters():
+            gradient = getattr(parameter, "main_grad", None)
+            if gradient is None or not getattr(parameter, "allreduce", True):  # With EP, experts have their own group.
+                continue
+            if ".experts." in name:
+                # Without EP and expert TP, each TP rank runs all experts on its own tokens, and nothing adds them up.
+                dist.all_reduce(gradient, group=tp)
+            elif not getattr(parameter, "tensor_model_parallel", False):
+                dist.broadcast(gradient, first_rank, group=tp)
