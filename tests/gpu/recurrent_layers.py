@@ -28,4 +28,4 @@ def random_weights(sizes, dtype):
         D=torch.randn(heads),
     )
     on_gpu = {name: tensor.cuda() for name, tensor in weights.items()}
-    return SimpleNamespace(delta=sizes, mamba=sizes, config=SimpleNamespace(layernorm_epsilon=1e-5), **on_gpu)
+    return SimpleNamespace(delta=sizes, mamba=sizes, **on_gpu)

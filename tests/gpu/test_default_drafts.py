@@ -8,8 +8,8 @@ import pytest
 import torch
 from engine_support import add_all, finish, prompts
 
-from megatron_rollout.engine.speculation import start_check
-from megatron_rollout.engine.speculation.start_check import DROPPED, LACKS_MEMORY, samples_like_torch
+from megatron_rollout.engine import start_check
+from megatron_rollout.engine.start_check import DROPPED, LACKS_MEMORY, samples_like_torch
 from megatron_rollout.types import SamplingParams
 
 SMALL = dict(max_requests=8, num_cuda_graphs=1, buffer_size_gb=0.1)

@@ -41,7 +41,7 @@ def _layer(heads, head_dim, groups, state_size, dtype):
         D=torch.randn(heads),
         norm=(1 + torch.rand(heads * head_dim)).to(dtype),
     )
-    return SimpleNamespace(mamba=mamba, config=SimpleNamespace(layernorm_epsilon=1e-5), **weights)
+    return SimpleNamespace(mamba=mamba, **weights)
 
 
 def _recurrence(layer, tokens, history, state):
@@ -84,7 +84,7 @@ def test_the_kernels_equal_the_recurrence(sizes, dtype, tolerance):
     shapes = StateRing.shapes(layer.mamba, RingSize.for_drafts(layer.mamba, len(requests), 3), 1, dtype)
     ring = StateRing(*(torch.full(shape, torch.nan, dtype=kind).cuda() for shape, kind in shapes))
     ring.inputs[: len(DECODES), :POSITION] = stored[0][: len(DECODES)]
-    out = mamba2(on_gpu, x.cuda(), *stored, plan, len(requests) + 2, prefills=True, ring=ring).cpu()
+    out = mamba2(on_gpu, x.cuda(), *stored, plan, len(requests) + 2, prefills=True, ring=ring, eps=1e-5).cpu()
 
     # At real sizes, a CPU would need minutes for the float64 recurrence.
     layer, where = sized((on_gpu, "cuda"), (layer, "cpu"))

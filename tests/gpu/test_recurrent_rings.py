@@ -12,6 +12,7 @@ from sizes import sized
 
 from megatron_rollout.engine.cache.state_ring import StateRing
 from megatron_rollout.engine.cache.state_writes import RingSize, StateWrites
+from megatron_rollout.kernels.recurrent_plan import recurrent_plan, upload_plan
 from megatron_rollout.model.recurrent_config import Mamba2Config
 
 #: The prompts' lengths. The first is shorter than the convolution's window. There are enough of them to make the programs of
@@ -46,19 +47,13 @@ class _Layer:
         from megatron_rollout.kernels.mamba2 import mamba2
 
         sources = rows if decodes else np.full_like(rows, -1)
-        snapshots = rows + len(self.states) // 2, np.full_like(rows, snapshot_after)
-        plan = dict(
-            state_requests=np.column_stack((counts.cumsum() - counts, counts, sources, rows, *snapshots)),
-            ring_rows=np.column_stack((rows, *ring_rows)),
-            token_rows=np.arange(len(rows)).repeat(counts),
-            request_count=[len(rows)],
-            decode_count=[len(rows) * decodes],
-        )
-        plan = {name: torch.tensor(array).int().cuda().flatten() for name, array in plan.items()}
+        slots = dict(sources=sources, targets=rows, snapshots=rows + len(self.states) // 2, rings=rows)
+        ring = dict(zip(("stored", "written", "snapshot_at", "positions"), ring_rows, strict=True))
+        plan = recurrent_plan(counts, decoding=len(rows) * decodes, snapshot_after=snapshot_after, **slots, **ring)
         run = mamba2 if isinstance(self.weights.delta, Mamba2Config) else gated_delta
         side_by_side = 2  # A program loops over two requests.
-        arguments = self.weights, x.cuda(), self.history, self.states, plan, side_by_side
-        return run(*arguments, prefills=not decodes, ring=self.ring).cpu()
+        arguments = self.weights, x.cuda(), self.history, self.states, upload_plan(plan, "cuda"), side_by_side
+        return run(*arguments, prefills=not decodes, ring=self.ring, eps=1e-5).cpu()
 
     def snapshots(self):
         return [tensor[len(tensor) // 2 :].cpu() for tensor in (self.history, self.states)]

@@ -8,7 +8,7 @@ starts from S, with the cumulative sums l_t of a, this equals
 which takes only matrix products (Dao and Gu 2024, arXiv:2405.21060, section 6). The rows of a state are independent. So a
 program keeps some rows of one head in registers while it goes through a prefill's chunks, and no state per chunk is stored.
 
-The kernels read the step from device memory, so CUDA graphs can hold them. `RecurrentAttention` describes REQUESTS, of
+The kernels read the step from device memory, so CUDA graphs can hold them. `recurrent_plan` describes REQUESTS, of
 which the first DECODING are not prefills. PROJECTED has, for each token and group, the gate, x, B, C and the time steps.
 CONV has x, B and C after the convolution. There are GROUPS groups of HEADS heads, each with a state of P rows by N.
 A decoding request has a ring of LENGTH updates (see `state_ring.py`).
@@ -163,6 +163,7 @@ def mamba2(
     *,
     prefills: bool,
     ring: Sequence[Tensor],
+    eps: float,
 ) -> Tensor:
     """Run a `Mamba2` layer between its two projections, and update its states in place.
 
@@ -171,10 +172,11 @@ def mamba2(
         x: The contiguous output of its input projection, [tokens, width].
         history: The last inputs of the convolution, [slots, window - 1, channels].
         states: The recurrent states in float32, [slots, heads, head size, state size].
-        plan: The step's `state_requests`, `ring_rows`, `request_count`, `decode_count` and `token_rows`.
+        plan: The step's `recurrent_plan`, on the device.
         rows: For how many requests programs are started. They loop over any others.
         prefills: Whether the step may have prefills.
         ring: The layer's `StateRing`.
+        eps: The epsilon of the gated norm.
 
     Returns:
         The input of the output projection, [tokens, heads * head size]. Padding tokens get zeros.
@@ -198,7 +200,7 @@ def mamba2(
         )  # fmt: skip
     out = x.new_empty(read.shape)
     _gated_norm[(tokens, groups)](
-        read, x, layer.norm, out, plan["token_rows"], layer.config.layernorm_epsilon,
+        read, x, layer.norm, out, plan["token_rows"], eps,
         WIDTH=width // groups, SIZE=inner, PAD=triton.next_power_of_2(inner),
     )  # fmt: skip
     return out

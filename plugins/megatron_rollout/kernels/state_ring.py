@@ -1,6 +1,6 @@
 """The parts that the recurrent kernels share: reading a step's requests, and using their rings of state updates.
 
-`RecurrentAttention` has the layout of REQUESTS and RING_ROWS, and `engine/cache/state_ring.py` that of KEYS, VALUES and
+`recurrent_plan` has the layout of REQUESTS and RING_ROWS, and `engine/cache/state_ring.py` that of KEYS, VALUES and
 DECAYS. Here those three point to the start of one head's ring. A ring has LENGTH tokens, and a token has a key of K entries,
 V values and one decay. A program has the `rows` of a head's state [V, K], and `dims` counts its columns. Both may be padded.
 """

@@ -166,6 +166,16 @@ class Architecture:
         """The config of the model's Gated DeltaNet or Mamba-2 layers, or None if it has no recurrent layers."""
         return self.delta or self.mamba
 
+    @property
+    def centered_norms(self) -> bool:
+        """Whether the weights of the RMSNorms hold the gain minus one, as in all families with Gated DeltaNet."""
+        return self.delta is not None
+
+    @property
+    def gated_attention(self) -> bool:
+        """Whether each query head has a sigmoid gate on its output, as in all families with Gated DeltaNet."""
+        return self.delta is not None
+
     def is_recurrent(self, layer: int) -> bool:
         """Return whether the layer with this index has a recurrent state."""
         return self.recurrent is not None and layer in self.recurrent.layers

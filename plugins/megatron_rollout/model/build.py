@@ -76,8 +76,8 @@ def transformer_config(
         add_qkv_bias=a.qkv_bias,
         qk_layernorm=a.qk_norm,
         normalization="RMSNorm",
-        layernorm_zero_centered_gamma=a.delta is not None,
-        attention_output_gate=a.delta is not None,
+        layernorm_zero_centered_gamma=a.centered_norms,
+        attention_output_gate=a.gated_attention,
         gated_linear_unit=a.activation.inputs == 2,
         activation_func={"gelu": gelu, "relu2": squared_relu}.get(a.activation.kind, F.silu),
         add_bias_linear=False,
@@ -196,10 +196,10 @@ def decoder_layer_spec(a: Architecture, number: int, dtype: torch.dtype = torch.
     """Return megatron-core's specification of the layer with index `number`."""
     layer = layer_spec(qk_layernorm=a.qk_norm)
     attention = layer.submodules.self_attention
-    if a.delta is not None:
+    if a.gated_attention:
         attention.module = GatedAttention
-        if number in a.delta.layers:
-            layer.submodules.self_attention = ModuleSpec(module=GatedDelta, params={"delta": a.delta})
+    if a.delta is not None and number in a.delta.layers:
+        layer.submodules.self_attention = ModuleSpec(module=GatedDelta, params={"delta": a.delta})
     if a.latent is not None:
         attention.module, attention.params["latent"] = LatentAttention, a.latent
         attention.submodules.linear_proj = functools.partial(ValueProjection, size=a.latent.v_head_dim)

@@ -118,7 +118,7 @@ def _norms(family: Family, sparse: bool) -> dict[str, str]:
 
 def _attention(a: Architecture, layer: AttentionConfig, at: str) -> dict[str, Mapping]:
     hidden, size, stored = a.hidden_size, layer.head_dim, "k" if layer.keys_are_values else "kv"
-    queries = a.num_heads * size * (1 if a.delta is None else 2)  # Gated attention stores a gate with each query.
+    queries = a.num_heads * size * (2 if a.gated_attention else 1)  # Each query is stored with its gate.
     heads = {"q": queries} | dict.fromkeys(stored, layer.num_kv_heads * size)
     groups = (queries // (layer.num_kv_heads * layer.kv_copies), *[size] * len(stored))
 

@@ -240,7 +240,7 @@ def test_sampling_follows_the_distribution(one_rank: RankPool, checkpoints: dict
 
 @pytest.mark.parametrize("vocab_size", [4, 64, 32000, 262144])
 def test_rounding_cannot_change_what_the_start_checks_top_k_and_top_p_keep(vocab_size):
-    from megatron_rollout.engine.speculation.start_check import TRUNCATED_REQUESTS, kept_by_torch, ranked_logits
+    from megatron_rollout.engine.start_check import TRUNCATED_REQUESTS, kept_by_torch, ranked_logits
 
     for logits, params in zip(ranked_logits(len(TRUNCATED_REQUESTS), vocab_size), TRUNCATED_REQUESTS, strict=True):
         assert torch.equal(logits.bfloat16().float(), logits)

@@ -86,7 +86,7 @@ print([one.subject for one in gpu.examine(flags, *gpu._settings(flags), pathlib.
 """
 STRAY = "engine/runner.py", "torch.cuda.mem_get_info()[0]", "torch.cuda.mem_get_info(0)[0]"
 OTHER_SEED = "engine/runner.py", "sample.params, sample.seed,", "sample.params, sample.seed + 1,"
-NO_MEMORY = "engine/speculation/start_check.py", "torch.cuda.mem_get_info()[0]", "0"
+NO_MEMORY = "engine/start_check.py", "torch.cuda.mem_get_info()[0]", "0"
 
 
 @pytest.mark.slow

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.engine.attention.base import Context
-from megatron_rollout.engine.attention.recurrent import RING_ROW_WIDTH
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.state_ring import StateRing
 from megatron_rollout.engine.cache.state_writes import RingSize, StateWrites
+from megatron_rollout.kernels.recurrent_plan import RING_ROW_WIDTH
 
 
 def run_as_prefills(

@@ -64,4 +64,5 @@ class FusedGatedDeltaAttention(RecurrentAttention):
             self._chunked,
             prefills=prefills,
             ring=self.ring,
+            eps=self.module.config.layernorm_epsilon,
         )

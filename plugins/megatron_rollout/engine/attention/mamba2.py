@@ -14,4 +14,5 @@ class FusedMamba2(RecurrentAttention):
     def mix(self, x: Tensor) -> Tensor:
         prefills = self.context.batch.has_prefill
         inputs, requests = self.context.inputs, side_by_side(self.context.config, len(x), prefill=prefills)
-        return mamba2(self.module, x, self.history, self.states, inputs, requests, prefills=prefills, ring=self.ring)
+        options = dict(prefills=prefills, ring=self.ring, eps=self.module.config.layernorm_epsilon)
+        return mamba2(self.module, x, self.history, self.states, inputs, requests, **options)

@@ -176,7 +176,7 @@ def plan_chunked(requests: np.ndarray) -> tuple[list[list[int]], np.ndarray]:
     """Select the Gated DeltaNet prefills that are long enough for the chunked kernels, each up to its state snapshot.
 
     Args:
-        requests: [requests, 6], as in `kernels.gated_delta`.
+        requests: [requests, 6], the `state_requests` of `recurrent_plan`.
 
     Returns:
         Those parts in the same format, and what to add to `requests` so that they describe only the remaining tokens.

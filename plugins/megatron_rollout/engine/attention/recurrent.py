@@ -13,12 +13,10 @@ from megatron_rollout.compat._adapters.recurrent import load_without_plan
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.attention.base import Attention, Context, Rope
 from megatron_rollout.engine.batch import Batch
-from megatron_rollout.engine.step_inputs import padded
+from megatron_rollout.kernels.recurrent_plan import REQUEST_ROW_WIDTH, RING_ROW_WIDTH, recurrent_plan
 
 #: The programs of this many requests occupy a whole GPU.
 _FILL_THE_GPU = 8
-#: The columns of the step input `ring_rows`. The Triton function `kernels.state_ring.ring_row` hard-codes the same number.
-RING_ROW_WIDTH = 5
 
 
 def side_by_side(config: EngineConfig, tokens: int, *, prefill: bool) -> int:
@@ -37,15 +35,7 @@ class RecurrentAttention(Attention):
 
     Decoding requests append to their rings, as `cache/state_writes.py` explains.
 
-    A subclass with kernels overrides `mix`. They read the step from these inputs on the device:
-
-    - `state_requests` has a row for each of `request_count` requests: first token, token count, source slot (-1 for an
-      empty state), target slot, snapshot slot, and the count of a prefill's tokens after which the snapshot is taken (0 for
-      none).
-    - `ring_rows` has a row for each request: its ring, the tokens that its stored state includes before the step and after
-      it, the tokens in the snapshot that a decoding request saves (0 for none), and the position of its first token.
-    - `token_rows` has each token's row, or -1 for padding.
-    - `decode_count` is the number of decoding requests, which come first.
+    A subclass with kernels overrides `mix`. They read the step from the inputs that `recurrent_plan` describes.
 
     Attributes:
         history, states: The layer's part of `KVCache.recurrent`.
@@ -59,19 +49,28 @@ class RecurrentAttention(Attention):
 
     def capacities(self, tokens: int) -> dict[str, int]:
         requests = self.context.config.max_requests
-        sizes = {"state_requests": 6 * requests, "ring_rows": RING_ROW_WIDTH * requests}
+        sizes = {"state_requests": REQUEST_ROW_WIDTH * requests, "ring_rows": RING_ROW_WIDTH * requests}
         return sizes | {"request_count": 1, "decode_count": 1, "token_rows": tokens}
 
     @adapted(load_without_plan)
     def arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         assert batch.stored is not None
-        return {
-            "state_requests": np.column_stack((batch.bounds[:-1], batch.counts, batch.states)),
-            "ring_rows": np.column_stack((batch.slots, batch.stored, batch.cached)),
-            "request_count": np.array([len(batch.slots)]),
-            "decode_count": np.array([batch.decoding]),
-            "token_rows": padded(np.arange(len(batch.slots)).repeat(batch.counts), size, -1),
-        }
+        sources, targets, snapshots, snapshot_after = batch.states.T
+        stored, written, snapshot_at = batch.stored.T
+        return recurrent_plan(
+            batch.counts,
+            decoding=batch.decoding,
+            sources=sources,
+            targets=targets,
+            snapshots=snapshots,
+            snapshot_after=snapshot_after,
+            rings=batch.slots,
+            stored=stored,
+            written=written,
+            snapshot_at=snapshot_at,
+            positions=batch.cached,
+            padded_tokens=size,
+        )
 
     def __call__(self, x: Tensor) -> Tensor:
         projected = self.module.in_proj(x)[0][:, 0]
@@ -86,7 +85,9 @@ class RecurrentAttention(Attention):
         if batch.has_prefill:
             self._prefill(x, out)
             # Decode steps read the convolution's last inputs from the ring.
-            _, counts, _, targets, _, _ = self._rows("state_requests", 6, batch.decoding, len(batch.slots))
+            _, counts, _, targets, _, _ = self._rows(
+                "state_requests", REQUEST_ROW_WIDTH, batch.decoding, len(batch.slots)
+            )
             rings, *_, positions = self._rows("ring_rows", RING_ROW_WIDTH, batch.decoding, len(batch.slots))
             self.ring.write_inputs(rings, positions + counts, self.history[targets])
         return out
@@ -109,7 +110,7 @@ class RecurrentAttention(Attention):
     def _decode(self, x: Tensor) -> Tensor:
         """Return the outputs of the decode tokens, and append their state updates to their requests' rings."""
         batch, ring, back = self.context.batch, self.ring, self.history.shape[1]
-        _, _, _, slots, snapshots, _ = self._rows("state_requests", 6, 0, batch.decoding)
+        _, _, _, slots, snapshots, _ = self._rows("state_requests", REQUEST_ROW_WIDTH, 0, batch.decoding)
         rings, stored, written, snapshot_at, positions = self._rows("ring_rows", RING_ROW_WIDTH, 0, batch.decoding)
 
         def replayed(rows: Tensor | slice, begins: Tensor, ends: Tensor) -> Tensor:

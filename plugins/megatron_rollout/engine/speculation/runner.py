@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.device import device, to_device
-from megatron_rollout.engine.attention.recurrent import RING_ROW_WIDTH
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.runner import ModelRunner
@@ -22,6 +21,7 @@ from megatron_rollout.engine.sampler.sampler import Chains
 from megatron_rollout.engine.speculation.drafter import Drafter, Verified, uses_draft_kernels
 from megatron_rollout.engine.speculation.mtp import MTPDrafter
 from megatron_rollout.engine.speculation.ngram import NgramDrafter
+from megatron_rollout.kernels.recurrent_plan import RING_ROW_WIDTH
 from megatron_rollout.model.mtp import MTPHead
 
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from types import SimpleNamespace
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -27,11 +25,6 @@ class DeltaHeads:
     dt_bias: Tensor
     norm: Tensor
     out_proj: Tensor
-
-    @property
-    def config(self) -> SimpleNamespace:
-        """The part of a module's config that the kernels read."""
-        return SimpleNamespace(layernorm_epsilon=self.eps)
 
     def empty_cache(self, slots: int) -> tuple[Tensor, ...]:
         """Return the `cache` of `mix` for prefills, which all share one ring because they never read it."""
@@ -56,19 +49,9 @@ class DeltaHeads:
         `cache` has the convolution's history, the states, and the fields of the layer's `StateRing`.
         """
         history, states, *ring = cache
-        return gated_delta(self, x, history, states, plan, side_by_side, prefills=prefills, ring=ring, precise=precise)
-
-
-def plan_sequences(lengths: np.ndarray, target: int = -1) -> dict[str, np.ndarray]:
-    """Return the step inputs (see `RecurrentAttention`) that prefill whole sequences, and store no state but in `target`."""
-    slots = np.broadcast_to([-1, target, -1, 0], (len(lengths), 4))
-    return {
-        "state_requests": np.column_stack((lengths.cumsum() - lengths, lengths, slots)).ravel(),
-        "ring_rows": np.zeros(5 * len(lengths), int),
-        "request_count": np.array([len(lengths)]),
-        "decode_count": np.array([0]),
-        "token_rows": np.arange(len(lengths)).repeat(lengths),
-    }
+        return gated_delta(
+            self, x, history, states, plan, side_by_side, prefills=prefills, ring=ring, precise=precise, eps=self.eps
+        )
 
 
 def heads_of_whole_layer(

@@ -20,9 +20,10 @@ from megatron_rollout.kernels.exact.attention import apply_gates, attend, plan_a
 from megatron_rollout.kernels.exact.norms import add_norm, rotate_and_cache
 from megatron_rollout.kernels.exact.products import expert_outputs, product, sliced_product, weighted_sum
 from megatron_rollout.kernels.moe import choose
+from megatron_rollout.kernels.recurrent_plan import recurrent_plan, upload_plan
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import SLICES
-from megatron_rollout.model.exact.delta import DeltaHeads, plan_sequences
+from megatron_rollout.model.exact.delta import DeltaHeads
 from megatron_rollout.model.exact.ranks import Group, Ranks
 from megatron_rollout.model.exact.weights import Experts, Mlp, RecurrentWeights, Weights
 from megatron_rollout.model.rope_tables import frequencies
@@ -51,7 +52,7 @@ def rope_tables(a: Architecture, positions: int, like: Tensor) -> tuple[Tensor, 
 
 def normed(a: Architecture, x: Tensor, update: Tensor | None, weight: Tensor) -> Tensor:
     """Add `update`, if there is one, to `x` in place, and return the model's RMSNorm of `x`."""
-    return add_norm(x, update, weight, a.norm_eps, centered=a.delta is not None)
+    return add_norm(x, update, weight, a.norm_eps, centered=a.centered_norms)
 
 
 @dataclass(frozen=True)
@@ -93,7 +94,7 @@ class Step:
         offsets = np.array(firsts)
         positions = np.concatenate([np.arange(length) for length in lengths])
         slots = positions + offsets.repeat(counts) * INVARIANT_TILE
-        arrays = {"table": np.arange(blocks), "places": slots} | (plan_sequences(counts) if a.delta else {})
+        arrays = {"table": np.arange(blocks), "places": slots} | (recurrent_plan(counts) if a.delta else {})
         if cp is not None:
             held = [zigzag_indices(lengths, cp.size(), rank).numpy() for rank in range(cp.size())]
             positions = positions[held[cp.rank()]]
@@ -105,7 +106,7 @@ class Step:
         arrays |= {"positions": positions, "visible": positions + 1}
         ends = arrays["visible"][counts.cumsum() - 1]
         arrays |= plan_attention(counts, ends, offsets, group=group, rows=prefill_rows(like))
-        inputs = {name: torch.from_numpy(array.astype(np.int32)).to(like.device) for name, array in arrays.items()}
+        inputs = upload_plan(arrays, like.device)
         return cls(inputs, rope_tables(a, max(lengths), like), batch=batch, blocks=blocks, side_by_side=len(lengths))
 
     def by_sequence(self, x: Tensor) -> Tensor:
@@ -186,7 +187,7 @@ class ExactLayer:
             eps=a.norm_eps,
             interleaved=a.family.interleaved_rope,
             query_scale=a.rotary_scale,
-            centered=a.delta is not None,
+            centered=a.centered_norms,
         )
         if local_kv is not None:
             slots = step.inputs["gathered_places"]
@@ -206,7 +207,7 @@ class ExactLayer:
         projection is first gathered from all TP ranks.
         """
         a, ranks, (heads, kv_heads) = self.architecture, self.ranks, self.heads
-        is_gated, members = a.delta is not None, slice(None)
+        is_gated, members = a.gated_attention, slice(None)
         if projected.shape[1] != ((1 + is_gated) * heads + 2 * kv_heads) * a.head_dim:
             kv_head, copy = divmod(ranks.rank, ranks.size // a.num_kv_heads)
             projected = ranks.all_gather(projected[None]).transpose(0, 1).flatten(1).chunk(a.num_kv_heads, 1)[kv_head]

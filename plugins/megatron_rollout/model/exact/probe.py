@@ -16,9 +16,10 @@ from megatron_rollout.device import device, on_gpu
 from megatron_rollout.kernels.exact import attention
 from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 from megatron_rollout.kernels.exact.products import expert_outputs, probed_product, product, tiles
+from megatron_rollout.kernels.recurrent_plan import recurrent_plan, upload_plan
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import SLICES
-from megatron_rollout.model.exact.delta import DeltaHeads, plan_sequences
+from megatron_rollout.model.exact.delta import DeltaHeads
 from megatron_rollout.model.exact.layer import ExactLayer, Step, rope_tables
 from megatron_rollout.model.exact.ranks import Ranks
 from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
@@ -44,7 +45,7 @@ def _layer(a: Architecture, fixed: Callable[..., Tensor]) -> tuple[ExactLayer, T
         mlp = Experts(e, fixed(8, hidden), lambda: bias, fixed(8, 128, hidden), fixed(8, hidden, 64), mlp)
     norms = (fixed(head, scale=1.0), fixed(head, scale=1.0)) if a.qk_norm else (None, None)
     norm = fixed(hidden, scale=1.0)
-    qkv = fixed((18 if a.delta else 10) * head, hidden)  # There are 8 queries, any gates, a key and a value.
+    qkv = fixed((18 if a.gated_attention else 10) * head, hidden)  # There are 8 queries, any gates, a key and a value.
     weights = Weights(norm, qkv, None, norms, fixed(hidden, 8 * head), norm, mlp)
     tokens = 2 * attention.SPLIT + 40 if on_gpu() else 20  # Triton's interpreter is slow.
     layer = ExactLayer(replace(a, num_heads=8, num_kv_heads=1), weights, Ranks())
@@ -92,8 +93,7 @@ def _recurrence(a: Architecture, tp: int, fixed: Callable[..., Tensor]) -> str:
     a_log, dt_bias = (fixed(delta.group, scale=2.0) - 2).repeat(count), fixed(delta.group).repeat(count)
     x, unused = fixed(tokens, sum(delta.rows), scale=1.0).repeat(1, count), conv.new_empty(0)
     heads = DeltaHeads(delta, a.norm_eps, unused, conv, a_log, dt_bias, fixed(delta.value, scale=1.0), unused)
-    plan = plan_sequences(np.array([tokens]), target=0)
-    inputs = {name: torch.from_numpy(array).to(device(), torch.int32) for name, array in plan.items()}
+    inputs = upload_plan(recurrent_plan([tokens], targets=0), device())
     _, states, *_ = cache = heads.empty_cache(1)
     out = heads.mix(x, cache, inputs, 1, precise=True)
     return _digest(out.view(tokens, count, -1)[:, [0, -1]], states.view(count, -1)[[0, -1]])

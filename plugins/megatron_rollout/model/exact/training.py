@@ -74,8 +74,8 @@ def _problems(model: Any, a: Architecture) -> Iterator[str]:
         "hidden_size": a.hidden_size,
         "num_attention_heads": a.num_heads,
         "kv_channels": a.head_dim,
-        "layernorm_zero_centered_gamma": a.delta is not None,
-        "attention_output_gate": a.delta is not None,
+        "layernorm_zero_centered_gamma": a.centered_norms,
+        "attention_output_gate": a.gated_attention,
     }
     for name, value in sizes.items():
         if (given := getattr(config, name, False)) != value:  # An older megatron-core has no output gates.

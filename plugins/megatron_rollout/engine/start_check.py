@@ -1,4 +1,4 @@
-"""Checks at an engine's start on a GPU: that speculative decoding fits into memory, and that its kernels are right.
+"""Checks at an engine's start on a GPU: that its kernels are right, and that speculative decoding fits into memory.
 
 A wrong sampler would be silent, because it would still report the right logprobs of its tokens. So every engine compares the
 kernels that choose and accept its tokens with torch, and refuses to start if they differ.
@@ -78,10 +78,7 @@ def reason_to_drop_drafts(runner: ModelRunner) -> str:
 
 @torch.inference_mode()
 def require_sound_kernels(runner: ModelRunner) -> None:
-    """Raise RuntimeError unless the kernels with which a warmed-up runner samples and verifies agree with torch.
-
-    Those of its recurrent layers must agree with each other.
-    """
+    """Raise RuntimeError unless a warmed-up runner's recurrent, sampling and verifying kernels agree with torch."""
     require_sound_recurrence(runner.forward, runner.groups.tp.size())
     if not on_gpu():
         return
