@@ -26,7 +26,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -108,7 +107,7 @@ def train(checkpoint: str, batch: Batch, *, exact: bool) -> tuple[dict[str, floa
 def recurrence_ms(model: Any, tokens: int) -> dict[str, float]:
     """Return the milliseconds of the first layer's Gated DeltaNet between its projections, by implementation."""
     from megatron_rollout.kernels.gated_delta import gated_delta, has_chunked_kernels
-    from megatron_rollout.model.exact.delta import plan_sequences
+    from megatron_rollout.kernels.recurrent_plan import recurrent_plan, upload_plan
     from megatron_rollout.model.exact.weights import RecurrentWeights, read_weights
 
     layer = model.decoder.layers[0]
@@ -116,12 +115,9 @@ def recurrence_ms(model: Any, tokens: int) -> dict[str, float]:
     assert isinstance(weights, RecurrentWeights)
     heads = weights.heads(0, 1)
     x = torch.randn(tokens, len(heads.in_proj)).to(heads.in_proj)
-    plan = {
-        name: torch.from_numpy(array).to(x.device, torch.int32)
-        for name, array in plan_sequences(np.array([tokens])).items()
-    }
+    plan = upload_plan(recurrent_plan([tokens]), x.device)
     history, states, *ring = heads.empty_cache(1)
-    kernels = functools.partial(gated_delta, heads, x, history, states, plan, 1, ring=ring)
+    kernels = functools.partial(gated_delta, heads, x, history, states, plan, 1, ring=ring, eps=heads.eps)
     ways: dict[str, Callable[[], object]] = {"exact": kernels, "torch": lambda: layer.self_attention.extend(x, None)}
     if device.on_gpu() and has_chunked_kernels():
         plan["after_chunks"] = plan["state_requests"].new_tensor([0, -tokens, 0, 0, 0, 0])

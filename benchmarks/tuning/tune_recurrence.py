@@ -30,6 +30,7 @@ from megatron_rollout.engine.attention.recurrent import side_by_side
 from megatron_rollout.engine.cache.state_ring import StateRing
 from megatron_rollout.engine.cache.state_writes import RingSize, StateWrites
 from megatron_rollout.kernels import gated_delta, mamba2
+from megatron_rollout.kernels.recurrent_plan import recurrent_plan, upload_plan
 from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, Mamba2Config, RecurrentConfig
 
 _DELTA = GatedDeltaNetConfig(frozenset({0}), key_heads=16, value_heads=32, key=128, value=128, window=4)
@@ -58,8 +59,8 @@ def _random(*shape: int, dtype: torch.dtype = torch.bfloat16) -> torch.Tensor:
     return torch.rand(shape, dtype=dtype, device="cuda") / 4
 
 
-def _steady_state(requests: int, width: int, interval: int) -> np.ndarray:
-    """Return the last four columns of `ring_rows` for requests that have just accepted some of their draft tokens."""
+def _steady_state(requests: int, width: int, interval: int) -> dict[str, Any]:
+    """Return `recurrent_plan`'s arguments for decoding requests that have just accepted some of their draft tokens."""
     rng, writes, slots = np.random.default_rng(0), StateWrites(requests, interval), np.arange(requests)
     positions = 100 + slots % interval
     writes.plan(slots, np.zeros_like(slots), np.full(requests, 100), 0)
@@ -67,21 +68,15 @@ def _steady_state(requests: int, width: int, interval: int) -> np.ndarray:
         accepted = rng.integers(width, size=requests)
         positions += accepted + 1
         stored = writes.plan(slots, positions - accepted, np.full(requests, width), requests)
-    return np.column_stack((stored, np.zeros_like(slots), positions))
+    return dict(decoding=requests, stored=stored[:, 0], written=stored[:, 1], positions=positions)
 
 
 def _plan(sizes: RecurrentConfig, requests: int, tokens: int, *, prefill: bool) -> dict[str, torch.Tensor]:
     """Return the inputs of a step without snapshots."""
-    slots, zeros = np.arange(requests), np.zeros((requests, 4), int)
-    ring_rows = zeros if prefill else _steady_state(requests, tokens, sizes.write_interval)
-    arrays = dict(
-        state_requests=np.column_stack((slots * tokens, np.full(requests, tokens), slots, slots, zeros[:, :2])),
-        ring_rows=np.column_stack((slots, ring_rows)),
-        token_rows=slots.repeat(tokens),
-        request_count=[requests],
-        decode_count=[0 if prefill else requests],
-    )
-    return {name: torch.tensor(array).int().cuda().flatten() for name, array in arrays.items()}
+    slots = np.arange(requests)
+    decoding = {} if prefill else _steady_state(requests, tokens, sizes.write_interval)
+    plan = recurrent_plan(np.full(requests, tokens), sources=slots, targets=slots, rings=slots, **decoding)
+    return upload_plan(plan, "cuda")
 
 
 def _step(sizes: RecurrentConfig, requests: int, tokens: int, *, prefill: bool) -> Callable[[], None]:
@@ -89,7 +84,7 @@ def _step(sizes: RecurrentConfig, requests: int, tokens: int, *, prefill: bool) 
     heads, value, _ = sizes.state_shape(1)
     drafting: dict[str, Any] = dict(speculative_algorithm="ngram") if tokens > 1 else {}
     config = EngineConfig(max_requests=256, **drafting)
-    layer: Any = SimpleNamespace(delta=sizes, mamba=sizes, config=SimpleNamespace(layernorm_epsilon=1e-6))
+    layer: Any = SimpleNamespace(delta=sizes, mamba=sizes)
     layer.conv = _random(sizes.channels, 1, 4)
     layer.conv_bias = _random(sizes.channels)
     layer.norm = _random(heads * value)
@@ -109,7 +104,7 @@ def _step(sizes: RecurrentConfig, requests: int, tokens: int, *, prefill: bool) 
 
     def step() -> None:
         for history, states, ring in caches:
-            run(layer, x, history, states, plan, rows, prefills=prefill, ring=ring)
+            run(layer, x, history, states, plan, rows, prefills=prefill, ring=ring, eps=1e-6)
 
     return step
 

@@ -137,7 +137,7 @@ class Comparison:
 
     def _moved(self, norms: Mapping[str, torch.Tensor], share: float) -> dict[str, torch.Tensor]:
         """Return the norm weights `norms`, with each gain perturbed at random by up to the fraction `share`."""
-        offset = self._architecture.delta is not None  # Those models store the gain minus one.
+        offset = self._architecture.centered_norms
         noise = (torch.empty(norm.shape).uniform_(-share, share, generator=self._generator) for norm in norms.values())
         return {name: (w + (w.float() + offset) * next(noise)).bfloat16() for name, w in norms.items()}
 
