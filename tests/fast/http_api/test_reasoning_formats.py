@@ -3,6 +3,7 @@
 import contextlib
 import re
 
+import httpx
 import openai
 import pytest
 from chat_model import chat_tokenizer
@@ -106,3 +107,38 @@ def test_a_mistral_call_has_an_id_that_its_template_accepts():
     text = '[TOOL_CALLS][{"name": "save", "arguments": {}, "id": "a1B2c3D4e"}, {"name": "save", "arguments": {}}]'
     own, made = (call["id"] for call in MessageReader(TOOLS, thinking=None).read(text, end=True)["tool_calls"])
     assert own == "a1B2c3D4e" and re.fullmatch("[A-Za-z0-9]{9}", made)
+
+
+#: Like SmolLM3's, this template has no field for reasoning, and shows an earlier answer as it is.
+INLINE_TEMPLATE = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}<|im_start|>assistant\n"
+    "{% if enable_thinking is defined %}<think>\n{% if not enable_thinking %}</think>\n{% endif %}{% endif %}"
+)
+
+
+def next_prompt(template, written, **fields):
+    """Return a chat's prompt and response, and the prompt after its separated message is sent back."""
+    tokenizer, question = chat_tokenizer(template=template), {"role": "user", "content": "Go."}
+    engine = FakeEngine(tokenizer, script=tokenizer.encode(written))
+    with served(engine, settings=dict(separate_reasoning=True)) as handle:
+
+        def chat(*messages):
+            body = dict(messages=messages, **fields)
+            return httpx.post(f"{handle.url}/v1/chat/completions", json=body).json()["choices"][0]
+
+        first = chat(question)
+        second = chat(question, first["message"], question)
+    assert "Hm." in first["message"]["reasoning_content"]
+    sampled = first["prompt_token_ids"] + first["generation_token_ids"]
+    return tokenizer.decode(sampled), tokenizer.decode(second["prompt_token_ids"])
+
+
+@pytest.mark.parametrize(("opening", "fields"), [("<think>\n", {}), ("", {"enable_thinking": True})])
+def test_reasoning_goes_back_into_the_content_if_the_template_keeps_it_there(opening, fields):
+    sampled, prompt = next_prompt(INLINE_TEMPLATE, f"{opening}Hm.\n</think>\nFour.", **fields)
+    assert prompt.startswith(sampled)
+
+
+def test_a_template_that_knows_no_reasoning_gets_none():
+    _, prompt = next_prompt(INLINE_TEMPLATE.partition("{% if")[0], "<think>Hm.</think>Four.")
+    assert "Four." in prompt and "Hm." not in prompt

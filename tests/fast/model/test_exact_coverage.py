@@ -34,6 +34,7 @@ def test_covered_models(checkpoints, family):
         ("glm4_moe", "group-limited routing"),
         ("minimax_m2", "a QK-norm across heads"),
         ("olmo3", "sliding windows"),
+        ("smollm3", "layers without RoPE"),
         ("gpt_oss", "attention sinks"),
         ("gemma4_text", "value_norm"),
     ],

@@ -17,7 +17,7 @@ from typing import Any
 from jinja2.exceptions import TemplateError
 
 from megatron_rollout.http.chat.layouts import Layout, filled
-from megatron_rollout.reasoning_tags import ReasoningTags
+from megatron_rollout.reasoning_tags import THINK, ReasoningTags
 
 Message = dict[str, Any]
 Messages = list[Message]
@@ -41,6 +41,7 @@ class Traits:
         turn: The end of a prompt after a tool call and its result, from the user's text on.
         gap: The whitespace that it writes between content and a call, or None if it does not keep the content's own.
         padding: The whitespace that it writes before reasoning, after it, and before the content that follows.
+        reasoning_in_content: Whether it knows `<think>` blocks, but shows an earlier one only as a part of the content.
     """
 
     calls: int
@@ -53,6 +54,7 @@ class Traits:
     turn: str
     gap: str | None
     padding: tuple[str, str, str]
+    reasoning_in_content: bool = False
 
 
 @functools.lru_cache(64)
@@ -106,6 +108,8 @@ def probe_template(
     gap = re.search(rf"{_CONTENT}\n (\s*)", render(*turn(_FIRST, content=f"{_CONTENT}\n ")).partition(_FIRST)[0])
     calls = (_FIRST in as_object + as_text) + (_SECOND in render(*turn(_FIRST, _SECOND)).partition(_RESULT)[0])
     prompt = render()
+    inline = f"{THINK.open}{_THOUGHT}{THINK.close}{_CONTENT}"
+    has_only_tags = not reasoning_form and THINK.close in source and "reasoning_content" not in source
     return Traits(
         calls=calls,
         arguments=arguments,
@@ -121,6 +125,7 @@ def probe_template(
             thought[2][: len(thought[2]) - len(thought[2].lstrip())],
             _trailing_space(content[0]),
         ),
+        reasoning_in_content=has_only_tags and inline in render(*turn(_FIRST, content=inline)),
     )
 
 
@@ -159,10 +164,13 @@ def adapt_history(messages: Messages, traits: Traits, tags: ReasoningTags, layou
 
 def _with_reasoning(message: Message, traits: Traits, tags: ReasoningTags) -> Message:
     """Put a message's reasoning where the template looks for it, without the whitespace that the template adds."""
-    if not traits.reasoning and tags.close not in traits.turn:  # The content may keep its reasoning.
-        return message
     content = message["content"]
     reasoning = next((text for key in _REASONING_FIELDS if isinstance(text := message.get(key), str)), "")
+    if not traits.reasoning and tags.close not in traits.turn:  # The content may keep its reasoning.
+        if not (reasoning and traits.reasoning_in_content) or tags.close in content:
+            return message
+        space = _trailing_space(traits.prompt) if traits.prompt.rstrip().endswith(tags.opening) else ""
+        return message | {"content": f"{tags.opening}{space}{reasoning}{tags.close}{content}"}
     is_inline = content.lstrip().startswith(tags.opening)
     if not reasoning and tags.close in content and (is_inline or traits.prompt.rstrip().endswith(tags.opening)):
         reasoning, _, content = (content.partition(tags.opening)[2] if is_inline else content).partition(tags.close)

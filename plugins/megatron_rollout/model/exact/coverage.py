@@ -12,6 +12,7 @@ from typing import Any
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.families import Activation
+from megatron_rollout.model.layer_types import NO_ROPE
 
 #: A row-parallel product, and the sum over the experts, consists of this many parts.
 SLICES = 8
@@ -57,6 +58,8 @@ def _unknown(settings: Any) -> Iterator[str]:
             continue
         if value in ("relu2", Activation("relu2")):
             yield "squared ReLU"
+        elif field.name == "attention_layers" and any(dict(layer.rope) == NO_ROPE for layer in value):
+            yield "layers without RoPE"
         else:
             yield _NAMES.get(field.name) or f"{field.name}={value!r}"
 
