@@ -18,6 +18,9 @@ from megatron_rollout.seeds import derive_seed
 
 #: Lower temperatures mean greedy sampling, because dividing logits by them would overflow.
 GREEDY_BELOW = 1e-6
+#: The range to which `SamplingParams` limits these values, so that they fit the sampler's tensors and its float32
+#: arithmetic. Values beyond it would act like its ends.
+_EFFECTIVE_RANGES = {"temperature": (0, 1e20), "repetition_penalty": (1e-12, 1e12), "min_new_tokens": (0, 2**31 - 1)}
 #: A generation call with this `text` or `model` gets a 400 that lists its fields, which shows what a router has
 #: dropped.
 FIELDS_PROBE = "megatron-rollout-fields:"
@@ -173,6 +176,9 @@ class SamplingParams:
                 problems.append(f"{name} must be in [-2, 2], got {getattr(self, name)}")
         if problems:
             raise ValueError("; ".join(problems))
+        for name, (least, most) in _EFFECTIVE_RANGES.items():
+            if not least <= (value := getattr(self, name)) <= most:
+                object.__setattr__(self, name, min(max(value, least), most))
 
     def _constraint_problems(self) -> Iterator[str]:
         if wrong := [
@@ -253,6 +259,7 @@ class GenerationRequest:
         output_ids, logprobs, weight_versions: What an aborted run of this sample generated. The engine continues from
             there with the rest of `sampling.max_new_tokens`.
         images: The images of the prompt, in order.
+        cache_salt: Only requests with the same salt share entries of the prefix cache.
     """
 
     request_id: str
@@ -263,6 +270,7 @@ class GenerationRequest:
     logprobs: tuple[float, ...] = ()
     weight_versions: tuple[tuple[int, int], ...] = ()
     images: tuple[PromptImage, ...] = ()
+    cache_salt: str = ""
 
     @property
     def cost(self) -> int:

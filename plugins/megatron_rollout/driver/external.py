@@ -245,6 +245,7 @@ def payload(request: GenerationRequest) -> dict[str, Any]:
             **{name: value for name, value in optional.items() if value is not None},
         },
         "return_logprob": True,
+        **({"extra_key": request.cache_salt} if request.cache_salt else {}),
     }
 
 

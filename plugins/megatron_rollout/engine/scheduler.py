@@ -28,7 +28,7 @@ from megatron.core.inference.text_generation_controllers.text_generation_control
 
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.context import PagedContext
-from megatron_rollout.engine.cache.prefix_cache import extend_hashes
+from megatron_rollout.engine.cache.prefix_cache import extend_hashes, salted
 from megatron_rollout.engine.conversations import HoldRule, Turns
 from megatron_rollout.engine.counters import Counters
 from megatron_rollout.engine.images import cache_tokens
@@ -217,7 +217,10 @@ class Scheduler(DynamicInferenceEngine):
                     self._counters.overdue_turns += 1
 
     def _hash_blocks(self, sample: Sample) -> None:
-        extend_hashes(sample.hashes, cache_tokens(sample.tokens, sample.request.images), self.context.block_size_tokens)
+        tokens = cache_tokens(sample.tokens, sample.request.images)
+        if sample.request.cache_salt and not sample.hashes:
+            tokens = salted(tokens, sample.request.cache_salt)
+        extend_hashes(sample.hashes, tokens, self.context.block_size_tokens)
 
     def next_batch(self) -> tuple[Batch, list[Sample]] | None:
         """Return the next step and the samples that get a token from it, or None if nothing is left to compute."""

@@ -28,6 +28,7 @@ from megatron_rollout.http import control, openai, sglang, token_routes
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import RequestError, error_body, to_http_error
 from megatron_rollout.http.leader import LeaderClient
+from megatron_rollout.http.limits import MAX_HEADER_BYTES
 from megatron_rollout.http.metrics import Metrics
 from megatron_rollout.http.partial_responses import partial_responses
 from megatron_rollout.http.protocol import JSONReply
@@ -168,7 +169,10 @@ class ServerHandle(threading.Thread):
 
 
 class _Protocol(HttpToolsProtocol):
-    """uvicorn's HTTP protocol, with added timeouts for a connection's first request and for each request's headers."""
+    """uvicorn's HTTP protocol, with timeouts for a connection's first request and for headers, and a limit on their size."""
+
+    #: The bytes received since the last piece of a body, or since the end of the headers. Trailers count like headers.
+    _header_bytes = 0
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -181,7 +185,18 @@ class _Protocol(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         self._due.cancel()
+        self._header_bytes = 0
         super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._header_bytes = 0
+        super().on_body(body)
+
+    def data_received(self, data: bytes) -> None:
+        self._header_bytes += len(data)
+        super().data_received(data)
+        if self._header_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
+            self.send_400_response(f"the headers have more than the {MAX_HEADER_BYTES} bytes accepted")
 
 
 def _guarded(app: Starlette, *, loopback: bool) -> ASGIApp:

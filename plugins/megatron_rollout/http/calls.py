@@ -222,7 +222,8 @@ class Frontend:
         """Return the request's JSON body, or raise RequestError with status 400, 408 or 413."""
         body = await protocol.read_json_object(request, self.max_body_bytes, self.body_timeout_s)
         if FIELDS_PROBE in (body.get("text"), body.get("model")):
-            raise RequestError(400, " ".join([FIELDS_PROBE, *body, *(body.get("sampling_params") or ())]))
+            sampling = body["sampling_params"] if isinstance(body.get("sampling_params"), dict) else ()
+            raise RequestError(400, " ".join([FIELDS_PROBE, *body, *sampling]))
         if (call := getattr(request.state, "call", None)) is not None:
             call.read(body)
         return body
@@ -280,6 +281,7 @@ class Frontend:
         own_seed: bool = False,
         scoring: PromptScoring | None = None,
         images: tuple[PromptImage, ...] = (),
+        cache_salt: str = "",
         **others: Any,
     ) -> None:
         """Append one prompt's `shown.n` samples to `samples`. The caller must have checked their size with `CallSize`.
@@ -312,7 +314,9 @@ class Frontend:
         for i in range(shown.n):
             sampling = SamplingParams(**{**common, "seed": choice_seed(shown.seed, first + i)})
             request_id = name if shown.n == 1 else f"{name}_{i}"
-            request = GenerationRequest(request_id, prompt_ids, sampling, group=name, images=images)
+            request = GenerationRequest(
+                request_id, prompt_ids, sampling, group=name, images=images, cache_salt=cache_salt
+            )
             samples.append(Sample(len(samples), request, shown))
 
     async def answer(self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[], Any]) -> Response:

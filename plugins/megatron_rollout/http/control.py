@@ -7,6 +7,7 @@ import base64
 import contextlib
 import functools
 import json
+import math
 import time
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
@@ -20,6 +21,7 @@ from starlette.responses import PlainTextResponse, Response
 from megatron_rollout import __version__
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
+from megatron_rollout.http.limits import MAX_DIMENSIONS, MAX_ELEMENTS, MAX_RANKS
 from megatron_rollout.http.protocol import JSONReply, RequestModel
 from megatron_rollout.http.sglang import version_name
 from megatron_rollout.model.vision.config import read_vision_config
@@ -191,6 +193,12 @@ def _below_working_directory(path: str) -> str:
     return str(resolved)
 
 
+def _possible_shape(shape: list[int]) -> list[int]:
+    if len(shape) > MAX_DIMENSIONS or min(shape, default=0) < 0 or math.prod(filter(None, shape)) > MAX_ELEMENTS:
+        raise ValueError(f"a tensor has at most {MAX_DIMENSIONS} sizes, none negative, and {MAX_ELEMENTS:,} elements")
+    return shape
+
+
 Version = Annotated[int, BeforeValidator(_version)]
 #: Which memory to release or resume; None means all. CUDA graphs follow the other two.
 Tags = list[Literal["weights", "kv_cache", "cuda_graph"]] | None
@@ -202,7 +210,7 @@ class InitGroup(RequestModel):
     master_address: str
     master_port: int = Field(ge=0, le=65535, strict=False)  # AReaL sends a string.
     rank_offset: int = Field(ge=0)
-    world_size: int = Field(ge=1)
+    world_size: int = Field(ge=1, le=MAX_RANKS)
     group_name: str = GROUP
     backend: str = "nccl"
 
@@ -229,7 +237,7 @@ class Bucket(RequestModel):
 
     names: list[str]
     dtypes: list[str]
-    shapes: list[list[int]]
+    shapes: list[Annotated[list[int], AfterValidator(_possible_shape)]]
     group_name: str = GROUP
 
     @model_validator(mode="after")

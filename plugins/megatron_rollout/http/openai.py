@@ -12,6 +12,7 @@ from pydantic import AliasChoices, ConfigDict, Field, model_validator
 from starlette.requests import Request
 from starlette.responses import Response
 
+from megatron_rollout.http.cache_salts import CacheFields
 from megatron_rollout.http.call_size import CallSize
 from megatron_rollout.http.calls import Frontend, Sample, in_turns
 from megatron_rollout.http.chat.harmony import message_reader
@@ -28,8 +29,17 @@ from megatron_rollout.http.chat.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.http.encoding import Rows
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import chat_images
+from megatron_rollout.http.limits import check_chat_size
 from megatron_rollout.http.logprobs import SamplerFields, top_rows
-from megatron_rollout.http.protocol import JSONReply, RequestModel, SamplingFields, ThinkingBudget, json_logprob, parse
+from megatron_rollout.http.protocol import (
+    JSONReply,
+    RequestId,
+    RequestModel,
+    SamplingFields,
+    ThinkingBudget,
+    json_logprob,
+    parse,
+)
 from megatron_rollout.http.sglang import (
     PromptFields,
     RoutingReplayFields,
@@ -55,7 +65,7 @@ class StreamOptions(RequestModel):
     include_usage: bool = False
 
 
-class _Body(SamplingFields):
+class _Body(SamplingFields, CacheFields):
     """The request fields that `/v1/completions` and `/v1/chat/completions` share.
 
     `return_token_ids=false` omits the token ids and logprobs that we add to replies for RL.
@@ -72,7 +82,7 @@ class _Body(SamplingFields):
     return_token_ids: bool = True
     return_prompt_token_ids: bool = False
     lora_path: Any = None
-    rid: str | list[str] | None = None
+    rid: RequestId | list[RequestId] | None = None
 
     @model_validator(mode="before")
     @classmethod
@@ -152,6 +162,11 @@ async def models(frontend: Frontend, request: Request) -> Response:
     return JSONReply(card)
 
 
+def _check_samples(frontend: Frontend, prompts: int, n: int) -> None:
+    if prompts * n > (maximum := frontend.max_samples_per_call):
+        raise bad_field("n", f"{prompts} prompts times n={n} are more than the {maximum} samples of one call")
+
+
 async def completions(frontend: Frontend, request: Request) -> Response:
     body = await frontend.body(request, CompletionRequest)
     if body.prompt is None:
@@ -161,12 +176,20 @@ async def completions(frontend: Frontend, request: Request) -> Response:
         raise bad_field("echo", "cannot be streamed together with logprobs")
     if body.best_of not in (None, body.n):
         raise bad_field("best_of", f"must be n ({body.n}), since samples are not ranked; got {body.best_of}")
+    _check_samples(frontend, len(prompts), body.n)
     named = {"prompt" if len(prompts) == 1 else f"prompt[{i}]": prompt for i, prompt in enumerate(prompts)}
     return await _answer(frontend, request, body, named, body.max_tokens, body.logprobs or 0)
 
 
+def parse_chat(frontend: Frontend, fields: dict[str, Any]) -> ChatRequest:
+    """Validate the body of a chat. Raises RequestError 400."""
+    check_chat_size(fields, frontend.client.spec.engine.max_sequence_length)
+    return parse(ChatRequest, fields)
+
+
 async def chat_completions(frontend: Frontend, request: Request) -> Response:
-    body = await frontend.body(request, ChatRequest)
+    body = parse_chat(frontend, await frontend.json(request))
+    _check_samples(frontend, 1, body.n)
     if body.top_logprobs and not body.logprobs:
         raise bad_field("top_logprobs", "needs logprobs to be true")
     if body.return_flat_raw_output_top_logprobs and not body.top_logprobs:
@@ -248,8 +271,6 @@ async def _answer(
 ) -> Response:
     """Generate n choices per prompt, in prompt order. The keys of `prompts` name them in error messages."""
     constraint = Constraint(body, body.response_format, body.structured_outputs, body.guided_choice)
-    if len(prompts) * body.n > (maximum := frontend.max_samples_per_call):
-        raise bad_field("n", f"{len(prompts)} prompts times n={body.n} are more than the {maximum} samples of one call")
     vocabulary = frontend.client.architecture.vocab_size
     flat = isinstance(body, ChatRequest) and body.return_flat_raw_output_top_logprobs
     if top_logprobs > (maximum := vocabulary if flat else min(MAX_TOP_LOGPROBS, vocabulary)):
@@ -277,7 +298,7 @@ async def _answer(
         frontend, body, prompts, limit, top_logprobs, scores=options["prompt_logprobs"]
     )
     samples: list[Sample] = []
-    thinking = None
+    thinking, salts = None, body.salts(len(prompts))
     async for position, (ids, images) in in_turns(enumerate(loaded_prompts)):
         if isinstance(body, ChatRequest):  # It has only one prompt.
             check_experts(frontend, body, len(ids))
@@ -286,6 +307,7 @@ async def _answer(
             if frontend.tokens.hides_reasoning_tags:  # We or the client split the response at these tags.
                 body.skip_special_tokens = False
         grammar = await constraint.compiled(frontend, ids, budget, reasons=thinking is not None, thinking=thinking)
+        options["cache_salt"] = salts[position]
         frontend.add_samples(samples, f"{call_id}-{position}", ids, body, limit, **options, **grammar)
 
     tools = {name: parameter_types(schema) for name, schema in schemas.items()}

@@ -9,15 +9,27 @@ from collections.abc import AsyncGenerator, Iterator
 from typing import Annotated, Any, ClassVar, Self
 
 import orjson
-from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
+from pydantic import (
+    AliasChoices,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    GetCoreSchemaHandler,
+    ValidationError,
+    model_validator,
+)
 from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.http.encoding import Pacer, TimedStream, json_pieces
 from megatron_rollout.http.errors import RequestError, error_body, short_repr, to_http_error
+from megatron_rollout.http.limits import MAX_FIELDS, MAX_RID_LENGTH, MAX_STOP_LENGTH, MAX_STOP_STRINGS, check_json_size
 
 #: How long a client may leave a stream unread.
 SEND_TIMEOUT_S = 120.0
+#: The most invalid fields that one error describes.
+_FINDINGS = 5
 #: Fields that change the output. Where an endpoint does not implement one, or a `return_*` field, it is rejected.
 _NOT_SUPPORTED = {
     "allowed_token_ids", "bad_words", "use_beam_search", "beam_width", "stop_regex", "suffix", "truncate_prompt_tokens",
@@ -47,7 +59,8 @@ class JSONReply(Response):
 async def read_json_object(request: Request, limit: int, timeout_s: float) -> dict[str, Any]:
     """Read the body as a JSON object; an empty body counts as {}.
 
-    Raises RequestError 413 beyond `limit` bytes, 408 after `timeout_s`, and 400 for anything but an object.
+    Raises RequestError 413 beyond `limit` bytes, 408 after `timeout_s`, and 400 for too many items or for anything
+    but an object.
     """
     declared = request.headers.get("content-length", "")
     if declared.isdecimal() and int(declared) > limit:
@@ -61,13 +74,29 @@ async def read_json_object(request: Request, limit: int, timeout_s: float) -> di
                     raise RequestError(413, f"the body has more than the {limit} bytes accepted")
     except TimeoutError:
         raise RequestError(408, f"the body did not arrive within {timeout_s:g} s ({len(body)} bytes so far)") from None
+    check_json_size(body, "the body")
     try:
         content = orjson.loads(body or b"{}")
     except orjson.JSONDecodeError as error:
         raise RequestError(400, f"the body is not valid JSON: {error}") from None
     if not isinstance(content, dict):
         raise RequestError(400, f"the body must be a JSON object, got {type(content).__name__}")
+    if len(content) > MAX_FIELDS:
+        raise RequestError(400, f"the body {_too_many_fields(content)}")
     return content
+
+
+def _too_many_fields(fields: dict[str, Any]) -> str:
+    return f"has {len(fields):,} fields, and the limit is {MAX_FIELDS:,}"
+
+
+def _stop_at_first_invalid_item(schema: Any) -> None:
+    """Change all lists and dicts in a pydantic schema. By default, each invalid item gets an error of its own."""
+    if isinstance(schema, dict) and schema.get("type") in ("list", "dict"):
+        schema["fail_fast"] = True
+    if isinstance(schema, dict | list):
+        for part in schema.values() if isinstance(schema, dict) else schema:
+            _stop_at_first_invalid_item(part)
 
 
 class RequestModel(BaseModel):
@@ -80,11 +109,18 @@ class RequestModel(BaseModel):
     #: Set this on a model that declares every supported output field, so that it rejects the unsupported ones.
     asks_for_output: ClassVar[bool] = False
 
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: Any, handler: GetCoreSchemaHandler) -> Any:
+        _stop_at_first_invalid_item(schema := handler(source))
+        return schema
+
     @model_validator(mode="before")
     @classmethod
     def _reject_unsupported(cls, data: Any) -> Any:
         if not isinstance(data, dict):
             return data
+        if len(data) > MAX_FIELDS:
+            raise ValueError(f"it {_too_many_fields(data)}")
         present = {name: value for name, value in data.items() if value is not None}
         for name in sorted(present.keys() - cls.model_fields.keys()) if cls.asks_for_output else ():
             if (name in _NOT_SUPPORTED or name.startswith("return_")) and (value := present.pop(name)):
@@ -93,12 +129,13 @@ class RequestModel(BaseModel):
 
 
 def parse[M: RequestModel](model: type[M], data: Any, where: str = "") -> M:
-    """Validate `data` as `model`. Raises RequestError 400 with every invalid field and its value, in one line."""
+    """Validate `data` as `model`. Raises RequestError 400 with the first invalid fields and their values, in one line."""
     try:
         return model.model_validate(data)
     except ValidationError as error:
         findings = [(".".join(map(str, item["loc"])) or "body", item) for item in error.errors(include_url=False)]
-        message = "; ".join(_describe_error(name, item) for name, item in findings)
+        message = "; ".join(_describe_error(name, item) for name, item in findings[:_FINDINGS])
+        message += f"; and {len(findings) - _FINDINGS} more" if len(findings) > _FINDINGS else ""
         raise RequestError(400, f"{where}: {message}" if where else message, findings[0][0]) from None
 
 
@@ -131,8 +168,13 @@ SchemaText = Annotated[str | None, BeforeValidator(_schema_text)]
 ThinkingBudget = Annotated[
     int, Field(ge=-1, validation_alias=AliasChoices("thinking_token_budget", "max_thinking_tokens"))
 ]
-#: One value or a list. Stop strings are limited in length because they are searched after every token.
-Strings = Annotated[list[Annotated[str, Field(max_length=1024)]], BeforeValidator(_one_or_many)]
+RequestId = Annotated[str, Field(max_length=MAX_RID_LENGTH)]
+#: One value or a list.
+Strings = Annotated[
+    list[Annotated[str, Field(max_length=MAX_STOP_LENGTH)]],
+    Field(max_length=MAX_STOP_STRINGS),
+    BeforeValidator(_one_or_many),
+]
 Integers = Annotated[list[int], BeforeValidator(_one_or_many)]
 
 

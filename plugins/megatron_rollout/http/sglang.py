@@ -11,13 +11,14 @@ from pydantic import ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
+from megatron_rollout.http.cache_salts import CacheFields
 from megatron_rollout.http.call_size import CallSize
 from megatron_rollout.http.calls import Frontend, Sample, in_turns
 from megatron_rollout.http.encoding import Base64, Rows, sliced
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import LogprobFields, SamplerFields, logprob_counts, logprob_fields, prompt_scoring
-from megatron_rollout.http.protocol import RequestModel, SamplingFields, ThinkingBudget, parse
+from megatron_rollout.http.protocol import RequestId, RequestModel, SamplingFields, ThinkingBudget, parse
 from megatron_rollout.http.structured import Constraint
 from megatron_rollout.http.tokenization import Prompt, split_prompts
 from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput, PromptImage
@@ -78,10 +79,10 @@ class PromptFields(RoutingReplayFields, LogprobFields):
     thinking_token_budget: ThinkingBudget = -1
 
 
-class GenerateRequest(RequestModel):
+class GenerateRequest(CacheFields):
     """The fields of a `/generate` request that apply to all its prompts. It needs exactly one of `text` and `input_ids`."""
 
-    rid: str | list[str] | None = None
+    rid: RequestId | list[RequestId] | None = None
     text: Any = None
     input_ids: Any = None
     stream: bool = False
@@ -128,13 +129,16 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     body = await frontend.json(request)
     call = parse(GenerateRequest, body)
     param, prompts, listed = _prompts(call)
+    if len(prompts) > (limit := frontend.max_samples_per_call):
+        raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
     call_id, names = _request_ids(call.rid, len(prompts))
     loaded_prompts = await _read_prompts(frontend, body, param, prompts, listed)
     own_seeds = isinstance(body.get("sampling_params"), list)
     vocab_size, scaled = frontend.client.architecture.vocab_size, frontend.settings.scale_prompt_logprobs
     samples: list[Sample] = []
     asked: list[PromptFields] = []  # There is one entry per sample.
-    async for name, (prompt_fields, ids, images, budget) in in_turns(zip(names, loaded_prompts, strict=True)):
+    named_prompts = zip(names, call.salts(len(names)), loaded_prompts, strict=True)
+    async for name, salt, (prompt_fields, ids, images, budget) in in_turns(named_prompts):
         constraint = Constraint(prompt_fields.sampling_params)
         grammar = await constraint.compiled(
             frontend, ids, prompt_fields.thinking_token_budget, reasons=prompt_fields.require_reasoning
@@ -153,6 +157,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
             own_seed=own_seeds,
             top_p_first=prompt_fields.sampling_params.sglang_applies_top_p_first,
             images=images,
+            cache_salt=salt,
             **_generate_outputs(frontend, prompt_fields),
             **grammar,
         )

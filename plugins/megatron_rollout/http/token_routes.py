@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import bad_field
-from megatron_rollout.http.openai import ChatRequest, chat_ids
+from megatron_rollout.http.openai import chat_ids, parse_chat
 from megatron_rollout.http.protocol import RequestModel, parse
 from megatron_rollout.http.tokenization import encode, is_token_ids
 
@@ -36,7 +36,7 @@ async def tokenize(frontend: Frontend, request: Request) -> Response:
         raise bad_field("prompt", "give either prompt or messages")
     tokenizer, rows = frontend.tokens.tokenizer, []
     if body.prompt is None:
-        rows.append(await chat_ids(frontend, parse(ChatRequest, fields), MAX_TOKENS, is_context=False))
+        rows.append(await chat_ids(frontend, parse_chat(frontend, fields), MAX_TOKENS, is_context=False))
         _check_size(frontend, "messages", 1, len(rows[0]))
     texts = [body.prompt] if isinstance(body.prompt, str) else body.prompt or []
     _check_size(frontend, "prompt", len(texts), 0)
@@ -60,6 +60,7 @@ async def detokenize(frontend: Frontend, request: Request) -> Response:
     rows = body.tokens if listed else [body.tokens]
     if (tokenizer := frontend.tokens.tokenizer) is None:
         raise bad_field("tokens", "this model has no tokenizer; see --tokenizer-path")
+    _check_size(frontend, "tokens", len(rows), 0)
     size = max(frontend.client.architecture.vocab_size, len(tokenizer))
     if not all(row == [] or (is_token_ids(row) and 0 <= min(row) <= max(row) < size) for row in rows):
         raise bad_field("tokens", f"must be token ids from 0 to {size - 1}, or lists of them")

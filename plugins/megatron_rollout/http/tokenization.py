@@ -8,6 +8,7 @@ import codecs
 import functools
 import re
 from collections.abc import Collection, Sequence
+from itertools import accumulate
 from os.path import commonprefix
 from typing import Any
 
@@ -21,8 +22,11 @@ from megatron_rollout.types import ContextOverflow
 LONG_TEXT = 16384
 #: Responses with more tokens are decoded in a thread.
 LONG_RESPONSE = 1024
-#: An upper estimate, used to size the prefix by which an overlong text is detected.
-_CHARACTERS_PER_TOKEN = 8
+#: A text is first counted in pieces if it has more characters for each token that it may have, or more bytes in all. A
+#: tokenizer takes hundreds of bytes per token, and aborts the process if it runs out of memory.
+_CHARACTERS_PER_TOKEN, _BYTES_AT_ONCE = 8, 1 << 21
+#: A piece may end inside a word or a tag, which then takes up to so many more tokens than it does in the whole text.
+_TOKENS_PER_CUT = 64
 _REPLACEMENT = "\ufffd"
 #: `_ROLE_TAG` matches added tokens that separate chat turns even if they are not special tokens. `_INNER_TAG` matches
 #: tokens that occur within a turn even if they are special.
@@ -220,7 +224,7 @@ async def encode(
 ) -> list[int]:
     """Tokenize a prompt. As in training, no BOS is added by default.
 
-    Raises RequestError 400 without a tokenizer, and as soon as a prefix of a long text exceeds `limit` tokens.
+    Raises RequestError 400 without a tokenizer, and as soon as the beginning of a long text exceeds `limit` tokens.
     """
     if tokenizer is None:
         raise RequestError(400, "this model has no tokenizer: prompts must be token ids", where)
@@ -230,11 +234,13 @@ async def encode(
 
     if len(text) <= LONG_TEXT:
         return ids_of(text)
-    size = max(LONG_TEXT, _CHARACTERS_PER_TOKEN * limit)
-    while size < len(text):
-        # A prefix may end inside a word, which then takes more tokens than it does in the full text.
-        if len(await asyncio.to_thread(ids_of, text[:size])) > limit + _CHARACTERS_PER_TOKEN:
-            problem = f"the prompt of {len(text)} characters has more than {limit} tokens"
-            raise bad_field(where, ContextOverflow.of(limit, problem) if is_context else problem)
-        size *= 4
+
+    def exceeds_limit() -> bool:
+        pieces = (text[start : start + LONG_TEXT] for start in range(0, len(text), LONG_TEXT))
+        return any(total > limit for total in accumulate(len(ids_of(piece)) - _TOKENS_PER_CUT for piece in pieces))
+
+    is_doubtful = len(text) > _CHARACTERS_PER_TOKEN * limit or len(text.encode(errors="replace")) > _BYTES_AT_ONCE
+    if is_doubtful and await asyncio.to_thread(exceeds_limit):
+        problem = f"the prompt of {len(text)} characters has more than {limit} tokens"
+        raise bad_field(where, ContextOverflow.of(limit, problem) if is_context else problem)
     return await asyncio.to_thread(ids_of, text)

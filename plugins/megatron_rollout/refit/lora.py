@@ -37,6 +37,8 @@ _ACCEPTED_VALUES = {
 }
 #: Ranks are padded with zeros to the smallest tile of the matrix kernels.
 _RANK_MULTIPLE = 16
+#: Far larger factors would overflow float32.
+_LARGEST_SCALE = 1e9
 
 #: {Hugging Face name of W: (A [r, in], B [out, r])}. For fused experts, both have the experts as a first dimension.
 Pairs = dict[str, tuple[torch.Tensor, torch.Tensor]]
@@ -57,7 +59,9 @@ def adapter_scale(config: Mapping[str, Any]) -> float:
         problems.append(f"r={rank!r} and lora_alpha={alpha!r} (both must be positive numbers)")
     if problems:
         raise BadWeights(f"only plain LoRA is supported, but the adapter's config has {'; '.join(problems)}")
-    return alpha / (math.sqrt(rank) if config.get("use_rslora") else rank)
+    if (scale := alpha / (math.sqrt(rank) if config.get("use_rslora") else rank)) > _LARGEST_SCALE:
+        raise BadWeights(f"r={rank!r} and lora_alpha={alpha!r} give a scale above {_LARGEST_SCALE:g}; lower lora_alpha")
+    return scale
 
 
 def require_finite(tensors: Iterable[Named]) -> None:

@@ -112,6 +112,11 @@ OVERSIZED = {
     ),
     "a schema nested": ("/v1/chat/completions", lambda: nested("json_schema", 1000, '{"items":}', **CHAT), "schema|nested"),
     "scores past the context": ("/generate", lambda: scored([1] * (CONTEXT + 1)), "context length"),
+    "ids as floats": ("/reference_logprobs", lambda: dict(input_ids=[1.0] * 32768), r"input_ids\.0: .* got 1\.0\""),
+    "3 million stop ids as strings": ("/generate", lambda: generated(0, stop_token_ids=["1"] * 3_000_000), "stop_token_ids"),
+    "20 million empty lists": ("/generate", lambda: '{"input_ids":[' + "[]," * 20_000_000 + "[]]}", "arrays and objects"),
+    "13 million strings": ("/generate", lambda: '{"text":[' + '"ab",' * 13_000_000 + '""]}', "JSON strings"),
+    "one word of 8 MB": ("/tokenize", lambda: dict(prompt="a" * 8_000_000), "more than 2097152 tokens"),
     "1,025 prompts": ("/generate", lambda: scored([[1, 2]] * 1025), "1024 samples"),
     "the vocabulary for a prompt": ("/generate", lambda: scored([1] * 4097, top_logprobs_num=VOCAB, **FLAT), "of prompts"),
     "the vocabulary for a response": ("/generate", lambda: generated(VOCAB, max_new_tokens=4096), "of responses"),
@@ -175,7 +180,7 @@ def beginning_of_reply(http, path, body, timeout=httpx.USE_CLIENT_DEFAULT):
 def test_an_oversized_call_gets_a_400_while_the_server_stays_healthy(capped, name):
     path, body, pattern = OVERSIZED[name]
     status, text = beginning_of_reply(capped, path, body())
-    assert status == 400 and re.search(pattern, text), text[:300]
+    assert status == 400 and re.search(pattern, text) and len(text.encode()) <= 2000, text[:300]
 
 
 @pytest.mark.e2e

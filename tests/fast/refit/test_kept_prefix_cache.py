@@ -43,6 +43,45 @@ def test_the_cache_is_at_most_so_many_versions_old(one_rank, checkpoints):
         assert f"\nmegatron_rollout_{line}\n" in metrics
 
 
+def _hits_with_salts(rank, world, checkpoint):
+    from starlette.testclient import TestClient
+
+    from megatron_rollout.http.app import build_app
+    from megatron_rollout.http.leader import LeaderClient
+
+    loop = start_loop(build_rank(checkpoint, prefix_cache_versions=2))
+    with TestClient(build_app(LeaderClient(loop))) as http:
+
+        def generate(prompts=1, **fields):
+            body = dict(input_ids=[PROMPT] * prompts, sampling_params=dict(max_new_tokens=1), **fields)
+            return [reply["meta_info"]["cached_tokens"] > 0 for reply in http.post("/generate", json=body).json()]
+
+        def complete(path, **fields):
+            usage = http.post(path, json=dict(prompt=PROMPT, input_ids=PROMPT, max_tokens=1, **fields)).json()["usage"]
+            return usage["prompt_tokens_details"]["cached_tokens"] > 0
+
+        assert generate() + generate() + generate(extra_key="") == [False, True, True]
+        assert generate(extra_key="a") + generate(extra_key="a") == [False, True]
+        assert generate(3, extra_key=["b", "a", "c"]) == [False, True, False]
+        assert generate(cache_salt=7) + generate(cache_salt=7) + generate(cache_salt=7, extra_key="a") == [
+            False,
+            True,
+            False,
+        ]
+        for path, new in (("/v1/completions", "d"), ("/v1/chat/completions", "e")):
+            assert [complete(path, cache_salt=salt) for salt in ("a", new, new)] == [True, False, True]
+        http.post("/pause_generation", json={"mode": "in_place"}).raise_for_status()
+        http.post("/update_weights_from_disk", json={"model_path": checkpoint, "weight_version": 1}).raise_for_status()
+        http.post("/continue_generation", json={}).raise_for_status()
+        assert generate(cache_salt="a") + generate(cache_salt="version 1") == [True, False]
+    end(loop)
+
+
+@pytest.mark.parametrize("family", ["qwen3", "qwen3_5_text"])
+def test_only_requests_with_the_same_salt_share_the_cache(one_rank, checkpoints, family):
+    one_rank.run(_hits_with_salts, str(checkpoints[family]))
+
+
 def _hits_with_adapters(rank, world, checkpoint):
     rollout, hits = build_rank(checkpoint, prefix_cache_versions=8), []
     name = "model.layers.0.self_attn.v_proj"

@@ -22,6 +22,12 @@ def extend_hashes(hashes: list[int], tokens: Sequence[int], block_size: int) -> 
         hashes.append(int.from_bytes(digest) >> 1)
 
 
+def salted(tokens: Sequence[int], salt: str) -> list[int]:
+    """Return the tokens to hash for a request with a cache salt. The first is replaced, which changes every block's hash."""
+    digest = hashlib.blake2b(f"{tokens[0]}/{salt}".encode(errors="surrogatepass"), digest_size=8).digest()
+    return [~(int.from_bytes(digest) >> 1), *tokens[1:]]
+
+
 class BlockAllocator(KVBlockAllocator):
     """megatron-core's allocator, with an LRU order in place of its tree of blocks.
 

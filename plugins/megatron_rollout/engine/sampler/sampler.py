@@ -36,6 +36,8 @@ _MASK = (1 << 64) - 1
 _BELOW_ONE = (1 << 24) - 1.0  # The largest draw plus 0.5 would otherwise round up to 2^24.
 #: Without the kernel, noise is made for so many logits at a time, which stay in the processor's cache.
 _NOISE_PIECE = 1 << 16
+#: The likeliest token has more probability than this, in any vocabulary. A far smaller top-p would be 0 in float32.
+_ONE_TOKEN_MASS = 1e-12
 #: Rows with up to so many top logprobs share one table, which is as wide as the widest of them.
 _SHARED_TOP = 256
 _DRAW_TABLES = "temperature", "greedy", "seed", "draw"
@@ -172,7 +174,7 @@ class RequestSampler:
             temperature=1.0 if params.greedy else params.temperature,
             top_p=-params.top_p if params.top_p_first and params.top_p < 1 else params.top_p,
             top_k=0 if params.top_k <= 0 or params.top_k >= self.vocab_size else params.top_k,
-            greedy=params.greedy or params.top_k == 1 or params.top_p == 0,
+            greedy=params.greedy or params.top_k == 1 or params.top_p < _ONE_TOKEN_MASS,
             seed=signed_seed(seed),
             draw=drawn,
         )

@@ -29,6 +29,8 @@ logger = logging.getLogger(__name__)
 
 #: A text with fewer characters may occur in a prompt by chance.
 _DISTINCT = 32
+#: A chat with more messages is rendered in a thread, even if they are short.
+_MANY_MESSAGES = 512
 
 
 class _Thinking(RequestModel):
@@ -125,7 +127,7 @@ async def render_chat(
         return prompt
 
     try:
-        is_long = sum(len(str(message["content"])) for message in plain) > LONG_TEXT
+        is_long = len(plain) > _MANY_MESSAGES or sum(len(str(message["content"])) for message in plain) > LONG_TEXT
         return escape_surrogates(await asyncio.to_thread(render) if is_long else render())
     except TEMPLATE_ERRORS as error:
         raise bad_field("messages", f"the chat template rejected them: {error}") from error
