@@ -33,7 +33,7 @@ from megatron_rollout.http.limits import check_chat_size
 from megatron_rollout.http.logprobs import SamplerFields, top_rows
 from megatron_rollout.http.protocol import (
     JSONReply,
-    RequestId,
+    RequestIds,
     RequestModel,
     SamplingFields,
     ThinkingBudget,
@@ -82,7 +82,7 @@ class _Body(SamplingFields, CacheFields):
     return_token_ids: bool = True
     return_prompt_token_ids: bool = False
     lora_path: Any = None
-    rid: RequestId | list[RequestId] | None = None
+    rid: RequestIds = None
 
     @model_validator(mode="before")
     @classmethod

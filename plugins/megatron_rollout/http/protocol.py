@@ -10,6 +10,7 @@ from typing import Annotated, Any, ClassVar, Self
 
 import orjson
 from pydantic import (
+    AfterValidator,
     AliasChoices,
     BaseModel,
     BeforeValidator,
@@ -152,6 +153,12 @@ def _one_or_many(value: Any) -> Any:
     return [value] if isinstance(value, str | int) else value
 
 
+def _short_ids(ids: str | list[str] | None) -> str | list[str] | None:
+    if ids and max(map(len, _one_or_many(ids))) > MAX_RID_LENGTH:
+        raise ValueError(f"an id may have at most {MAX_RID_LENGTH} characters")
+    return ids
+
+
 def _schema_text(value: Any) -> Any:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, dict) else value
 
@@ -168,7 +175,8 @@ SchemaText = Annotated[str | None, BeforeValidator(_schema_text)]
 ThinkingBudget = Annotated[
     int, Field(ge=-1, validation_alias=AliasChoices("thinking_token_budget", "max_thinking_tokens"))
 ]
-RequestId = Annotated[str, Field(max_length=MAX_RID_LENGTH)]
+#: One id for a call, or a list with one per prompt.
+RequestIds = Annotated[str | list[str] | None, AfterValidator(_short_ids)]
 #: One value or a list.
 Strings = Annotated[
     list[Annotated[str, Field(max_length=MAX_STOP_LENGTH)]],

@@ -18,7 +18,7 @@ from megatron_rollout.http.encoding import Base64, Rows, sliced
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import LogprobFields, SamplerFields, logprob_counts, logprob_fields, prompt_scoring
-from megatron_rollout.http.protocol import RequestId, RequestModel, SamplingFields, ThinkingBudget, parse
+from megatron_rollout.http.protocol import RequestIds, RequestModel, SamplingFields, ThinkingBudget, parse
 from megatron_rollout.http.structured import Constraint
 from megatron_rollout.http.tokenization import Prompt, split_prompts
 from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput, PromptImage
@@ -82,7 +82,7 @@ class PromptFields(RoutingReplayFields, LogprobFields):
 class GenerateRequest(CacheFields):
     """The fields of a `/generate` request that apply to all its prompts. It needs exactly one of `text` and `input_ids`."""
 
-    rid: RequestId | list[RequestId] | None = None
+    rid: RequestIds = None
     text: Any = None
     input_ids: Any = None
     stream: bool = False
