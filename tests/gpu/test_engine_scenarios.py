@@ -33,6 +33,25 @@ def test_returning_conversations_equal_the_torch_path_run_alone(world, tmp_path)
     assert set(seen) >= conversation_scenarios.EVENTS
 
 
+@pytest.mark.parametrize("drafts", [None, "ngram"])
+def test_extreme_sampling_values_give_finite_logprobs(make_rank, drafts):
+    extremes = [
+        dict(temperature=1e308, min_new_tokens=2**64, top_p=0.5, min_p=5e-324),
+        dict(temperature=1e308, top_k=2**64, top_logprobs=2, prompt_logprobs=True),
+        dict(temperature=1e-6, repetition_penalty=5e-324, seed=2**70),
+        dict(temperature=1e-6, repetition_penalty=1e308, stop_token_ids=[2**64], min_new_tokens=2),
+        dict(top_p=5e-324, top_k=5, top_p_first=True, return_nucleus=True),
+        dict(top_p=1e-11, return_nucleus=True),
+    ]
+    engine = make_rank("small-cpu", speculative_algorithm=drafts, num_cuda_graphs=1).engine
+    add_all(
+        engine, [[1, 2, 3]] * len(extremes), lambda i: SamplingParams(max_new_tokens=4, ignore_eos=True, **extremes[i])
+    )
+    outputs = finish(engine)
+    assert len(outputs) == len(extremes)
+    assert all(len(output.logprobs) == 4 and np.isfinite(output.logprobs).all() for output in outputs.values())
+
+
 @pytest.mark.parametrize("model", ["0.5b", "mixture", "latent", "delta"])
 def test_long_shared_prompts_are_as_accurate_as_the_plain_forward(make_rank, long_prompts, model):
     """The steps include prefills above the largest graph, cascade attention, a preemption and a refit."""

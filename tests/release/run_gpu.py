@@ -4,8 +4,8 @@
                                  [--slime-python COMMAND] [--miles-python COMMAND] [--output runs/gpu]
                                  [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
-STEPS is what a release needs from a GPU, in the order of what is unknown: Gated DeltaNet's decoding kernel and its speed,
-the frameworks' real images, the tests of what has changed or has never passed, the other tests, and the other figures.
+STEPS is what a release needs from a GPU, in the order of what is unknown: the frameworks' real images, the recurrent models'
+exact logprobs and speed, the tests of what has changed or has never passed, the other tests, and the other figures.
 The comparisons run only with --sglang-python. Each writes its own model's weights into the temporary directory when its turn
 comes, and prints and stores each ratio as soon as it has it. The tests of torch's new NCCL backend run only with
 --newest-python, and those in a framework with --slime-python or --miles-python.
@@ -109,7 +109,8 @@ _BENCH_STEPS = "env {slime} -m benchmarks.image.bench_steps --rollout-python {py
 _WHOLE_STEPS = f"{_BENCH_STEPS} --output {{out}}/../steps.json --workload short --engines"
 _NO_LOGPROBS = "--skip-logprobs"
 # The benchmarks need a GPU that nothing else uses. Their limits include writing the weights and compiling kernels.
-_DECODING_KERNEL = (
+_RECURRENT_MODELS = (
+    # These test the start check too: healthy kernels must stay below a tenth of its tolerance at real sizes.
     # SGLang's first start compiles for over a minute, so it happens here, where nothing is timed.
     Step(
         "recurrent-rings",
@@ -117,6 +118,9 @@ _DECODING_KERNEL = (
         300,
         beside=_beside_sglang("qwen3.5-4b", "--ours '' --policies fcfs --variants --workloads gsm", _NO_LOGPROBS),
     ),
+    Step("exact-qwen3.5", _tests("same_bits", "-n 4 -k qwen3"), 600),
+    # The target of `step_ratio` is at most 1.2.
+    _benchmark("exact-step-qwen3.5", "-m benchmarks.trainer.bench_exact_step --output {out}/exact-step-h200.json", 420),
     # This needs no model.
     _benchmark(
         "recurrence", "-m benchmarks.tuning.tune_recurrence --output {out}/recurrence.json", 150, quick_needs_gpu=True
@@ -131,13 +135,14 @@ _DECODING_KERNEL = (
     _benchmark("drafts-qwen3.5-4b", f"{_SPEED} math worst --shape qwen3.5-4b", 480),
 )
 _REAL_IMAGE = (
+    # The target for `lean_step_ratio` is 1.5. This downloads Qwen3-4B and its prompts, and takes three rows of long answers.
+    Step("stock-steps", f"{_BENCH_STEPS} --output {{out}}/steps-stock-h200.json --engines sglang ours lean", 2400, ""),
     _image_tests("slime", "recorded"),
+    # One case trains Qwen3.5 with --true-on-policy, TP 2 and the real fla.
     _image_tests("slime", "live"),
     # The README's figures are these. Both steps write one file, so the second has ratios over the first one's SGLang.
     Step("whole-steps", f"{_WHOLE_STEPS} sglang ours", 600, ""),
     Step("whole-steps-exact", f"{_WHOLE_STEPS} plain exact", 600, ""),
-    # The target for `lean_step_ratio` is 1.5. This downloads Qwen3-4B and its prompts, and takes three rows of long answers.
-    Step("stock-steps", f"{_BENCH_STEPS} --output {{out}}/steps-stock-h200.json --engines sglang ours lean", 2400, ""),
     _image_tests("miles", "recorded"),
     _image_tests("miles", "live"),
 )
@@ -194,7 +199,7 @@ _PASSED_BEFORE = (
     Step("engine-alone", _tests(_ENGINE, "-m alone"), 120),
     Step("devices", _tests("devices prompt_scores"), 180),
     Step("node", _tests("node"), 420),
-    Step("true-on-policy", _tests("same_bits", "-n 5"), 600),
+    Step("true-on-policy", _tests("same_bits", "-n 5 -k 'not qwen3'"), 600),
     Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
     Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
     Step("attention-variants", _tests("attention_variants", "-n 8"), 420),
@@ -242,8 +247,6 @@ _MEASURED_SPEED = (
         "-m benchmarks.trainer.bench_true_on_policy --output {out}/true-on-policy-h200.json",
         600,
     ),
-    # The target of `step_ratio` is at most 1.2.
-    _benchmark("exact-step-qwen3.5", "-m benchmarks.trainer.bench_exact_step --output {out}/exact-step-h200.json", 420),
     _benchmark("drafts-30b-a3b", f"{_SPEED} math worst --shape 30b-a3b", 480),
     # These drafts come from an MTP head. The target is a `speedup` of 1.5.
     _benchmark("speculation", f"{_SPEED} speedup", 240),
@@ -260,8 +263,8 @@ _MEASURED_SPEED = (
     _comparison("sglang-moonlight", "moonlight", 540, _NO_LOGPROBS),
 )
 STEPS = (
-    *_DECODING_KERNEL,
     *_REAL_IMAGE,
+    *_RECURRENT_MODELS,
     *_CHANGED_OR_NEVER_PASSED,
     *_PASSED_BEFORE,
     *_UNMEASURED_SPEED,
