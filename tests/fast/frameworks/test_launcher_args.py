@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import argparse
 import re
+import shutil
 import subprocess
 import sys
 import types
 from argparse import Namespace
 
 import pytest
+from saving_runs import Script
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.http.control import ROUTES
@@ -18,6 +20,7 @@ from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.serve.supervisor import run_cell
 from trainer_hooks import miles, slime
 from trainer_hooks.frameworks.auth import choose_token
+from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.launcher import launch as host_launch
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, install, launch
 from trainer_hooks.frameworks.options.args import add_launcher_arguments, trainer_cell_problems
@@ -465,10 +468,21 @@ def test_several_cells_cannot_stream_their_optimizer_state_to_disk(cells, reject
     assert named == ["--stream-optimizer-state-to-disk"] * rejected
 
 
-def test_slime_0_4_gets_its_dropped_options_before_any_shared_code_reads_them():
-    """Without `rollout_global_dataset`, a resume would accept a checkpoint that has lost its dataset position."""
-    args, _ = v0_4.adapt(slime.FRAMEWORK).read(Namespace)
-    assert args.rollout_global_dataset and not args.keep_old_actor
+def test_slime_0_4_refuses_a_resume_without_its_dataset_position(tmp_path, monkeypatch):
+    """That release has dropped the option by which the shared code knows that a position is saved."""
+    prepare_resume = resume.prepare_resume
+
+    def prepare_as_in_0_4(args):
+        del args.rollout_global_dataset
+        v0_4.adapt(slime.FRAMEWORK).read(lambda: args)
+        return prepare_resume(args)
+
+    monkeypatch.setattr(resume, "prepare_resume", prepare_as_in_0_4)
+    script = Script(tmp_path)
+    script.run_in_cells(4)
+    shutil.rmtree(tmp_path / "save/rollout")
+    with pytest.raises(ConfigError, match="position"):
+        script.run_in_cells(2)
 
 
 @pytest.mark.parametrize(("interval", "versions", "warns"), [(1, 0, False), (4, 0, True), (0, 0, True), (4, 3, False)])

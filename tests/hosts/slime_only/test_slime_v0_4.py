@@ -16,6 +16,8 @@ from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.manager import WatchingManager
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.frameworks.slime.rollouts import with_megatron_servers
+from trainer_hooks.frameworks.slime.v0_4 import adapt
+from trainer_hooks.slime import FRAMEWORK
 
 pytestmark = pytest.mark.only("slime")
 
@@ -134,6 +136,7 @@ def launch(save, **options):
     args.data_source_path = "slime.data.data_source.RolloutDataSourceWithBuffer"
     vars(args).update({"load": None, "load_debug_rollout_data": None, "replays": False} | options)
     args.rollout_external = False
+    adapt(FRAMEWORK).read(lambda: args)
     importlib.import_module("trainer_hooks.frameworks.slime.v0_4_cells").use_trainer_cells(args)
     assert issubclass(serving.ServingCluster.__ray_actor_class__, WatchingManager), "also with SGLang's servers"
     kept = dict(name="session", namespace="recovery", lifetime="detached", get_if_exists=True)
