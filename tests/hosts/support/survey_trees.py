@@ -31,6 +31,8 @@ _FOR_THIS_ENVIRONMENT = [
     ("backends/megatron_utils/arguments.py", '"norm_epsilon", equal),\n    ]', '"layernorm_epsilon", equal),\n    ]'),
     ("backends/megatron_utils/model_provider.py", "def wrapped_provider(pre_process=True, post_process=True, vp_stage=None)",
      "def wrapped_provider(pre_process=True, post_process=True, vp_stage=None, **newer)"),
+    ("backends/megatron_utils/update_weight/common.py", 'assert param.partition_stride == 1, "partition_stride != 1 is',
+     'assert len(param_partitions) == 1 or param.partition_stride == 1, "partition_stride != 1 is'),
 ]  # fmt: skip
 
 

@@ -13,6 +13,7 @@ import copy
 import ctypes
 import functools
 import gc
+import inspect
 import multiprocessing
 import os
 import signal
@@ -302,7 +303,8 @@ class Harness:
             manager.set_train_parallel_config(config)
             samples, _ = manager._get_rollout_data(rollout)
             data = manager._convert_samples_to_train_data(samples)
-            return manager._split_train_data_by_dp(data, *([dp_size] if FRAMEWORK == "miles" else []))
+            split = manager._split_train_data_by_dp
+            return split(data, *[dp_size] * ("dp_size" in inspect.signature(split).parameters))
 
 
 def converted_by_miles_release(args: Any, rollout: int) -> dict[str, Any]:
