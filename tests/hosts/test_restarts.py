@@ -1,11 +1,12 @@
 """Runs with one cell, whose whole recovery is a restart: beside a broken GPU, and before the first checkpoint."""
 
 import contextlib
+import re
 
 import pytest
 import ray
 import torch
-from broken_gpu import BUSY, ECC, RunOnBrokenGpus
+from broken_gpu import BUSY, ECC, PORT, RunOnBrokenGpus
 from framework_runs import LIMIT_S, forks
 from killed_runs import KilledRun
 
@@ -45,6 +46,17 @@ def test_a_colocated_run_resumes_on_a_spare_after_its_gpu_has_broken(tmp_path, n
         run.break_node(nodes.cluster.head_node, ECC)
         assert run.finish() == {spare.node_id}
     assert [event["checkpoint"] for event in run.events("restored")] == ["iter_0000000"]
+
+
+@pytest.mark.slow
+def test_a_requeued_run_outlives_a_failed_start_of_its_server(tmp_path, nodes):
+    with run_until_its_second_rollout(tmp_path, nodes, "--save-interval", "1") as run:
+        run.requeue_onto_a_busy_port()
+        run.finish()
+    restart = r"The run failed: it did not come up .* Resuming from the checkpoint of rollout 0 \(restart 1 of 6\)"
+    assert re.search(restart, run.log.read_text()) and PORT in run.log.read_text()
+    assert [event["checkpoint"] for event in run.events("restored")] == ["iter_0000000"]
+    assert len(run.events("run_started")) == 3 and run.events("committed")[-1]["rollout_id"] == 2
 
 
 @pytest.mark.slow

@@ -1,15 +1,19 @@
 """Run the same simulated schedules on this checkout and on an earlier release, and compare the rollouts that they train.
 
-The schedules have users' times: steps and rollouts from seconds to 90 minutes, waves of preemptions, outages, and faults
-of a node that nobody repairs. Each runs for an hour and eight rollouts' time. A run that ends stays ended, and only its
-checkpointed rollouts count. That end is a violation, unless too few nodes are free of faults. The rules of simulate.py for
-weights, checkpoints, kills and exclusions hold too, but not its limits on stalls and throughput.
+The schedules have users' times: steps and rollouts from seconds to 90 minutes, waves of preemptions, outages, faults in an
+operator's start, and faults of a node that nobody repairs. Each runs for an hour and eight rollouts' time. A run that ends
+stays ended, and only its checkpointed rollouts count. That end is needless, unless the storage has failed or too few nodes
+are free of faults.
 
-The command fails if this checkout breaks a rule in a schedule in which the baseline does not, or trains over 10 % fewer
-rollouts and more than one fewer. An end does not count if the baseline ends too. It lists all violations, all
-schedules with over 10 % fewer rollouts, and those that end only in this checkout. It counts the ended runs by their cause.
+The command fails if, in any schedule, this checkout:
 
-Each release runs in its own simulation, or in this checkout's if its own cannot run these schedules yet.
+- crashes, or breaks a rule of simulate.py for weights, checkpoints, kills or exclusions, whatever the baseline does,
+- ends needlessly, while the baseline goes on, or
+- trains over 10 % fewer rollouts than the baseline, and more than one fewer.
+
+It lists those schedules, and counts the ended runs by their cause.
+
+A release runs in its own simulation if that draws the same schedules, and otherwise in this checkout's.
 """
 
 from __future__ import annotations
@@ -19,7 +23,6 @@ import hashlib
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -35,7 +38,8 @@ SIMULATION = Path("tests/fast/support/simulation")
 sys.path.insert(0, str(ROOT / SIMULATION.parent))
 
 #: The directories whose code decides a schedule's result.
-SOURCES = "trainer_hooks", "plugins", str(SIMULATION)
+PACKAGES = "trainer_hooks", "plugins"
+SOURCES = *PACKAGES, str(SIMULATION)
 #: A schedule is listed if it trains less than this fraction of the baseline's rollouts.
 LEAST_FRACTION = 0.9
 #: A schedule takes about half a second. This many seconds for each, and ten more for the imports, mean that one hangs.
@@ -44,6 +48,8 @@ TIMEOUT_S = 30
 #: Why a run has ended, by the first of these phrases that its last message contains.
 CAUSES = {
     "--max-run-restarts": "restarts used up",
+    "has never trained": "two failures before the first step",
+    "the same exception": "the same exception twice in one rollout",
     " twice, so it does not start over": "two failures in one rollout before the first checkpoint",
     "no step was taken": "failure before the first step",
     "has no checkpoint of this run yet": "no checkpoint yet",
@@ -76,13 +82,18 @@ def checkout_of(source: str, scratch: Path) -> Path:
         return Path(source).resolve()
     directory = Path(tempfile.mkdtemp(dir=scratch))
     subprocess.run(["tar", "-x", "-C", directory], input=git("archive", source, *SOURCES), check=True)
-    if not (directory / SIMULATION / "launcher.py").exists():
-        shutil.copytree(ROOT / SIMULATION, directory / SIMULATION, dirs_exist_ok=True)
     return directory
 
 
+def simulation_for(checkout: Path) -> Path:
+    """Return the directory of the simulation in which a checkout runs."""
+    ours, theirs = (root / SIMULATION / "user_plans.py" for root in (ROOT, checkout))
+    return (theirs if theirs.exists() and theirs.read_bytes() == ours.read_bytes() else ours).parent
+
+
 def digest_of(checkout: Path) -> str:
-    files = sorted(path for source in SOURCES for path in (checkout / source).rglob("*.py"))
+    folders = *(checkout / package for package in PACKAGES), simulation_for(checkout)
+    files = [path for folder in folders for path in sorted(folder.rglob("*.py"))]
     return hashlib.blake2b(b"".join(path.read_bytes() for path in files), digest_size=8).hexdigest()
 
 
@@ -96,7 +107,7 @@ def results_of(checkout: Path, schedules: Sequence[str], cache: Path) -> list[Re
 
     known = read()
     if missing := [schedule for schedule in schedules if schedule not in known]:
-        paths = os.pathsep.join(str(checkout / path) for path in (".", "plugins", SIMULATION.parent))
+        paths = os.pathsep.join(map(str, (checkout, checkout / "plugins", simulation_for(checkout).parent)))
         with stored.open("a") as output:
             subprocess.run(
                 [sys.executable, "-m", "simulation.user_runs"],
@@ -120,10 +131,8 @@ def compare(candidate: Sequence[Result], baseline: Sequence[Result]) -> dict[str
         has_far_fewer = new["rollouts"] < LEAST_FRACTION * old["rollouts"]
         if has_far_fewer:
             far_fewer[str(new["seed"])] = [new["rollouts"], old["rollouts"]]
-        # An earlier end of the baseline may be excused, because some nodes were missing then.
-        was_no_better = old["violation"] or (old["ending"] and new["ending"] and new["ending"] in new["violation"])
         # One rollout more or less can depend on a few seconds at the end of the watched time.
-        if (has_far_fewer and old["rollouts"] - new["rollouts"] > 1) or (new["violation"] and not was_no_better):
+        if (has_far_fewer and old["rollouts"] - new["rollouts"] > 1) or (new["ends_needlessly"] and not old["ending"]):
             regressions.append(new["seed"])
     return {
         "more_rollouts_than": sum(new["rollouts"] > old["rollouts"] for new, old in pairs),
@@ -144,6 +153,10 @@ def totals(results: Sequence[Result]) -> dict[str, Any]:
         "rollouts": sum(result["rollouts"] for result in results),
         "ended_runs": sum(bool(result["ending"]) for result in results),
         "ends_by_cause": Counter(cause_of(result["ending"]) for result in results if result["ending"]),
+        "needless_ends": sum(result["ends_needlessly"] for result in results),
+        "needless_ends_by_cause": Counter(
+            cause_of(result["ending"]) for result in results if result["ends_needlessly"]
+        ),
         "last_resorts": sum(result["last_resorts"] for result in results),
         "violations": sum(bool(result["violation"]) for result in results),
     }
@@ -156,6 +169,10 @@ def summarize(candidate: Sequence[Result], baselines: Mapping[str, Sequence[Resu
     failing = {str(result["seed"]): result["violation"] for result in candidate if result["violation"]}
     summary["failing_seeds"] = {seed: re.sub(r"/\S+/(output|save)\b", r"\1", text) for seed, text in failing.items()}
     return summary
+
+
+def has_failed(summary: Mapping[str, Any]) -> bool:
+    return any(value for key, value in summary.items() if key == "failing_seeds" or key.startswith("regressions_from_"))
 
 
 def replay(seed: int) -> int:
@@ -202,7 +219,7 @@ def main() -> int:
     if args.output is not None:
         update_json(args.output, summary)
     print(json.dumps(summary, indent=1))
-    return int(any(summary[f"regressions_from_{name}"] for name in baselines))
+    return int(has_failed(summary))
 
 
 if __name__ == "__main__":

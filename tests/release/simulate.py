@@ -14,8 +14,8 @@ rollouts, or one start and one rollout after ten times the cost of an attempt. N
 
 Every schedule then goes on for a calm day, in which the clock skips the time between two rollouts. The run must still be at
 its full size, unless a GPU is broken and has no spare. Training may have ended only for bad samples, with its restarts used
-up, before its first step, or after two failures in one rollout without a checkpoint. A write that fails may end the run,
-as it does without cells, and so may the start or the first weight update of an operator's launch.
+up, after two failures before its first step, after the same exception twice in one rollout, or while its storage hides
+its log or its checkpoints. A write that fails may end the run, as it does without cells.
 
 The framework starts its first servers itself, Ray chooses among equal nodes at random, and some CUDA errors prove no fault.
 

@@ -140,6 +140,7 @@ NAMES = moved_names(
     frameworks.restart -> frameworks.restart.losses: fatal_loss
     frameworks.restart -> frameworks.restart.relaunch: grow restart
     frameworks.restart -> frameworks.server_losses: NoLiveEngines
+    frameworks.restart.relaunch -> frameworks.restart.losses: fatal_loss
     frameworks.restart.relaunch -> frameworks.server_losses: NoLiveEngines
     frameworks.restart.resize -> frameworks.driver.growth: MoreGpus
     frameworks.auth -> frameworks.options.args: token_problems

@@ -17,17 +17,18 @@ import compare_recovery  # noqa: E402
 def results(*rollouts, violations=()):
     return [
         dict(seed=seed, rollouts=count, violation="broken" * (seed in violations), ending="", last_resorts=0)
+        | {"ends_needlessly": False}
         for seed, count in enumerate(rollouts)
     ]
 
 
-def test_a_regression_is_a_new_violation_or_a_clear_loss_of_rollouts():
+def test_a_regression_is_a_clear_loss_of_rollouts():
     new = results(11, 10, 18, 7, 6, 10, 10, violations=(5, 6))
     old = results(10, 10, 20, 8, 8, 10, 10, violations=(6,))
     summary = compare_recovery.summarize(new, {"v1": old})
     assert (summary["more_rollouts_than_v1"], summary["fewer_rollouts_than_v1"]) == (1, 3)
     assert summary["over_10_percent_fewer_than_v1"] == {"3": [7, 8], "4": [6, 8]}
-    assert summary["regressions_from_v1"] == [4, 5] and list(summary["failing_seeds"]) == ["5", "6"]
+    assert summary["regressions_from_v1"] == [4] and list(summary["failing_seeds"]) == ["5", "6"]
 
 
 def test_ends_are_counted_by_cause_and_new_ones_are_listed():
@@ -39,13 +40,22 @@ def test_ends_are_counted_by_cause_and_new_ones_are_listed():
     assert summary["ends_unlike_v1"] == [0] and sum(summary["ends_by_cause_of_v1"].values()) == 2
 
 
-def test_an_end_is_a_regression_only_if_the_baseline_goes_on():
+def test_an_end_is_a_regression_only_if_it_is_needless_and_the_baseline_goes_on():
     new, old = results(0, 0, 0), results(0, 0, 0)
-    for result in (*new, *old[1:]):
+    for result in (*new, old[1]):
         result["ending"] = "after 2 h"
-    new[0]["violation"] = new[1]["violation"] = "the run ends although its nodes could carry it, after 2 h"
-    new[2]["violation"] = "a healthy cell is killed"
-    assert compare_recovery.summarize(new, {"v1": old})["regressions_from_v1"] == [0, 2]
+    new[0]["ends_needlessly"] = new[1]["ends_needlessly"] = True
+    summary = compare_recovery.summarize(new, {"v1": old})
+    assert (summary["regressions_from_v1"], summary["needless_ends"]) == ([0], 2) and compare_recovery.has_failed(
+        summary
+    )
+    assert not compare_recovery.has_failed(compare_recovery.summarize(new[1:], {"v1": old[1:]}))
+
+
+@pytest.mark.parametrize("baseline", [{}, {"violation": "broken"}, {"ending": "after 2 h", "ends_needlessly": True}])
+def test_a_violation_fails_whatever_the_baseline_does(baseline):
+    old = [results(0)[0] | baseline]
+    assert compare_recovery.has_failed(compare_recovery.summarize(results(6, violations=(0,)), {"v1": old}))
 
 
 @pytest.mark.slow

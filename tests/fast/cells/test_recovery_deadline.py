@@ -7,7 +7,7 @@ import pytest
 from trainer_hooks.cells import recovery_deadline
 from trainer_hooks.cells.recovery_deadline import RecoveryDeadline, RecoveryTimeout
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.frameworks.restart.losses import fatal_loss, spares_trainers
+from trainer_hooks.frameworks.restart.losses import fatal_loss, loses_trainers
 
 HOUR = 3600.0
 
@@ -104,4 +104,4 @@ def test_the_error_names_the_failing_parties_and_leads_to_a_save_and_a_restart(w
         "the step has failed 5 times in 2000 s, which exceeds --recovery-timeout. Most failures: rollout server 3: 8; "
         "trainer cell 1: 4; trainer cell 0: 1. Last error: the link is down"
     )
-    assert spares_trainers(error)
+    assert not loses_trainers(error)

@@ -85,14 +85,16 @@ def test_a_spare_that_cannot_start_costs_another_restart(monkeypatch, colocate):
 
 
 @pytest.mark.parametrize("seed", [280736, 280772, 280805, 281027, 9120521, 9120636])
-def test_a_restart_leaves_the_node_of_a_weight_update_that_keeps_failing(seed):
+def test_a_restart_leaves_the_node_of_a_weight_update_that_keeps_failing(seed, monkeypatch):
+    for name in ("_BAD_START", "_DEATH_IN_OUTAGE"):
+        monkeypatch.setattr(f"simulation.user_plans.{name}", 0.0)
     assert_goes_on(play(seed, draw_user_plan(seed)), restarts=1, rollouts=7)
 
 
-def test_a_run_that_returns_to_its_broken_node_breaks_a_rule(monkeypatch):
+def test_a_run_that_returns_to_its_broken_node_ends_needlessly(monkeypatch):
     monkeypatch.setattr(launcher.failed_nodes, "failed_nodes", lambda events, now: [])
-    result = run(GPU_BREAKS, proves_gpu_faults=False, **FOUR_NODES)
-    assert "the run ends although its nodes could carry it" in result["violation"]
+    result = run(GPU_BREAKS, proves_gpu_faults=False, max_run_restarts=3, **FOUR_NODES)
+    assert result["ends_needlessly"]
 
 
 def test_without_a_spare_a_restart_neither_waits_nor_reserves_anything_else(monkeypatch):
@@ -120,3 +122,42 @@ def test_live_cells_are_not_given_up_for_a_start_over():
     outage = Fault("fabric_stalls", "train", 2, 7 * MINUTE, HOUR, 0.0)
     result = run(outage, cells=2, steps=2, save_interval=20, on_cell_failure="wait")
     assert_goes_on(result, restarts=0, rollouts=6)
+
+
+ONE_CELL = dict(cells=1, servers=1, colocate=True)
+BUSY_PORT = Fault("port_in_use", "launch", 0, 0.0, 0.0, 0.0)
+REQUEUE = Fault("driver_killed", "train", 2, 60.0, 0.0, 0.0)
+
+
+@pytest.mark.parametrize("save_interval", [1, 20], ids=["with a checkpoint", "without"])
+@pytest.mark.parametrize(
+    "faults",
+    [
+        [BUSY_PORT],
+        [Fault("ecc_abort", "start", 0, 60.0, math.inf, 0.0)],
+        [replace(REQUEUE, kind="port_in_use"), REQUEUE],
+        [Fault("ecc_abort", "start", 1, 60.0, math.inf, 0.0), REQUEUE],
+    ],
+    ids=["a port", "a GPU", "requeued, a port", "requeued, a GPU"],
+)
+def test_an_operators_launch_outlives_a_failed_start(faults, save_interval):
+    assert_goes_on(run(*faults, save_interval=save_interval, **ONE_CELL), restarts=1, rollouts=10)
+
+
+@pytest.mark.parametrize(("minutes", "restarts"), [(5, 4), (30, 6)])
+def test_the_pauses_outlast_a_storage_outage(minutes, restarts):
+    death = Fault("kill", "train", 2, 60.0, 0.0, 0.0)
+    outage = replace(death, kind="outage", duration_s=minutes * MINUTE)
+    assert_goes_on(run(outage, death, **ONE_CELL), restarts, rollouts=10)
+
+
+def test_a_run_stays_on_the_nodes_that_train_although_processes_die_there():
+    hangs = Fault("starts_hang", "train", 2, 45.0, math.inf, 0.0)
+    kills = [Fault("kill", "train", number, 45.0, 0.0, 0.0) for number in (5, 7, 9)]
+    result = run(hangs, *kills, seed=1, hours=6, **FOUR_NODES)
+    assert result["ending"] == "" and sum("did not come up" in loss for loss in result["losses"]) <= 1
+
+
+def test_a_bad_sample_in_the_only_cell_ends_the_run_after_one_restart():
+    result = run(Fault("bad_input", "generate", 2, 0.0, 0.0, 0.0), cells=1)
+    assert result["restarts"] == 1 and "Rollout 2 has raised the same exception again" in result["ending"]

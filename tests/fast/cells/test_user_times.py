@@ -7,10 +7,11 @@ from simulation import ranks
 from simulation.patching import simulated
 from simulation.plan import Fault
 from simulation.user_plans import HOUR, MINUTE, draw_user_plan, user_plan
-from simulation.user_runs import play
+from simulation.user_runs import UserWorld, play
 
 from trainer_hooks.cells.recovery_deadline import RecoveryDeadline
 from trainer_hooks.cells.supervision.fleet import Fleet
+from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.restart import failed_nodes
 
 pytestmark = pytest.mark.e2e
@@ -36,15 +37,33 @@ def assert_outlives(result):
     assert (result["violation"], result["ending"], result["restarts"]) == ("", "", 0)
 
 
-def test_no_rule_is_broken_except_by_a_run_that_loses_its_only_cell_before_the_first_step():
+def test_no_rule_is_broken():
     results = [play(seed, draw_user_plan(seed)) for seed in range(12)]
-    (ended,) = (result for result in results if result["violation"])
-    assert (ended["seed"], ended["restarts"]) == (8, 0) and "no step was taken" in ended["violation"]
+    assert {result["seed"]: result["violation"] for result in results if result["violation"]} == {}
 
 
-def crash_late_in_every_step():
+def test_an_end_hides_no_violation(monkeypatch):
+    """The run has no restarts, and its last checkpoint is damaged when it ends."""
+    may_end_with = UserWorld._may_end_with
+
+    def end_and_damage(world, error):
+        next(world.storage.save_dir.glob(f"iter_{world.storage.newest:07d}/*.distcp")).unlink()
+        return may_end_with(world, error)
+
+    monkeypatch.setattr(UserWorld, "_may_end_with", end_and_damage)
+    result = run(fault("kill", 2), hours=2, cells=1, max_run_restarts=0)
+    assert result["ends_needlessly"] and "was complete and is destroyed" in result["violation"]
+
+
+@pytest.mark.parametrize("function", [(resume, "set_aside"), (failed_nodes, "place_beside")], ids=["launch", "start"])
+def test_a_crash_of_the_launcher_is_a_violation(monkeypatch, function):
+    monkeypatch.setattr(*function, lambda: None)
+    assert "TypeError" in run(fault("kill", 1), hours=2, cells=1, save_interval=20)["violation"]
+
+
+def crash_late_in_every_step(**options):
     layout = dict(cells=4, spares=2, step_s=10 * MINUTE, on_cell_failure="wait")
-    return run(fault("steps_crash_late", 3), hours=10, **layout)
+    return run(fault("steps_crash_late", 3), hours=10, **layout, **options)
 
 
 def test_a_cell_that_crashes_late_in_every_step_moves_to_a_spare():
@@ -52,12 +71,12 @@ def test_a_cell_that_crashes_late_in_every_step_moves_to_a_spare():
     assert result["deaths"] == {"exit": 6}
 
 
-def test_a_run_that_ends_beside_free_spares_breaks_a_rule(monkeypatch):
+def test_a_run_that_ends_beside_free_spares_ends_needlessly(monkeypatch):
     note_failure = RecoveryDeadline.note_failure
     monkeypatch.setattr(RecoveryDeadline, "note_failure", lambda self, cause, has_death: note_failure(self, cause))
     monkeypatch.setattr(RecoveryDeadline, "discount_attempt", lambda self: note_failure(self, "a cell has died"))
     monkeypatch.setattr(failed_nodes, "place_beside", lambda suspects, gpus, create: create())
-    assert "the run ends although its nodes could carry it" in crash_late_in_every_step()["violation"]
+    assert crash_late_in_every_step(max_run_restarts=1)["ends_needlessly"]
 
 
 def test_a_wave_of_preemptions_before_the_first_save_loses_nothing():
@@ -77,7 +96,8 @@ def test_the_servers_of_a_node_that_loses_nccl_move_to_a_spare():
 
 def test_a_search_for_one_bad_server_after_another_ends_without_a_restart(monkeypatch):
     """A partition cuts off two servers, and each is back before the other has been found."""
-    monkeypatch.setattr("simulation.user_plans._ONE_CELL", 0.0)
+    for name in ("_ONE_CELL", "_BAD_START", "_DEATH_IN_OUTAGE"):
+        monkeypatch.setattr(f"simulation.user_plans.{name}", 0.0)
     assert_outlives(play(0, draw_user_plan(140_000_103)))
 
 

@@ -8,18 +8,25 @@ import ray
 
 from trainer_hooks import run_base
 from trainer_hooks.frameworks.driver.run import Run
-from trainer_hooks.frameworks.restart.failed_nodes import failed_nodes, nodes_to_avoid, note_failed_start, suspects_of
+from trainer_hooks.frameworks.restart.failed_nodes import failed_nodes, nodes_to_avoid, suspects_of
+from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.log import Event, EventLog
 
 DAY = 24 * 3600.0
 CELL = dict(side="trainer", cell=0, incarnation=1, gpus="")
 
 
+def entry_for(word):
+    if word.startswith("+"):
+        return "place", dict(CELL, outcome="serving", places=[[node, 0] for node in word[1:]])
+    return ("committed", {}) if word == "!" else ("nodes_suspected", {"nodes": list(word)})
+
+
 def ranking(*launches, now=1.0, first=()):
-    """Each launch is a string with one word per failure, whose letters are its nodes."""
+    """Each launch is a string with one word per event. "!" commits a step, "+ab" serves on two nodes, and "ab" fails."""
     entries = list(first)
-    for failures in launches:
-        entries += [("run_started", {}), *(("nodes_suspected", {"nodes": list(word)}) for word in failures.split())]
+    for launch in launches:
+        entries += [("run_started", {}), *map(entry_for, launch.split())]
     return "".join(failed_nodes([Event(seq, 1.0, *entry) for seq, entry in enumerate(entries)], now))
 
 
@@ -36,6 +43,25 @@ def ranking(*launches, now=1.0, first=()):
 )
 def test_nodes_are_ranked_by_the_launches_in_which_they_have_failed(launches, expected):
     assert ranking(*launches) == expected
+
+
+@pytest.mark.parametrize(
+    ("launches", "expected"),
+    [
+        (["a b", "+a !"], "b"),
+        (["a", "+a"], "a"),  # It has started, but has not trained.
+        (["a", "+a", "+b !"], "a"),
+        (["+a a +a !"], "a"),  # Only a later launch clears it.
+        (["a", "a", "b", "+ac a !"], "ab"),  # It has failed again before the step.
+        (["a", "a", "b", "b", "+a ! a"], "ba"),
+    ],
+)
+def test_a_nodes_failures_are_forgotten_once_a_later_launch_has_committed_a_step_on_it(launches, expected):
+    assert ranking(*launches) == expected
+
+
+def test_a_step_does_not_clear_a_confirmed_fault():
+    assert ranking("a", "+ax !", first=[("gpus_excluded", dict(CELL, cause="", places=[["x", 3]]))]) == "x"
 
 
 def test_only_a_confirmed_fault_is_remembered_after_a_day_and_until_it_is_lifted():

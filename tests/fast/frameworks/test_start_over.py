@@ -1,4 +1,4 @@
-"""A run that fails before its first checkpoint starts over by itself, but only from the weights that it began with."""
+"""A run that fails before its first checkpoint starts over, and no restart discards what the run has saved."""
 
 import os
 import shutil
@@ -9,11 +9,12 @@ import pytest
 from saving_runs import Killed, Script, rollouts_in
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks.cells.quorum import NoLiveCells
-from trainer_hooks.frameworks.checkpoints import initial_weights
-from trainer_hooks.frameworks.checkpoints.directories import path_of, track
+from trainer_hooks.cells.quorum import NoCellCanGoOn, NoLiveCells
+from trainer_hooks.frameworks.checkpoints.directories import path_of, track, tracked
+from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.restart import relaunch
-from trainer_hooks.frameworks.restart.losses import RestartFailed
+from trainer_hooks.frameworks.restart.losses import StartFailed
+from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.log import read_events
 
 LOSS = NoLiveCells("no cell is left")
@@ -23,7 +24,6 @@ LOSS = NoLiveCells("no cell is left")
 def launcher(monkeypatch):
     """Let a restart return, with the environment of the next process."""
     monkeypatch.setattr(os, "environ", dict(os.environ))
-    monkeypatch.setattr(initial_weights, "_initial_weights", {})
     monkeypatch.setattr(relaunch, "_replace_process", lambda command, variables: os.environ.update(variables))
 
 
@@ -42,15 +42,14 @@ def test_a_run_starts_over_within_its_restarts(tmp_path, capsys):
         fail_after(script, rollouts)
         assert script.trainers["actor"].loaded is None and len(script.trainers["actor"].weights) == 2 * rollouts
     assert "Starting over from the initial weights (restart 3 of 3)" in capsys.readouterr().err
-    with pytest.raises(SystemExit, match="restarted 3 times from the initial weights.* To start over, run the same"):
+    with pytest.raises(SystemExit, match="restarted 3 times from the initial weights.* Set --recovery-save-interval"):
         fail_after(script, 4)
 
 
 def test_a_start_over_that_fails_before_it_looks_at_its_weights_uses_another_restart(tmp_path, capsys):
     script = unsaved_script(tmp_path)
     fail_after(script, 2)
-    initial_weights._initial_weights.clear()  # This is a new process.
-    relaunch.restart(script.parse(), RestartFailed("its event log cannot be opened"))
+    relaunch.restart(script.parse(), StartFailed("its event log cannot be opened"))
     assert "Starting over from the initial weights (restart 2 of 3)" in capsys.readouterr().err
 
 
@@ -63,19 +62,20 @@ def test_the_first_checkpoint_renews_the_restarts(tmp_path, capsys):
     assert script.trainers["actor"].loaded == 3
 
 
-def test_a_run_that_fails_twice_in_one_rollout_ends(tmp_path):
-    script = unsaved_script(tmp_path)
-    fail_after(script, 3)
-    fail_after(script, 1)
-    with pytest.raises(SystemExit, match="failed in rollout 3 twice"):
-        fail_after(script, 3)
+def test_a_run_ends_if_a_rollout_raises_the_same_exception_again(tmp_path):
+    script = unsaved_script(tmp_path, max_run_restarts=6)
+    error = NoCellCanGoOn("actor step 2.0 fails whenever it is tried: cell 0: KeyError: 'label'")
+    for rollouts, failure in ((3, LOSS), (3, LOSS), (2, error), (3, error)):
+        fail_after(script, rollouts, failure)
+    with pytest.raises(SystemExit, match="Rollout 2 has raised the same exception again"):
+        fail_after(script, 3, error)
 
 
-def test_a_failed_start_counts_as_a_restart_but_belongs_to_no_rollout(tmp_path):
+def test_a_failed_start_counts_as_a_restart(tmp_path):
     script = unsaved_script(tmp_path)
     fail_after(script, 3)
     for _ in range(2):
-        fail_after(script, 0, RestartFailed("it did not come up"))
+        fail_after(script, 0, StartFailed("it did not come up"))
     with pytest.raises(SystemExit, match="the limit of --max-run-restarts"):
         fail_after(script, 0)
 
@@ -83,14 +83,84 @@ def test_a_failed_start_counts_as_a_restart_but_belongs_to_no_rollout(tmp_path):
 @pytest.mark.parametrize(
     ("options", "rollouts", "message"),
     [
-        ({}, 0, "no step was taken"),
+        ({"save_interval": None}, 0, "no step was taken. Set --save DIRECTORY and --save-interval"),
         ({"save_interval": None}, 3, "Set --save DIRECTORY and --save-interval"),
         ({"max_run_restarts": 0}, 3, "the limit of --max-run-restarts"),
     ],
 )
-def test_a_run_ends_if_it_has_not_trained_or_never_saves(tmp_path, options, rollouts, message):
+def test_a_run_ends_if_it_never_saves_or_has_no_restarts(tmp_path, options, rollouts, message):
     with pytest.raises(SystemExit, match=message):
         fail_after(unsaved_script(tmp_path, **options), rollouts)
+
+
+@pytest.mark.parametrize("moment", ["at the failure", "in the restart"])
+def test_a_run_whose_storage_is_unmounted_never_starts_over(tmp_path, moment):
+    (volume := tmp_path / "volume").mkdir()
+    script = unsaved_script(volume, save_interval=4)
+    fail_after(script, 2)
+    script.run_in_cells(5)
+    if moment == "in the restart":
+        relaunch.restart(script.parse(), LOSS)
+    volume.rename(tmp_path / "unmounted")
+    if moment == "in the restart":
+        with pytest.raises(ConfigError, match="does not restart, because its event log .* is gone"):
+            script.run_in_cells(5)
+    else:
+        with pytest.raises(SystemExit, match="cannot restart, because its event log .* cannot be read"):
+            relaunch.restart(script.parse(), LOSS)
+    assert not (volume / "save").exists() and not (volume / "output/events.jsonl").exists()
+
+
+@pytest.mark.parametrize("moment", ["before the failure", "in the restart"])
+@pytest.mark.parametrize("change", ["the tracker file is set back", "the checkpoint is removed"])
+def test_only_a_users_launch_rolls_a_run_back(tmp_path, change, moment):
+    script = unsaved_script(tmp_path, save_interval=4)
+    script.run_in_cells(5)
+    fail_after(script, 0)
+    script.run_in_cells(5)
+    if moment == "in the restart":
+        relaunch.restart(script.parse(), LOSS)
+    if change == "the checkpoint is removed":
+        shutil.rmtree(path_of(tmp_path / "save", 7))
+    else:
+        track(f"{tmp_path}/save", 3)
+    if moment == "before the failure":
+        relaunch.restart(script.parse(), LOSS)
+    with pytest.raises(ConfigError, match="does not restart by itself. It has saved .*iter_0000007"):
+        script.run_in_cells(5)
+    RestartState().make_current()
+    script.run_in_cells(0)
+    assert script.trainers["actor"].loaded == 3
+
+
+@pytest.mark.parametrize("option", ["", "--ckpt-step 3"], ids=["the tracker file", "--ckpt-step"])
+def test_a_users_rollback_holds_through_failed_starts_but_not_a_further_one(tmp_path, option):
+    script = unsaved_script(tmp_path, save_interval=4)
+    script.run_in_cells(13)
+    if not option:
+        track(f"{tmp_path}/save", 7)
+    for _ in range(3):
+        prepare_resume(script.parse(option))
+        relaunch.restart(script.parse(option), StartFailed("it did not come up"))
+    with pytest.raises(SystemExit, match="the limit of --max-run-restarts"):
+        relaunch.restart(script.parse(option), StartFailed("it did not come up"))
+    latest = tracked(f"{tmp_path}/save")
+    track(f"{tmp_path}/save", 3)
+    with pytest.raises(ConfigError, match="does not restart by itself"):
+        prepare_resume(script.parse(option))
+    track(f"{tmp_path}/save", latest)
+    script.run_in_cells(0, option)
+    assert script.trainers["actor"].loaded == (3 if option else 7)
+
+
+def test_a_refusal_offers_no_rollback_with_the_option_that_began_the_run(tmp_path):
+    unsaved_script(tmp_path / "old", save_interval=4).run_in_cells(9)
+    script = unsaved_script(tmp_path / "new", save_interval=4, load=f"{tmp_path}/old/save")
+    script.run_in_cells(5, "--ckpt-step 3")
+    shutil.rmtree(path_of(tmp_path / "new/save", 7))
+    with pytest.raises(ConfigError, match="only a new run can go on. To continue from a checkpoint") as refusal:
+        script.run_in_cells(1, "--ckpt-step 3")
+    assert "add --ckpt-step" not in str(refusal.value)
 
 
 @pytest.mark.parametrize("origin", ["is gone", "has advanced"])

@@ -21,6 +21,7 @@ from trainer_hooks.log import read_events
 
 ECC = "CUDA error: uncorrectable ECC error encountered"
 BUSY = "CUDA error: CUDA-capable device(s) is/are busy or unavailable"
+PORT = "OSError: [Errno 98] Address already in use"
 
 
 def fail_on_a_broken_node(args, rollout_id=0, *_):
@@ -43,17 +44,32 @@ class RunOnBrokenGpus:
         self._broken.mkdir()
         python = directory / "python"
         error = f'{self._broken}/"$RAY_RAYLET_PID"'
-        python.write_text(f'#!/bin/sh\nif [ -e {error} ]; then cat {error} >&2; exit 1; fi\nexec {PYTHON} "$@"\n')
+        python.write_text(
+            f"#!/bin/sh\nif [ -e {error} ]; then cat {error} >&2; exit 1; fi\n"
+            f'if [ -n "$RAY_RAYLET_PID" ] && rm {self._broken}/port 2>/dev/null; then echo "{PORT}" >&2; exit 1; fi\n'
+            f'exec {PYTHON} "$@"\n'
+        )
         python.chmod(0o755)
         hook = f"{__name__}.fail_on_a_broken_node"
         own = f"""--num-trainer-cells 1 --colocate --rollout-backend megatron --rollout-python {python} --no-warm-spares
             --num-rollout 3 --output-dir {self.output} --save {self.output}/checkpoints
             --custom-megatron-init-path {hook} --custom-megatron-before-train-step-hook-path {hook}"""
         script = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).with_name("train.py")
-        command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", script]
-        command += options(job, *live_options(job, 1), *own.split(), *more, generates=True)
-        with self.log.open("w") as output:
-            self.driver = subprocess.Popen(command, env=nodes.environment, stdout=output, stderr=output)
+        self._command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", script]
+        self._command += options(job, *live_options(job, 1), *own.split(), *more, generates=True)
+        self._launch()
+
+    def _launch(self):
+        with self.log.open("a") as output:
+            self.driver = subprocess.Popen(self._command, env=self._nodes.environment, stdout=output, stderr=output)
+
+    def requeue_onto_a_busy_port(self):
+        """Kill the driver and run its command again, as a scheduler does. The next server fails in its start."""
+        self.driver.kill()
+        self.driver.wait()
+        for name in ("port", "no node"):  # The second file lets rollout 1 go on.
+            (self._broken / name).touch()
+        self._launch()
 
     def events(self, kind, name="events.jsonl"):
         path = self.output / name

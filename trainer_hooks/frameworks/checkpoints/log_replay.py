@@ -30,6 +30,7 @@ class LogReplay:
         save_directories: By role, the --save of each launch. Releases up to 1898d3d did not log it.
         completed: By role, the rollout and the directory of each logged checkpoint that was not rolled back.
         trained_by: The identity of the driver that has trained each rollout.
+        trained_with: The `options_digest` of each launch that has committed a step. Releases up to 50edc53b have None.
         origins: By role, the rollout and the identity of the checkpoint that the run began with.
     """
 
@@ -49,12 +50,14 @@ class LogReplay:
         self.save_directories: dict[str, list[str]] = defaultdict(list)
         self.completed: dict[str, list[tuple[int, str]]] = defaultdict(list)
         self.trained_by: dict[int, str] = {}
+        self.trained_with: set[str | None] = set()
         self.origins: dict[str, tuple[int | None, str | None]] = {}
         self._uncommitted: Counter[int] = Counter()  # Samples of the last rollout, once for each role.
         self._unsaved_roles: dict[int, set[str]] = defaultdict(set)  # By rollout.
         self._position_directories: dict[str, str | None] = {}  # By driver.
         self._load_options: dict[tuple[str, str], Mapping[str, Any] | None] = {}  # By driver and role.
         self._driver = ""
+        self._options: str | None = None
         for event in events:
             self.ledger.see(event)
             self.first = self.first or event
@@ -64,6 +67,7 @@ class LogReplay:
 
     def _on_run_started(self, event: Event) -> None:
         self._driver = ""
+        self._options = event.get("options")
 
     def _on_loaded(self, event: Event) -> None:
         role = event["role"]
@@ -85,6 +89,7 @@ class LogReplay:
         self._uncommitted = Counter({rollout: len(event["samples"]) * len(event["roles"])})
 
     def _on_committed(self, event: Event) -> None:
+        self.trained_with.add(self._options)
         self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
         self._uncommitted[event["rollout_id"]] -= len(event["samples"]) + len(event.get("skipped", ()))
 
@@ -125,6 +130,12 @@ class LogReplay:
     def checkpoint_steps(self) -> set[int]:
         """The --ckpt-step of each launch that had one."""
         return {options["ckpt_step"] for options in self._load_options.values() if options and "ckpt_step" in options}
+
+    @property
+    def spent_checkpoint_steps(self) -> set[int | None]:
+        """The values of --ckpt-step that cannot roll the run back, because they are not new. See `load_options.py`."""
+        launches = (self.load_options_behind("actor", rollout) for rollout in (-1, max(self.accepted, default=-1)))
+        return {options.get("ckpt_step") for options in filter(None, launches)}
 
     def last_step(self, role: str, before_rollout: int) -> Position | None:
         """Return the role's last committed step before a rollout, if any."""

@@ -46,10 +46,15 @@ def explain_loss(history: History, args: Namespace) -> str:
     if overwrite_each_other(roles):
         return f"There is no usable checkpoint, and {lost}. {SHARED_SAVE}"
     if (unreachable := history.unreachable_latest(args)) and (points := history.resume_points(args)):
-        return (
+        unreached = (
             f"Its latest checkpoint, of rollout {unreachable[0]}, was saved in {unreachable[1]}, but --load and --save "
-            f"reach only rollout {max(points)}. Pass the directory that now holds the latest one as --load, or add "
-            f"--ckpt-step {max(points)} to roll the run back."
+            f"reach only rollout {max(points)}."
+        )
+        if max(points) in history.spent_checkpoint_steps:
+            return f"{unreached} Without that checkpoint, only a new run can go on."
+        return (
+            f"{unreached} Pass the directory that now holds the latest one as --load, or add --ckpt-step {max(points)} "
+            "to roll the run back."
         )
     saves = [option(role_args, "save") for role_args in roles.values()]
     last_saves = [history.last_directory(role, save) for role, save in zip(roles, saves, strict=True)]

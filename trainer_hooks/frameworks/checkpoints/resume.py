@@ -16,9 +16,9 @@ from trainer_hooks.frameworks.checkpoints import directories, load_options
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, position_file
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
-from trainer_hooks.frameworks.checkpoints.initial_weights import note_initial_weights
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.refusals import choices, explain_loss, explain_undone_rollback, remedy_for
+from trainer_hooks.frameworks.checkpoints.restart_checks import note_checkpoint, note_initial_weights, note_missing_log
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.log import EventLog, LogCorrupt, LogInUse
@@ -41,7 +41,7 @@ def prepare_resume(args: Namespace) -> bool:
     Raises:
         ConfigError: The earlier run is still active, its log is damaged, or it cannot use the checkpoints in --save. Or
             a load option is new and conflicts with the run, or the checkpoint has lost its dataset position. Or the
-            launcher has started the run over, and its initial weights have changed.
+            launcher has restarted the run, and its log, its latest checkpoint or its initial weights are not as before.
     """
     path = Path(args.output_dir) / "events.jsonl"
     Settings(args).checkpoint_identity = uuid.uuid4().hex[:12]
@@ -52,6 +52,7 @@ def prepare_resume(args: Namespace) -> bool:
         logger.warning(warning)
     _warn_if_unprotected(args)
     if not path.exists():
+        note_missing_log(args, path)
         if overwrite_each_other(roles):
             logger.warning("This run will not be able to resume. %s", SHARED_SAVE)
         note_initial_weights(args, roles)
@@ -81,6 +82,7 @@ def prepare_resume(args: Namespace) -> bool:
         _start_over(args, roles, history, has_progress=bool(has_progress))
         _warn_about_other_runs(roles, history)
         return False
+    note_checkpoint(args, roles, history, max(points))
     try:
         rollout = load_options.wanted_rollout(args, roles, history, points)
     except load_options.ConflictingOption as error:

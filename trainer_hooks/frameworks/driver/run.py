@@ -27,6 +27,7 @@ from trainer_hooks.frameworks.driver.growth import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.phases import timed
+from trainer_hooks.frameworks.restart_state import options_digest
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.ledger import Ledger
 from trainer_hooks.log import EventLog
@@ -52,7 +53,8 @@ class Run(RunBase[TrainGroup]):
         self.is_first_launch = self.history.first is None and not earlier
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
-        super().__init__(log, self.history.ledger, faults, resumed=self.history.first is not None, **started)
+        resumed = self.history.first is not None
+        super().__init__(log, self.history.ledger, faults, resumed=resumed, options=options_digest(), **started)
         self.pruner = Pruner()
         self.savers: list[RoleSaver] = []
         #: The rollouts after which all roles save synchronously, to make up for a failed background save. The value is

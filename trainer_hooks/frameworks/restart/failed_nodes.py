@@ -10,7 +10,6 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-import re
 import time
 from argparse import Namespace
 from collections import Counter, defaultdict
@@ -20,12 +19,9 @@ from typing import Any
 
 from megatron_rollout.patches import Original, require, wrapper_of
 from megatron_rollout.ray_utils import ray
+from megatron_rollout.threads import wait_until
 from trainer_hooks.cells.supervision.hardware import live_nodes
-from trainer_hooks.cells.supervision.health import first_line, node_of_actor
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
-from trainer_hooks.frameworks.driver.run import Run, run_of
-from trainer_hooks.frameworks.restart.losses import RestartFailed
-from trainer_hooks.frameworks.restart.relaunch import is_restart
 from trainer_hooks.ledger import MEMORY_S, Ledger
 from trainer_hooks.log import Event
 
@@ -43,26 +39,38 @@ def failed_nodes(events: Iterable[Event], now: float) -> list[str]:
 
     Nodes with a confirmed GPU fault come first. The others are ranked by the number of launches of the last day in which
     they have failed, then by the latest such launch, and then by their failures. A failure on N nodes counts 1/N for each.
-    Counting launches keeps the many retries of one outage from outweighing a node that ends every launch.
+    Counting launches keeps the many retries of one outage from outweighing a node that ends every launch. A node's failures
+    are forgotten once a later launch has committed a step on it, but a confirmed fault is not.
     """
     ledger = Ledger()
     launch = 0
-    by_launch: dict[str, dict[int, float]] = defaultdict(dict)
-    failures: dict[str, float] = defaultdict(float)
+    suspicions: list[tuple[int, str, float]] = []  # The launch, the node, and its fraction of the failure.
+    serving: dict[int, set[str]] = defaultdict(set)  # By launch.
+    trained_in: dict[str, int] = {}  # The last launch that has committed a step on each node.
     for event in events:
         ledger.see(event)
         launch += event.kind == "run_started"
-        nodes = _suspects_in(event) if event.time > now - MEMORY_S else []
-        for node in nodes:
-            by_launch[node][launch] = max(by_launch[node].get(launch, 0.0), 1 / len(nodes))
-            failures[node] += 1 / len(nodes)
+        if event.kind == "committed":
+            trained_in |= dict.fromkeys(serving.pop(launch, ()), launch)
+        elif event.get("outcome") == "serving":
+            serving[launch].update(node for node, _ in event["places"])
+        elif event.time > now - MEMORY_S:
+            nodes = _suspects_in(event)
+            serving[launch].difference_update(nodes)
+            suspicions += [(launch, node, 1 / len(nodes)) for node in nodes]
+    by_launch: dict[str, dict[int, float]] = defaultdict(dict)
+    failures: dict[str, float] = defaultdict(float)
+    for launch, node, fraction in suspicions:
+        if launch >= trained_in.get(node, 0):
+            by_launch[node][launch] = max(by_launch[node].get(launch, 0.0), fraction)
+            failures[node] += fraction
     rank = {node: (sum(shares.values()), max(shares), failures[node]) for node, shares in by_launch.items()}
     rank |= {node: (math.inf, 0, count) for node, count in Counter(node for node, _ in ledger.excluded_gpus).items()}
     return sorted(rank, key=rank.__getitem__, reverse=True)
 
 
 def _suspects_in(event: Event) -> list[str]:
-    if event.kind == "place" and event["outcome"] in ("failed", "cut_off", "unreachable"):
+    if event.get("outcome") in ("failed", "cut_off", "unreachable"):
         return list(dict.fromkeys(node for node, _ in event["places"]))
     return list(event["nodes"]) if event.kind == "nodes_suspected" else []
 
@@ -128,12 +136,11 @@ def _settled_free_gpus(needed: int) -> dict[str, int]:
 
 def _await_placement(groups: Sequence[Any]) -> bool:
     """Wait up to `_PLACEMENT_S`, and return whether Ray has placed all these groups."""
-    deadline = time.monotonic() + _PLACEMENT_S
-    while any(ray.util.placement_group_table(group)["state"] != "CREATED" for group in groups):
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.1)
-    return True
+
+    def are_placed() -> bool:
+        return all(ray.util.placement_group_table(group)["state"] == "CREATED" for group in groups)
+
+    return wait_until(are_placed, _PLACEMENT_S, 0.1)
 
 
 def suspects_of(args: Namespace) -> list[str]:
@@ -153,28 +160,3 @@ def avoid_failed_nodes(framework: str, args: Namespace) -> None:
         ray.get_runtime_context()  # This connects to Ray, as the original would.
         needed = math.ceil(sum(bundle.get("GPU", 0) for bundle in bundles))
         return place_beside(suspects, needed, lambda: original(bundles, **options))
-
-
-def note_failed_start(args: Namespace, error: Exception) -> Exception:
-    """If the script has raised `error` while the run was starting, log the node of the actor that has failed.
-
-    Returns:
-        A `RestartFailed` if the launcher itself had restarted the run, so that another restart may help. Otherwise `error`.
-    """
-    if (Run.current is not None and Run.current.has_begun) or not ray.is_initialized():
-        return error
-    # Ray nests the errors of actors that have called each other, so the last one is the first that has failed.
-    actors = re.findall(r"actor_id[=:] ?([0-9a-f]{32})", str(error))
-    if actors and (is_restart() or Path(args.output_dir, "events.jsonl").exists()):
-        run = Run.current or run_of(args.output_dir, args.num_trainer_cells, args.check_weights, ())
-        run.relocation.suspect([node_of_actor(actors[-1])])
-    if not is_restart():
-        return error
-    failure = RestartFailed(f"it did not come up after its restart ({_innermost_line(error)})")
-    failure.__cause__ = error
-    return failure
-
-
-def _innermost_line(error: Exception) -> str:
-    """Return the line of an error that names its cause. An actor whose constructor has failed quotes a whole traceback."""
-    return str(error).strip().splitlines()[-1] if getattr(error, "actor_init_failed", False) else first_line(error)

@@ -14,7 +14,7 @@ from trainer_hooks.frameworks.driver.live_groups import (
     last_trained,
     live_groups,
 )
-from trainer_hooks.frameworks.restart.losses import fatal_loss, spares_trainers
+from trainer_hooks.frameworks.restart.losses import fatal_loss, loses_trainers
 from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
@@ -26,28 +26,23 @@ def save_live_state(error: Exception) -> None:
     After the loss of the rollout manager or the servers, or a recovery that has timed out, also save the last trained
     rollout. A failure is logged.
     """
-    restarts = bool(fatal_loss(error))
     actor = live_groups.get("actor")
-    if actor is None or not option(actor.args, "save") or (restarts and not spares_trainers(error)):
+    if actor is None or not option(actor.args, "save") or loses_trainers(error):
         return
     lock = actor.run.trainers
     try:
         if not lock.acquire(timeout=actor.timeouts.progress_s):
             raise CannotSave("the cells are still sending their weights")
         try:
-            _save(actor, restarts)
+            _save(actor, restarts=bool(fatal_loss(error)))
         finally:
             lock.release()
     except Exception as failure:
         reason = failure if isinstance(failure, CannotSave) else first_line(failure)
-        logger.warning(
-            "The trainer cells have not saved a checkpoint before the run's %s: %s.",
-            "restart" if restarts else "end",
-            reason,
-        )
+        logger.warning("The trainer cells have not saved a checkpoint before this launch ends: %s.", reason)
 
 
-def _save(actor: SavingCells, restarts: bool) -> None:
+def _save(actor: SavingCells, *, restarts: bool) -> None:
     groups = list(live_groups.values())
     rollout = last_trained()
     if rollout < 0:  # The run still has the state that it has loaded.
@@ -62,10 +57,10 @@ def _save(actor: SavingCells, restarts: bool) -> None:
     elif not is_saved:
         check_savable(due, rollout)  # Ending the servers takes time, so the cheap reasons come first.
         _prepare(actor, groups)
-    if unsaved := [group for group in due if group.saver.latest != rollout]:
-        logger.warning("The trainer is alive, so it saves rollout %d before the restart.", rollout)
-    for group in unsaved:
-        group.saver.save(rollout, force_sync=True, for_recovery=not script_saves_after(group.args, rollout))
+    for group in due:
+        if group.saver.latest != rollout:
+            logger.warning("The trainer is alive, so it saves rollout %d before the restart (%s).", rollout, group.role)
+            group.saver.save(rollout, force_sync=True, for_recovery=not script_saves_after(group.args, rollout))
 
 
 def _prepare(actor: SavingCells, groups: list[SavingCells]) -> None:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import copy
+import sys
 from argparse import Namespace
 
-from megatron_rollout.config import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import is_full
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.driver.growth import MoreGpus
-from trainer_hooks.frameworks.restart.failed_nodes import avoid_failed_nodes, note_failed_start
+from trainer_hooks.frameworks.restart.failed_nodes import avoid_failed_nodes
+from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.frameworks.restart.last_save import save_live_state
 from trainer_hooks.frameworks.restart.losses import fatal_loss
-from trainer_hooks.frameworks.restart.relaunch import grow, is_restart, restart
+from trainer_hooks.frameworks.restart.relaunch import grow, restart
 from trainer_hooks.frameworks.restart.resize import fit_to_cluster
+from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.frameworks.settings import option
 
 #: The options of this process's run with trainer cells, once the script has parsed them.
@@ -31,7 +33,7 @@ def choose_gpus(framework: str, args: Namespace, *, resumes: bool, is_command: b
     Args:
         is_command: Whether the launcher can run this process again. Otherwise a run that shrinks could not grow back.
     """
-    if is_command and (resumes or is_restart()):
+    if is_command and (resumes or RestartState.current().is_restart):
         fit_to_cluster(args)
     avoid_failed_nodes(framework, args)
 
@@ -42,7 +44,7 @@ def handle_failure(error: Exception) -> None:
     Raises:
         SystemExit: A restart could help, but the run cannot have one. The message says what to do.
     """
-    if not _cell_runs or isinstance(error, ConfigError):
+    if not _cell_runs:
         return
     args = _cell_runs[-1]
     if isinstance(error, MoreGpus):
@@ -52,6 +54,7 @@ def handle_failure(error: Exception) -> None:
     if fatal_loss(failure):
         restart(args, failure)
     _note_full_disk(args, error)
+    sys.stderr.write(RestartState.current().reminder)
 
 
 def _note_full_disk(args: Namespace, error: Exception) -> None:

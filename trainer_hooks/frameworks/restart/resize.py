@@ -64,14 +64,14 @@ def sizes(args: Namespace) -> list[Size]:
         return not has_engines or _have_own_addresses(first, size.gpus, node_gpus)
 
     def seconds(size: Size) -> Fraction:
-        return Fraction(all_cells, size.cells) + Fraction(all_rollout or 1, size.rollout_gpus or 1)
+        return Fraction(all_cells, size.cells) + Fraction(all_rollout, size.rollout_gpus or 1)
 
     full = size_of(all_cells, all_rollout)
     all_sizes = (size_of(cells, rollout) for cells in range(all_cells, 0, -1) for rollout in rollouts)
     smaller = [size for size in all_sizes if size.gpus < full.gpus and can_start(size)]
     worthwhile: list[Size] = []
     for size in sorted(smaller, key=lambda size: (size.gpus, seconds(size))):
-        if not worthwhile or seconds(size) < seconds(worthwhile[-1]):
+        if all(seconds(size) < seconds(other) for other in worthwhile):
             worthwhile.append(size)
     return [full, *reversed(worthwhile)]
 
@@ -137,8 +137,9 @@ def _await_gpus(candidates: list[Size], wait_s: float, timeout_s: float) -> Size
                 break
             if time.monotonic() - began < wait_s:
                 continue
-            if free >= candidates[-1].gpus:
-                return next(size for size in candidates if size.gpus <= free)
+            for size in candidates:
+                if size.gpus <= free:
+                    return size
             if not has_warned:
                 has_warned = True
                 logger.warning(

@@ -12,6 +12,8 @@ def inject(world, fault):
         world.storage.fail(fault.kind, fault.duration_s)
     elif fault.kind == "driver_killed":
         world.kill_driver()
+    elif fault.kind == "port_in_use":
+        world.has_busy_port = True
     elif fault.kind in causes.INJECT:
         causes.INJECT[fault.kind](world, fault)
     elif fault.kind in CUT_PAIRS:

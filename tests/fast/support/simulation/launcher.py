@@ -4,34 +4,46 @@ from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.driver import run
 
 try:
-    from trainer_hooks.frameworks.checkpoints import initial_weights
-    from trainer_hooks.frameworks.driver.growth import MoreGpus
-    from trainer_hooks.frameworks.restart import failed_nodes, last_save, losses, relaunch, start_over
-    from trainer_hooks.frameworks.server_losses import NoLiveEngines
-except ImportError:  # These are the paths of 0.5.0.
+    from trainer_hooks.frameworks import restart_state
+except ImportError:  # These are the modules of 50edc53b.
     from trainer_hooks.frameworks.checkpoints import restart as relaunch
     from trainer_hooks.frameworks.checkpoints import start_over
     from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
-    from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
-    from trainer_hooks.frameworks.driver import last_save
+    from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, fatal_loss
+    from trainer_hooks.frameworks.driver.last_save import save_live_state
     from trainer_hooks.frameworks.launcher import failed_nodes
+    from trainer_hooks.frameworks.launcher.failed_nodes import note_failed_start
 
-    losses, initial_weights = relaunch, start_over
+    ENVIRONMENT_READERS = relaunch, start_over
+    _PROCESS_STATE = resume._resumed, start_over._initial_weights
+else:
+    from trainer_hooks.frameworks.driver.growth import MoreGpus
+    from trainer_hooks.frameworks.restart import failed_nodes, relaunch
+    from trainer_hooks.frameworks.restart.failed_start import note_failed_start
+    from trainer_hooks.frameworks.restart.last_save import save_live_state
+    from trainer_hooks.frameworks.restart.losses import fatal_loss
+    from trainer_hooks.frameworks.server_losses import NoLiveEngines
 
-__all__ = ["MoreGpus", "NoLiveEngines", "failed_nodes", "last_save", "losses", "relaunch"]
+    ENVIRONMENT_READERS = (restart_state,)
+    _PROCESS_STATE = (resume._resumed,)
 
-#: The modules that read what one launch passes on to the next.
-ENVIRONMENT_READERS = relaunch, start_over, initial_weights
+__all__ = ["MoreGpus", "NoLiveEngines", "fatal_loss", "note_failed_start", "relaunch", "save_live_state"]
 
 
 def forget_process():
     """Drop the state that the launcher keeps in its modules, as a new process does."""
     run.run_of.cache_clear()
     run.Run.current = None
-    resume._resumed.clear()
-    initial_weights._initial_weights.clear()
+    for state in _PROCESS_STATE:
+        state.clear()
 
 
 def reserve_gpus(args, gpus, create):
     """Return the framework's placement group, which `create` requests."""
     return failed_nodes.place_beside(failed_nodes.suspects_of(args), gpus, create)
+
+
+def pause_before(command):
+    """Return the seconds for which a restart with this command waits."""
+    pauses = [command[at + 1] for at, word in enumerate(command) if word.endswith("restart/pause.py")]
+    return sum(map(float, pauses))

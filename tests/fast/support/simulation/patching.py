@@ -32,7 +32,7 @@ world = None
 
 
 class Restart(BaseException):
-    """The launcher replaces its process."""
+    """The launcher replaces its process. The argument is the pause before the next launch, in seconds."""
 
 
 class _Current:
@@ -58,7 +58,7 @@ def _placement_group(bundles, strategy="PACK", bundle_label_selector=None):
 
 def _raise_restart(command, variables):
     world.environment |= variables
-    raise Restart
+    raise Restart(launcher.pause_before(command))
 
 
 def _watcher_failed(message, *args):

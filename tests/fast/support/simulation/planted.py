@@ -107,9 +107,9 @@ BUGS = {
         "cell_crashes",
     ),
     "the limit of run restarts is never counted": (
-        "frameworks/restart/relaunch.py",
-        "return int(count) if 0 <= rollout - int(previous) <= tolerated else 0",
-        "return 0",
+        "frameworks/restart/policy.py",
+        "if checkpoint > state.checkpoint + tolerated:",
+        "if True:",
         "drivers_crash",
     ),
     "a restart reuses weight versions": (

@@ -12,6 +12,10 @@ from trainer_hooks.ledger import Ledger
 #: After a fault, the run is at full size within this time or two rollouts. After a failed attempt to replace a cell,
 #: the next attempt is due within ten times its cost, and that replacement joins with the first step after its start.
 RETURN_S = 1800.0
+#: The longest pause before a restart of the run.
+PAUSE_S = 16 * 60.0
+#: The simulation's exceptions that come from neither a GPU nor the network.
+_OF_SOFTWARE = "a sample has no response|a custom loss function|Too many open files|the optimizer has failed"
 #: The causes by which a replacement can fail in its first step, which is then the cost of that attempt.
 _FAILING_IN_STEPS = "cell_crashes", "cell_hangs", "occupied"
 #: The count of the runs whose closing message begins with the node that keeps crashing.
@@ -40,6 +44,7 @@ class RecoveryRules:
         self._longest_attempt_s = 0.0
         self._probes_at = []
         self._trained_at = None
+        self._has_committed = False
         self.note_operator()
         self.note_driver(resumes=False)
 
@@ -61,27 +66,30 @@ class RecoveryRules:
     def note_operator(self):
         self.run_restarts = 0
         self._restarted_from = []
-        self._has_committed = False
-        self._failed_in = []
+        self._exceptions = []
 
     def note_rollout(self, rollout):
         self._rollout = rollout
 
-    def note_loss(self):
-        """The driver has failed, in its start or in the first rollout that it has not committed whole."""
-        self._failed_in += [] if self._rollout is None else [self._rollout]
+    def note_loss(self, error):
+        """The driver has failed, in its start or in the last rollout that it has begun."""
+        self._exceptions.append((self._rollout, *re.findall(_OF_SOFTWARE, str(error))[:1]))
 
-    def must_start_over(self):
-        """Return whether a run without a checkpoint has no reason to end. A full disk hides commits from the launcher."""
-        is_repeat = len(set(self._failed_in)) < len(self._failed_in)
-        return self._has_committed and not is_repeat and not self.world.storage.until["log_full"]
+    def has_repeated_an_exception(self):
+        *earlier, (rollout, *exception) = self._exceptions
+        return rollout is not None and bool(exception) and (rollout, *exception) in earlier
 
-    def check_run_restart(self):
+    def has_failed_twice_untrained(self):
+        """A full disk hides commits from the launcher."""
+        return self.run_restarts > 0 and not (self._has_committed and not self.world.storage.until["log_full"])
+
+    def check_run_restart(self, pause_s):
         storage = self.world.storage
         self.run_restarts += 1
         self._restarted_from.append(storage.newest)
         too_often = self._restarted_from.count(storage.newest) > self.plan.args(storage).max_run_restarts
         self._violate_if(too_often, "the run is restarted more often than --max-run-restarts")
+        self._violate_if(pause_s > PAUSE_S * (self._rollout is None), f"a restart waits for {pause_s:.0f} s")
 
     # A cell leaves a node that keeps failing, and does not use up the spares.
 
@@ -135,7 +143,7 @@ class RecoveryRules:
                 self._violate_if(not is_due, "a cell with restarts left is given up after a single failure")
         elif event.kind == "committed":
             self._has_committed = True
-            self._rollout = event["rollout_id"] + (event["step_index"] == self.plan.steps - 1)
+            self._rollout = event["rollout_id"]
             for cell in (cell for cell in self.world.group.cells.members if cell.alive):
                 self._down_since.pop(cell.index, None)
                 self._stays["trainer", cell.index][-1].in_a_row = 0

@@ -2,6 +2,7 @@
 
 import math
 import random
+from dataclasses import replace
 
 from simulation.cluster import CUTS
 from simulation.plan import BROKEN_GPU, DEFAULT_TIMEOUTS, OF_ONE_NODE, Fault, Plan
@@ -17,6 +18,9 @@ _UNREPAIRED |= dict(steps_crash_late=4, server_node_cut=3, node_partitioned=3)
 OUTAGES = dict(fabric_stalls=2 * HOUR, fabric_fails=2 * HOUR, storage_down=HOUR, storage_hangs=3.5 * HOUR)
 #: The fraction of the schedules with one cell, which is all that most scripts allow.
 _ONE_CELL = 0.35
+#: The fractions of the schedules with a fault in an operator's start, and in which all cells die in a storage outage.
+_BAD_START = 0.2
+_DEATH_IN_OUTAGE = 0.06
 #: With these, a silent cell is found after the default 60 s.
 _HEARTBEATS = dict(heartbeat_interval=30.0, heartbeat_misses=2)
 
@@ -66,7 +70,10 @@ def _one_cell(rng):
 
 
 def draw_user_plan(seed):
-    """Return a seed's layout, times and one or two kinds of trouble, each of which begins in the first three rollouts."""
+    """Return a seed's layout, times and one or two kinds of trouble, each of which begins in the first three rollouts.
+
+    Some seeds also have a fault in an operator's start, or lose all cells in a storage outage, at any rollout.
+    """
     rng = random.Random(f"user {seed}")
     (cells,) = rng.choices((2, 3, 4, 8, 16), (50, 22, 22, 5, 1))
     (size,) = rng.choices((1, 2, 4), (82, 15, 3 if cells <= 4 else 0))
@@ -109,7 +116,36 @@ def draw_user_plan(seed):
         first_s = rng.uniform(0, phase_s)
         for kind, delay_s, duration_s, target in trouble(rng, cells, layout["servers"], watched_s):
             faults.append(Fault(kind, phase, occurrence, first_s + delay_s, duration_s, target))
+    later = random.Random(f"launches {seed}")
+    if later.random() < _BAD_START:
+        faults += _bad_start(later, times)
+    if later.random() < _DEATH_IN_OUTAGE:
+        faults += _death_in_outage(later, cells, train_s, watched_s)
     return user_plan(*faults, hours=watched_s / HOUR, **layout, **times)
+
+
+def _bad_start(rng, times):
+    """A port is in use or a GPU is broken, in the first launch or after a scheduler has requeued the job."""
+    is_requeued = rng.random() < 0.6
+    requeue = Fault(
+        "driver_killed", "generate", rng.randrange(1, ROLLOUTS), rng.uniform(0, times["generate_s"]), 0.0, 0.0
+    )
+    if rng.random() < 0.5:
+        fault = Fault(
+            "ecc_abort", "start", int(is_requeued), rng.uniform(0, times["start_s"] / 2), math.inf, rng.random()
+        )
+    elif is_requeued:
+        fault = replace(requeue, kind="port_in_use")
+    else:
+        fault = Fault("port_in_use", "launch", 0, 0.0, 0.0, 0.0)
+    return [fault, requeue] if is_requeued else [fault]
+
+
+def _death_in_outage(rng, cells, train_s, watched_s):
+    """No process can read the model for a while, and all cells crash."""
+    duration_s = _log_uniform(rng, 2 * MINUTE, min(OUTAGES["storage_down"], watched_s / 2))
+    outage = Fault("outage", "train", rng.randrange(ROLLOUTS), rng.uniform(0, train_s), duration_s, 0.0)
+    return [outage, *(replace(outage, kind="kill", target=(index + 0.5) / cells) for index in range(cells))]
 
 
 # Each kind of trouble yields (kind of fault, delay, duration, target).

@@ -20,7 +20,7 @@ from unittest import mock
 import ray
 
 from simulation import cluster, kernel, patching, ranks
-from simulation.launcher import last_save, losses
+from simulation.launcher import fatal_loss, save_live_state
 from simulation.plan import Fault, Plan
 from simulation.stall_rules import is_last_resort
 from simulation.timed import run_directory
@@ -44,8 +44,9 @@ class UserWorld(World):
     """The run goes on after a broken rule, so that its rollouts can still be compared.
 
     Attributes:
-        violation: The first broken rule, or "".
+        violation: The first broken rule, or "". An end breaks none, because the earlier release is the reference for ends.
         ending: Why the run has ended, or "".
+        ends_needlessly: Whether it has ended although its nodes could have carried it.
         losses: Why it was restarted or has ended, each time.
     """
 
@@ -53,6 +54,7 @@ class UserWorld(World):
         super().__init__(seed, root, plan)
         self.violation = ""
         self.ending = ""
+        self.ends_needlessly = False
         self.losses = []
         self.calm_at = math.inf  # The script never finishes.
         self.kernel.are_cells_quiet = self._cells_are_quiet
@@ -99,13 +101,13 @@ class UserWorld(World):
         return True
 
     def _save_before_restart(self, error):
-        self.losses.append(losses.fatal_loss(error))
+        self.losses.append(fatal_loss(error))
         self.counts["last resorts"] += is_last_resort(error)
-        last_save.save_live_state(error)
+        save_live_state(error)
 
     def _may_end_with(self, error):
         self.ending = f"after {kernel.now() / 3600:.1f} h: {error}"
-        self.violate_if(not self._excuses_end(), f"the run ends although its nodes could carry it, {self.ending}")
+        self.ends_needlessly = not self._excuses_end()
         self.kernel.error = _Ended()
         return True
 
@@ -168,6 +170,7 @@ def play(seed, plan, show=None):
         "rollouts": trained[-1] + 1 if trained else 0,
         "violation": violation or "; ".join(problems),
         "ending": world.ending,
+        "ends_needlessly": world.ends_needlessly,
         "losses": world.losses,
         "restarts": world.counts["restarts"],
         "start_overs": len(earlier_logs),

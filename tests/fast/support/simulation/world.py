@@ -12,9 +12,11 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from unittest import mock
 
+from ray.exceptions import RayActorError, RayError
+
 from megatron_rollout.config import ConfigError
 from simulation import cluster, faults, kernel, launcher, patching, ranks, servers
-from simulation.launcher import MoreGpus, failed_nodes, last_save, losses, relaunch
+from simulation.launcher import MoreGpus, fatal_loss, note_failed_start, relaunch, save_live_state
 from simulation.patching import Restart
 from simulation.plan import BROKEN_GPU, LASTING, draw
 from simulation.recovery_rules import RecoveryRules
@@ -37,6 +39,8 @@ LASTING_RECOVERY_S = 20_000.0
 OPERATOR_S = 30.0
 #: The rollouts of the calm day. The clock skips the time between them, in which the supervision would only poll.
 CALM_ROLLOUTS = 2
+#: What a fault can make a driver raise. Any other exception is a crash, which neither a restart nor an end may hide.
+_OF_FAULTS = ConfigError, OSError, RayError, RuntimeError
 
 Manager = with_mixin(BlockingManager, servers.Manager)
 
@@ -94,6 +98,8 @@ class World:
         self.bad_input = None
         #: A process that saves cannot exit before then.
         self.writers_stuck_until = 0.0
+        #: Whether the next start of the framework fails, because a port is in use.
+        self.has_busy_port = any((fault.kind, fault.phase) == ("port_in_use", "launch") for fault in plan.faults)
         self.counts = Counter()
         self.calm_at = 0.0
         self.finished = False
@@ -103,7 +109,6 @@ class World:
         self._batches = {}
         self._calm_rollouts = 0
         self._log_was_behind = False
-        self._ends_without_checkpoint = 0
         self._has_lasting_fault = bool(plan.cause) or any(fault.kind in LASTING for fault in plan.faults)
 
     @property
@@ -157,42 +162,48 @@ class World:
         launcher.forget_process()
         self._phase = "launch"
         try:
+            args = self.plan.args(self.storage)
+            resumes = resume.prepare_resume(args)  # Ray is not running yet, so an error here gets no restart.
+            self.recovery.note_driver(resumes)
+            self.violate_if(not resumes and self.storage.newest is not None, "the run starts over beside a checkpoint")
             try:
-                args = self.plan.args(self.storage)
-                resumes = resume.prepare_resume(args)
-                self.recovery.note_driver(resumes)
-                self.violate_if(
-                    not resumes and self.storage.newest is not None, "the run starts over beside a checkpoint"
-                )
                 self._script(args)
             except MoreGpus:
                 self._phase = "exit"
                 relaunch.grow()
-            except Exception as error:
-                failure = error if isinstance(error, ConfigError) else failed_nodes.note_failed_start(args, error)
-                if not losses.fatal_loss(failure):
-                    raise
-                self.rules.check_loss(error)
-                self._save_before_restart(failure)
-                self.recovery.note_loss()
-                if self._is_beyond_restart():
-                    self._repair()
-                self._phase = "exit"
-                try:
-                    relaunch.restart(self.plan.args(self.storage), failure)
-                except Restart:
-                    self.recovery.check_run_restart()
-                    raise
-        except Restart:
+            except _OF_FAULTS as error:
+                self._handle_failure(args, error)
+        except Restart as restart:
+            (pause_s,) = restart.args
             self.counts["restarts"] += 1
-            self.kill_driver(1.0)
-        except (Exception, SystemExit) as error:
+            self.counts["pauses before a restart"] += pause_s > 0
+            if pause_s:
+                self.calm_at = max(self.calm_at, kernel.now() + pause_s)
+            self.kill_driver(1.0 + pause_s)
+        except (*_OF_FAULTS, SystemExit) as error:
             if not self._may_end_with(error):
                 raise
             self.counts[f"ended in {self._phase} with {type(error).__name__}"] += 1
             self.finished = self._log_was_behind and "that its event log covers" in str(error)
             self.kill_driver()
         self.kernel.stopped = self.finished
+
+    def _handle_failure(self, args, error):
+        """Do what the launcher does after the script has failed. This raises Restart, or what ends the run."""
+        failure = error if isinstance(error, ConfigError) else note_failed_start(args, error)
+        if not fatal_loss(failure):
+            raise error
+        self.rules.check_loss(error)
+        self._save_before_restart(failure)
+        self.recovery.note_loss(error)
+        if self._is_beyond_restart():
+            self._repair()
+        self._phase = "exit"
+        try:
+            relaunch.restart(self.plan.args(self.storage), failure)
+        except Restart as restart:
+            self.recovery.check_run_restart(*restart.args)
+            raise
 
     def _is_beyond_restart(self):
         """Return whether all cells, or all servers, have a lasting fault, and the other nodes cannot carry the run."""
@@ -206,41 +217,31 @@ class World:
 
     def _save_before_restart(self, error):
         if is_last_resort(error):
-            last_save.save_live_state(error)
+            save_live_state(error)
             self.stalls.check_last_resort(error)
 
     def _may_end_with(self, error):
         """Return whether the error may end the run.
 
-        Training ends only for bad samples, with its restarts used up, or if it may not start over. A failed write, and
-        the start or the first weight update of an operator's launch, end the run as they would without cells.
+        Training ends only for bad samples, with its restarts used up, or while its storage hides what it has achieved. A
+        failed write ends the run as it would without cells.
         """
+        storage = self.storage
         if isinstance(error, SystemExit) and "--max-run-restarts" in str(error):
             self.counts["runs that used up their restarts"] += 1
-            return self.recovery.run_restarts >= self.plan.args(self.storage).max_run_restarts and self._repair()
-        if isinstance(error, SystemExit):
-            # The launcher has said why, and the operator removes a cause that would recur.
-            self.bad_row = self.bad_input = None
-            self.counts["runs that the launcher has ended"] += 1
-            # Without a checkpoint, the operator tries as often as the launcher would with one.
-            keeps_ending = False
-            if self.storage.newest is None:
-                self._ends_without_checkpoint += 1
-                keeps_ending = self._ends_without_checkpoint > self.plan.args(self.storage).max_run_restarts
-            is_all_faulty = all(state.has_faulty_gpu for state in self.cell_states.values())
-            if "has had GPUs" in str(error) or is_all_faulty or keeps_ending:
-                self._repair()
+            return self.recovery.run_restarts >= self.plan.args(storage).max_run_restarts and self._repair()
+        if isinstance(error, SystemExit) and "has never trained" in str(error):
+            self.counts["runs that failed twice before their first step"] += 1
+            return self.recovery.has_failed_twice_untrained() and self._repair()
+        if isinstance(error, SystemExit) and "the same exception" in str(error):
+            self.counts["runs that repeated an exception"] += 1
+            return self.recovery.has_repeated_an_exception() and self._repair()
         if isinstance(error, ConfigError | SystemExit):
-            cannot_start_over = self.storage.newest is None and not self.recovery.must_start_over()
-            return cannot_start_over or self.storage.has("absent") or self._log_was_behind
+            self.counts["runs that the launcher has ended"] += isinstance(error, SystemExit)
+            has_no_log = storage.newest is None and (storage.has("log_full") or storage.has("log_unsynced"))
+            return storage.has("absent") or self._log_was_behind or has_no_log
         if isinstance(error, OSError) and self._phase == "launch":  # The log cannot be opened.
-            return self.storage.has("log_unsynced")
-        if getattr(error, "actor_init_failed", False):
-            return not self.recovery.run_restarts and self._repair()
-        if self._phase == "start" and not any(
-            state.holds_state and not state.harmed for state in self.cell_states.values()
-        ):
-            return "ECC" not in str(error) and self._repair()
+            return storage.has("log_unsynced")
         if isinstance(error, StepFailed):
             named = re.findall(r"\d+\.(\d+)", str(error).partition("follows the samples")[2])
             return not {self.bad_row, self.bad_input}.isdisjoint(map(int, named)) and self._repair()
@@ -328,6 +329,9 @@ class World:
         )
         while len(placement.places) < plan.gpus:
             kernel.sleep(10.0)
+        if self.has_busy_port:
+            self.has_busy_port = False
+            raise RayActorError(None, "OSError: [Errno 98] Address already in use", actor_init_failed=True)
         manager = None
         handle = None
         if plan.servers:

@@ -1,0 +1,61 @@
+"""What one launch of a run with trainer cells passes on to the launcher's restart of it. `restart/` makes the decisions."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import shlex
+import sys
+from dataclasses import asdict, dataclass
+
+_VARIABLE = "TRAINER_HOOKS_RESTART_STATE"
+#: These options only say where a launch reports, and a requeued job often changes them.
+_REPORTING = re.compile(r"(output-dir|wandb-)")
+
+
+@dataclass(frozen=True)
+class RestartState:
+    """It lives in one environment variable, because a restart replaces the process. A user's launch has the defaults."""
+
+    #: Whether the launcher itself has run this command again.
+    is_restart: bool = False
+
+    # `prepare_resume` sets the next fields when a launch begins.
+    output_dir: str = ""
+    #: A digest of the weights that the launch began with, or "" if it resumed from a checkpoint.
+    initial_weights: str = ""
+    #: The rollout of the newest checkpoint that the launch has found, until that launch has come up. A user's launch may
+    #: go back to it although the log records a later one, and the restarts after its failed start must do so too.
+    allowed_rollback: int | None = None
+
+    # The policy sets the next fields after a failure.
+    #: The restarts since the run last made progress.
+    restarts: int = 0
+    #: The rollout of the checkpoint from which the last of them resumed, or -1 for the initial weights.
+    checkpoint: int = -1
+    #: A further line for the run's last message, which names the failure that caused the first of them.
+    reminder: str = ""
+    was_failed_recovery: bool = False
+    #: The last exception in a trainer cell that has caused a restart, with its rollout.
+    exception: str = ""
+
+    @classmethod
+    def current(cls) -> RestartState:
+        """Return the state of this process's launch."""
+        return cls(**json.loads(os.environ.get(_VARIABLE, "{}")))
+
+    def make_current(self) -> None:
+        os.environ.update(self.variables())
+
+    def variables(self) -> dict[str, str]:
+        """Return the environment that makes this the current state of another process."""
+        return {_VARIABLE: json.dumps(asdict(self))}
+
+
+def options_digest() -> str:
+    """Return a digest of this process's command-line options, in any order. The event log has it for each launch."""
+    options = f" {shlex.join(sys.argv[1:])}".split(" --")
+    relevant = sorted(text for text in options if not _REPORTING.match(text))
+    return hashlib.sha256(repr(relevant).encode()).hexdigest()[:12]
