@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from simulation import cluster, launcher
@@ -9,6 +10,7 @@ from simulation.patching import simulated
 from simulation.plan import Fault
 from simulation.user_plans import HOUR, MINUTE, draw_user_plan, user_plan
 from simulation.user_runs import play
+from simulation.world import World
 
 from trainer_hooks.cells.supervision.fleet import Fleet
 
@@ -161,3 +163,10 @@ def test_a_run_stays_on_the_nodes_that_train_although_processes_die_there():
 def test_a_bad_sample_in_the_only_cell_ends_the_run_after_one_restart():
     result = run(Fault("bad_input", "generate", 2, 0.0, 0.0, 0.0), cells=1)
     assert result["restarts"] == 1 and "Rollout 2 has raised the same exception again" in result["ending"]
+
+
+@pytest.mark.parametrize("layout", [dict(servers=1), dict(debug_train_only=True)], ids=str)
+def test_an_error_in_the_first_generation_is_no_failed_start(monkeypatch, layout):
+    monkeypatch.setattr(World, "_generate", mock.Mock(side_effect=RuntimeError("the data lack a key")))
+    result = run(cells=1, **layout)
+    assert result["restarts"] == 0 and result["ending"].endswith("h: the data lack a key")

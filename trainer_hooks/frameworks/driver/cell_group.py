@@ -130,6 +130,7 @@ class FrameworkCells:
         if self.role == "critic" or not option(args, "use_critic"):  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
             self.run.request_gpus(args)
+            self.run.has_begun = bool(option(args, "debug_train_only"))  # No weight update ends that run's start.
         live_groups[self.role] = self
         return starts
 
