@@ -92,7 +92,7 @@ def test_a_run_that_never_saves_ends(script):
         ConfigError(["the servers are not ours"]),
         ray.exceptions.RayTaskError("init", "", ConfigError(["the servers are not ours"])),
         in_a_constructor("megatron_rollout.flags.ConfigError: the servers are not ours"),
-        AssertionError("--save-interval needs --save"),
+        AssertionError("this model does not support --save-interval; use another"),
         in_a_constructor("ValueError: seq-length should be a multiple of 2 * context_parallel_size"),
         ray.exceptions.RayTaskError(
             "init", "NotImplementedError: args.use_critic", NotImplementedError("args.use_critic")

@@ -1,4 +1,7 @@
-"""Tell the errors after which a restart can help from those that it would only repeat."""
+"""Tell the errors after which a restart can help from those that it would only repeat.
+
+Ranks and the constructors of actors report their exceptions only as text, so some of this matches messages.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,6 @@ from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.frameworks.restart.policy import Failure
 from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing
 
-# Ranks and the constructors of actors report their exceptions only as text.
-
 #: How `TrainGroup` quotes the exception that has cost the last cell. The cell's location or its samples may follow.
 _EXCEPTION_IN_A_CELL = re.compile(
     r"(?:whenever it is tried: cell \d+|was the last: exception|could apply it): (?:rank \d+: )?"
@@ -25,7 +26,7 @@ _EXCEPTION_IN_A_CELL = re.compile(
 #: Signs that a GPU or the network may have caused an exception. The numbers are those of sockets and of NFS.
 _GPU_OR_NETWORK = re.compile(
     r"CUDA|CUBLAS|CUDNN|cuDNN|GPU|AcceleratorError|[Oo]ut ?[Oo]f ?[Mm]emory|not finite|\b(NaN|nan|Inf|inf)\b"
-    r"|NCCL|[Gg]loo|Dist\w+Error|GroupError|Connect|Timeout|timed out|[Ss]ocket|[Pp]ort\b.*(use|available)"
+    r"|NCCL|[Gg]loo|Dist\w+Error|GroupError|Connect|Timeout|timed out|[Ss]ocket|(\b|_)[Pp]ort\b.*(use|available)"
     r"|Errno (98|99|1[01]\d)|(Actor|Node|Owner|Object)(Died|Lost|Unavailable)"
 )
 
@@ -92,6 +93,6 @@ def names_an_option(args: Namespace, error: Exception) -> bool:
 
 
 def _messages_of(types: str, error: Exception) -> str:
-    """Return the first line of each exception of these types in a traceback, which includes those that Ray quotes."""
-    text = "".join(traceback.format_exception(error))
+    """Return the first line of each exception of these types behind `error`, also in the tracebacks that Ray quotes."""
+    text = "".join(line for cause in _chain(error) for line in traceback.format_exception_only(cause))
     return "\n".join(re.findall(rf"^(?:\w+\.)*(?:{types}): (.*)", text, re.MULTILINE))

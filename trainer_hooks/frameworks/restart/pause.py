@@ -1,7 +1,7 @@
 """The pause before a restart: `python pause.py SECONDS REMINDER COMMAND...` waits, and then executes the command.
 
 The driver replaces its process with this program, so that the failed launch holds no GPU, port or memory meanwhile. It
-imports only the standard library, which also leaves the signals to it.
+imports only the standard library, so no handler of Ray or of the framework can delay a signal.
 """
 
 import os
@@ -19,16 +19,13 @@ def before(command: Sequence[str], seconds: float, reminder: str) -> list[str]:
 
 def _pause(seconds: float, reminder: str, command: Sequence[str]) -> NoReturn:
     def end(number: int, _: object) -> NoReturn:
-        print(
-            f"{signal.Signals(number).name} has ended the run before its restart.\n{reminder}", end="", file=sys.stderr
-        )
+        message = f"{signal.Signals(number).name} has ended the run before its restart.\n{reminder}"
+        os.write(2, os.fsencode(message))  # The signal may have interrupted a `print`, which is not reentrant.
         sys.exit(128 + number)
 
-    for number in (
-        signal.SIGINT,
-        signal.SIGTERM,
-    ):  # The first process of a container ignores a signal without a handler.
-        signal.signal(number, end)
+    # The first process of a container ignores a signal that has no handler.
+    signal.signal(signal.SIGINT, end)
+    signal.signal(signal.SIGTERM, end)
     until = time.strftime("%H:%M:%S", time.localtime(time.time() + seconds))
     reason = "in case an outage has made the start fail"
     print(f"The restart waits for {seconds / 60:g} min, until {until}, {reason}.", file=sys.stderr, flush=True)
