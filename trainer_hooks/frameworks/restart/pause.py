@@ -1,0 +1,37 @@
+"""The pause before a restart: `python pause.py SECONDS REMINDER COMMAND...` waits, and then executes the command.
+
+The driver replaces its process with this program, so that the failed launch holds no GPU, port or memory meanwhile. It
+imports only the standard library, so no handler of Ray or of the framework can delay a signal.
+"""
+
+import os
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from typing import NoReturn
+
+
+def before(command: Sequence[str], seconds: float, reminder: str) -> list[str]:
+    """Return a command that pauses and then executes `command`. If a signal ends the pause, it prints `reminder`."""
+    return [sys.executable, "-I", "-S", __file__, str(seconds), reminder.replace("\0", ""), *command]
+
+
+def _pause(seconds: float, reminder: str, command: Sequence[str]) -> NoReturn:
+    def end(number: int, _: object) -> NoReturn:
+        message = f"{signal.Signals(number).name} has ended the run before its restart.\n{reminder}"
+        os.write(2, os.fsencode(message))  # The signal may have interrupted a `print`, which is not reentrant.
+        sys.exit(128 + number)
+
+    # The first process of a container ignores a signal that has no handler.
+    signal.signal(signal.SIGINT, end)
+    signal.signal(signal.SIGTERM, end)
+    until = time.strftime("%H:%M:%S", time.localtime(time.time() + seconds))
+    reason = "in case an outage has made the start fail"
+    print(f"The restart waits for {seconds / 60:g} min, until {until}, {reason}.", file=sys.stderr, flush=True)
+    time.sleep(seconds)
+    os.execv(command[0], list(command))
+
+
+if __name__ == "__main__":
+    _pause(float(sys.argv[1]), sys.argv[2], sys.argv[3:])
