@@ -72,7 +72,7 @@ def _with_weights(layer: RecurrentLayer, weights: Mapping[str, Tensor]) -> Recur
     """Return a shallow copy of `layer` that has these weights between its projections, and the check's epsilon."""
     other, config = copy.copy(layer), copy.copy(layer.config)
     config.layernorm_epsilon = _EPS
-    vars(other).update(_parameters=layer._parameters | dict(weights), config=config)
+    other.__dict__.update(_parameters=layer._parameters | dict(weights), config=config)
     return other
 
 
@@ -105,7 +105,7 @@ class _Kernels:
         """
         requests, width = len(texts), self._config.draft_tokens + 1
         opening = self._step([text[: _FIRST_SNAPSHOT + 1] for text in texts], snapshot_after=_FIRST_SNAPSHOT)
-        pieces = [[out[:_FIRST_SNAPSHOT] for out in opening]]
+        pieces: list[Sequence[Tensor]] = [[out[:_FIRST_SNAPSHOT] for out in opening]]
         rest_of_prompts = [text[_FIRST_SNAPSHOT:prompt] for text in texts]
         pieces.append(self._step(rest_of_prompts, sources=self._snapshots, positions=_FIRST_SNAPSHOT))
         writes, positions = StateWrites(requests, self._sizes.write_interval), np.full(requests, prompt)

@@ -194,6 +194,28 @@ def test_the_option_changes_gradients_only_by_rounding(run, checkpoint, family, 
     assert max(run(layout, _gradient_error, checkpoint(family))) < 1e-4
 
 
+def _gradients_around_a_step(layout, path):
+    """Return each parameter's gradient before and after a step. On every rank but the first, all have been changed."""
+    trainer = value_model_support.build(path, "actor", true_on_policy=True, micro_batch_size=4, **layout)
+    trainer.forward_backward(value_model_support.batch(4))
+    parameters = dict(trainer.model.named_parameters())
+    for parameter in parameters.values():
+        parameter.main_grad += trainer.groups.tp.rank()
+    before = {name: parameter.main_grad.tolist() for name, parameter in parameters.items()}
+    with mock.patch.object(trainer.optimizer, "step", return_value=(True, 1.0, 0)):  # It would clip them.
+        trainer.step()
+    return before, {name: parameter.main_grad.tolist() for name, parameter in parameters.items()}
+
+
+@pytest.mark.interpreter
+@pytest.mark.slow
+def test_replicated_weights_get_the_first_ranks_gradient_and_shards_keep_theirs(run, checkpoint):
+    (of_first_rank, _), (before, after) = run("tp2", _gradients_around_a_step, checkpoint("qwen3_next"))
+    replicated = {name for name in after if any(word in name for word in ("norm", "router", "shared_gate"))}
+    assert replicated and replicated < after.keys()
+    assert [name for name in after if after[name] != (of_first_rank if name in replicated else before)[name]] == []
+
+
 def _check_guards(layout, path):
     from megatron_rollout.config import ConfigError
     from megatron_rollout.model.build import make_invariant

@@ -72,7 +72,7 @@ def test_the_command_works_without_an_installed_package(tmp_path):
     assert done.returncode == 0 and b"--sglang-python" in done.stdout, done.stderr
 
 
-def test_the_recurrent_kernels_come_first_and_a_step_that_runs_out_of_time_stops_no_other(tmp_path, monkeypatch):
+def test_the_stock_steps_come_first_and_a_step_that_runs_out_of_time_stops_no_other(tmp_path, monkeypatch):
     ran = []
 
     def run(command, *_):
@@ -84,7 +84,7 @@ def test_the_recurrent_kernels_come_first_and_a_step_that_runs_out_of_time_stops
     options = ["--output", str(tmp_path), *(f"--{name}-python=P" for name in ("sglang", "newest", "slime", "miles"))]
     monkeypatch.setattr(sys, "argv", ["run_gpu.py", *options])
     assert run_gpu.main() == 1 and len(ran) == len(run_gpu.STEPS)
-    assert "tests/gpu/test_recurrent_rings.py" in ran[0] and "tune_recurrence" in ran[1]
+    assert "steps-stock" in ran[0] and "tests/image" in ran[1]
 
 
 @pytest.mark.e2e

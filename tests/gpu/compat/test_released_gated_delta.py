@@ -1,5 +1,7 @@
 """`gated_delta` without a ring, as earlier releases called it."""
 
+from types import SimpleNamespace
+
 import torch
 from recurrent_layers import LAYERS, random_weights
 
@@ -10,6 +12,7 @@ def test_each_call_writes_the_states_unless_it_has_no_target():
     torch.manual_seed(0)
     sizes = LAYERS["delta-odd"]
     weights, text = random_weights(sizes, torch.float32), torch.randn(12, sizes.width)
+    weights.config = SimpleNamespace(layernorm_epsilon=1e-5)
     history = torch.full((4, sizes.window - 1, sizes.channels), torch.nan).cuda()
     states = torch.full((4, *sizes.state_shape(1)), torch.nan).cuda()
 

@@ -9,7 +9,7 @@ import importlib
 import logging
 import warnings
 from argparse import Namespace
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from types import ModuleType
 from typing import Any
 
@@ -21,7 +21,7 @@ from torch import Tensor
 
 from megatron_rollout.device import device
 from megatron_rollout.model.exact.agreement import compare_in_job
-from megatron_rollout.model.exact.replicas import equalize_replica_gradients
+from megatron_rollout.model.exact.replicas import keep_replicas_equal
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.rope_tables import use_checkpoint_rope
 from megatron_rollout.patches import Original, wrapper_of
@@ -81,21 +81,13 @@ def _patch_setup(framework: str) -> ModuleType:
                 use_checkpoint_rope(chunk, architecture)
                 make_exact(chunk, architecture, is_on=lambda: logprobs.is_on)
             if optimizer is not None:
-                _keep_replicas_equal(chunks, optimizer)
+                keep_replicas_equal(optimizer, chunks, mpu.get_tensor_model_parallel_group())
             ours = fingerprint(architecture, args.params_dtype, tp=mpu.get_tensor_model_parallel_world_size())
             compare_in_job(f"trainer rank {dist.get_rank()}", ours)
             logprobs.install(model)
         return built
 
     return model
-
-
-def _keep_replicas_equal(chunks: Sequence[torch.nn.Module], optimizer: Any) -> None:
-    @wrapper_of(optimizer, "step")
-    def step_with_equal_replicas(original: Original, *arguments: object, **options: object) -> Any:
-        """Keep replicated weights equal on all TP ranks."""
-        equalize_replica_gradients(chunks, mpu.get_tensor_model_parallel_group())
-        return original(*arguments, **options)
 
 
 class _Logprobs:

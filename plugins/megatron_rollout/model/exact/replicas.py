@@ -10,10 +10,23 @@ the copies get equal gradients, but their last bits can differ:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 import torch.distributed as dist
 from torch.nn import Module
+
+from megatron_rollout.patches import Original, wrapper_of
+
+
+def keep_replicas_equal(optimizer: Any, chunks: Sequence[Module], tp: dist.ProcessGroup) -> None:
+    """Make each step of a megatron-core optimizer begin with `equalize_replica_gradients`."""
+
+    @wrapper_of(optimizer, "step")
+    def step_with_equal_replicas(original: Original, *arguments: object, **options: object) -> Any:
+        """Keep replicated weights equal on all TP ranks."""
+        equalize_replica_gradients(chunks, tp)
+        return original(*arguments, **options)
 
 
 def equalize_replica_gradients(chunks: Iterable[Module], tp: dist.ProcessGroup) -> None:
