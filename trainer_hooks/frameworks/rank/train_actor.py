@@ -29,10 +29,10 @@ from megatron_rollout.fault_injection import fault_point
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.supervision.health import Phase
-from trainer_hooks.frameworks.cell_data import CellData, CellPlace, Metric, Skipped
+from trainer_hooks.frameworks.cell_data import CellData, CellPlace, Skipped
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
-from trainer_hooks.frameworks.options.zero_advantages import model_skip_problems
+from trainer_hooks.frameworks.options.zero_advantages import Obstacle, model_skip_obstacles
 from trainer_hooks.frameworks.phases import PHASES
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory, GpuMeter
 from trainer_hooks.frameworks.rank.padding import Padding
@@ -181,16 +181,12 @@ class FrameworkRank(StatefulRank):
         """Return the parallel sizes on which the framework's micro-batch schedule depends."""
         return self.train_parallel_config
 
-    def skip_problems(self) -> list[str]:
+    def skip_obstacles(self) -> list[Obstacle]:
         """Return the reasons why skipping the samples with zero advantage would change this model's training.
 
         The model's own configuration counts, because a bridge sets up its losses regardless of the options.
         """
-        config = get_model_config(self.model[0])
-        problems = model_skip_problems(self.args, config)
-        if self.args.calculate_per_token_loss and not config.calculate_per_token_loss:
-            problems.append("--calculate-per-token-loss: this model averages each micro-batch by itself; leave it out")
-        return problems
+        return model_skip_obstacles(self.args, get_model_config(self.model[0]))
 
     def gpu_memory(self) -> GpuMemory | None:
         """Stop measuring this rank's GPU memory, and return the result."""
@@ -271,13 +267,6 @@ class FrameworkRank(StatefulRank):
     def skipped_samples(self) -> Skipped | None:
         """The samples with zero advantage that are left out of the current rollout, or None."""
         return None if self.data is None else self.data.skipped
-
-    def correct_log(self, log: dict[str, Metric]) -> dict[str, Metric]:
-        """Correct the rollout metrics for the samples that were left out. See `Skipped.correct`."""
-        if self.data is None or self.data.skipped is None:
-            return log
-        rank = mpu.get_data_parallel_rank(with_context_parallel=False)
-        return self.data.skipped.correct(log, len(self.rows) > sum(step[rank] for step in self.data.fillers))
 
     @property
     def part(self) -> float:
