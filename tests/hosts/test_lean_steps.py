@@ -3,6 +3,7 @@
 import os
 import random
 import re
+import shutil
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -185,8 +186,9 @@ def test_one_cell_trains_the_stock_options_to_the_bit_with_a_fraction_of_the_pas
     )
     assert_same_meaning(stock, found)
     assert found.having("train/kl_loss") == found.having("train/ppo_kl") == found.having("rollout/returns") == COMPLETE
+    assert bool(found.having(f"train/ppo_kl{OF_TRAINED}")) != IS_MILES_RELEASE, "Miles has lost the pass that it needs"
     lean = sorted(set(range(ROLLOUTS)) - {*COMPLETE, WITHOUT_SIGNAL})
-    assert found.having(f"train/ppo_kl{OF_TRAINED}") == found.having(f"rollout/returns{OF_TRAINED}") == lean
+    assert found.having(f"train/entropy_loss{OF_TRAINED}") == found.having(f"rollout/returns{OF_TRAINED}") == lean
     assert [layer_runs(found, rollout) for rollout in COMPLETE] == [layer_runs(stock, 0)] * 2
     runs = {(layer_runs(stock, rollout), layer_runs(found, rollout)) for rollout in lean}
     assert runs == {(48, 16) if FRAMEWORK == "slime" else (64, 24 if PACKAGED else 16)}
@@ -200,6 +202,34 @@ def test_without_cells_only_the_passes_are_omitted(job, stock):
     assert_same_meaning(stock, found)
     assert found.having("train/kl_loss") == COMPLETE and len(found.having("train/entropy_loss")) == ROLLOUTS
     assert (layer_runs(found, 10), layer_runs(found, 11)) == (layer_runs(stock, 10), 48 if PACKAGED else 32)
+    for name in ("train/ppo_kl", "train/pg_clipfrac", *["train/ess_ratio"] * IS_MILES_RELEASE):
+        assert found.having(name) == (COMPLETE if IS_MILES_RELEASE else list(range(ROLLOUTS)))
+
+
+@releases
+@slow
+@pytest.mark.parametrize("cells", [1, 2])
+def test_with_dump_details_the_passes_are_omitted_and_every_sample_is_dumped(job, tmp_path, cells):
+    """Miles' `run_qwen3_dense.py` passes this option for Miles' own dashboard."""
+    details = tmp_path / "details"
+    found, counts = in_cells(job, tmp_path / "run", f"--dump-details {details}", cells=cells, rollouts=range(2))
+    assert "samples skipped" not in counts
+    if cells == 1:
+        assert (layer_runs(found, 0), layer_runs(found, 1)) == (48 if FRAMEWORK == "slime" else 64, 32)
+    if FRAMEWORK == "slime":
+        dumps = [torch.load(path, weights_only=False) for path in details.glob("train_data/1-cell*.pt")]
+        assert sum(len(dump["samples"]) for dump in dumps) == 16
+        return
+    from miles.dashboard.dump_reader import DumpReader
+
+    (details / "rollout_data").mkdir(exist_ok=True)
+    for rollout in range(2):  # The rollout manager would write these.
+        shutil.copy(job / f"{rollout}.pt", details / "rollout_data")
+    reader = DumpReader(details)
+    assert reader.rollout_ids().train == [0, 1]
+    complete, lean = (reader.load_joined(rollout).train_rows.values() for rollout in range(2))
+    assert [row.log_probs is None for row in (*complete, *lean)] == [False] * 16 + [True] * 16
+    assert reader.summary(1)["raw_reward"].null_count() == 0
 
 
 REFERENCE, OLD, ZEROS = Work.REFERENCE, Work.OLD_LOGPROBS, Work.ZEROS
@@ -277,7 +307,7 @@ def test_a_resume_begins_with_a_complete_rollout(job, stock, tmp_path, has_cell)
 def test_skip_zero_advantages_keeps_its_names_and_skips_in_every_rollout(job, stock, tmp_path):
     found, counts = in_cells(job, tmp_path, SKIP)
     assert largest_difference(stock, found) == 0 and counts["samples skipped"] == SKIPPED + 2 * 8
-    assert found.having("train/kl_loss") == COMPLETE and len(found.having("train/ppo_kl")) == ROLLOUTS - 1
+    assert found.having("train/kl_loss") == COMPLETE and len(found.having("train/entropy_loss")) == ROLLOUTS - 1
     assert not any(name.endswith(OF_TRAINED) for metrics in found.rollouts.values() for name in metrics)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 
 from megatron_rollout.sharding import BATCH_WIDE
 from trainer_hooks.cells.supervision.health import CellTimeouts
@@ -12,8 +12,6 @@ from trainer_hooks.zero_advantages import OF_TRAINED
 
 #: A mean, or (sum, count).
 type Metric = float | tuple[float, float]
-#: The frameworks average these over all tokens of a rank, including those of padding.
-_UNMASKED_MEANS = ("entropy", "kl")
 
 
 @dataclass(frozen=True)
@@ -40,7 +38,6 @@ class Skipped:
             their episodes.
         trained_shares: For each step, the fraction of its tokens or episodes that is not skipped.
         episodes: The number of episodes in all steps, of which `trained_episodes` are not skipped.
-        statistics: The rewards and lengths of all samples, by the names under which the framework logs them.
         renames_means: Whether the means over only the trained samples get their own names, as with --lean-steps.
     """
 
@@ -49,31 +46,23 @@ class Skipped:
     trained_shares: Sequence[float]
     episodes: int
     trained_episodes: int
-    statistics: Mapping[str, float]
     renames_means: bool = False
 
-    def correct(self, log: Mapping[str, Metric], has_samples: bool = True) -> dict[str, Metric]:
-        """Correct one rank's part of the framework's `rollout/` or `multi_turn/` metrics for the skipped samples.
+    def correct(self, log: Mapping[str, Metric]) -> dict[str, Metric]:
+        """Make the means in one rank's part of the `rollout/` metrics cover only the trained samples.
 
-        Rewards and lengths cover all samples. Means over tokens cover only the trained samples, and are left out if
-        there are none. A rank that has only padding passes `has_samples=False`.
+        If there are none, those means are left out.
         """
         corrected: dict[str, Metric] = {}
         suffix = OF_TRAINED if self.renames_means else ""
         for name, value in log.items():
-            if name in self.statistics:
-                corrected[name] = self.statistics[name]
-            elif isinstance(value, tuple) and isinstance(value[1], float):
-                # The count is this rank's part of all episodes.
-                if self.trained_episodes:
-                    corrected[name + suffix] = value[0], value[1] * self.trained_episodes / self.episodes
-            elif isinstance(value, tuple) and name in _UNMASKED_MEANS:
-                if self.trained_episodes:
-                    corrected[name + suffix] = value if has_samples else (0.0, 0)
-            elif isinstance(value, tuple) and name not in BATCH_WIDE:  # A further column of this rank's samples.
-                corrected[name + suffix] = value
-            else:
+            if not isinstance(value, tuple) or name in BATCH_WIDE:
                 corrected[name] = value
+            elif self.trained_episodes:
+                total, count = value
+                if isinstance(count, float):  # It is this rank's part of all episodes.
+                    count *= self.trained_episodes / self.episodes
+                corrected[name + suffix] = total, count
         return corrected
 
 
@@ -91,6 +80,8 @@ class CellData:
         micro_batches: The rows of each micro-batch by data-parallel rank, if `boxes` does not contain them.
         skipped: The samples that no cell trains, if there are any.
         is_lean: Whether --lean-steps omits the idle passes of this rollout.
+        padding_row: The row of the padding sample.
+        statistics: The rewards and lengths of all samples, by the names under which the framework logs them.
     """
 
     boxes: Sequence[object]
@@ -100,3 +91,10 @@ class CellData:
     micro_batches: Sequence[Sequence[Sequence[int]]] = ()
     skipped: Skipped | None = None
     is_lean: bool = False
+    padding_row: int = -1
+    statistics: Mapping[str, float] = field(default_factory=dict)
+
+    def correct(self, log: Mapping[str, Metric]) -> dict[str, Metric]:
+        """Take rewards and lengths in one rank's `log` from the driver, which sees all samples. See `Skipped.correct`."""
+        corrected = {name: self.statistics.get(name, value) for name, value in log.items()}
+        return self.skipped.correct(corrected) if self.skipped else corrected

@@ -108,7 +108,7 @@ def store_batch(
         batch: The framework's training batch. If it is already stored, it is returned as it is.
         package: `package(batch, put)` splits a batch with the framework's own code into one shard per sample, and calls
             `put` on each in order.
-        args: The run's options. With --skip-zero-advantages or --lean-steps, the result has `MASK_SUMS`.
+        args: The run's options. The result has `MASK_SUMS` only if one of them needs that column.
         plan: Returns the framework's optimizer steps on `batch`.
         trained_lengths: Returns the length of each sample in the trainer, if that can differ from its number of tokens.
 
@@ -138,7 +138,7 @@ def store_batch(
     stored = StoredSamples(samples, [*lengths, min(lengths)], padded["rollout_ids"], ray.put(batch_wide))
     columns = {name: batch[name] for name in _DRIVER_COLUMNS if name in batch}
     columns["rollout_ids"] = padded["rollout_ids"][:filler]
-    if option(args, "skip_zero_advantages") or option(args, "lean_steps"):
+    if option(args, "skip_zero_advantages") or option(args, "lean_steps") or option(args, "log_multi_turn"):
         columns[MASK_SUMS] = [int(mask.sum() if hasattr(mask, "sum") else sum(mask)) for mask in batch["loss_masks"]]
     return columns | {"tokens": [range(length) for length in lengths], STORED: stored, PLAN: plan()}
 

@@ -7,12 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from trainer_hooks.cells.supervision.limits import MEMORY
-from trainer_hooks.frameworks.cell_data import Skipped
+from trainer_hooks.frameworks.cell_data import CellData, Skipped
 from trainer_hooks.frameworks.driver import skipping
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions
 from trainer_hooks.frameworks.init_hooks import expose_to_patches
 from trainer_hooks.frameworks.options import lean_steps
 from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, Work, needs_of, use_lean_steps
+from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.zero_advantages import named_of_trained
 
@@ -50,6 +51,11 @@ def miles(monkeypatch):
         (dict(use_kl_loss=False, kl_coef=0.1), dict.fromkeys(Work, ["--kl-coef"])),
         (dict(entropy_coef=0.1), {REFERENCE: [], ZEROS: ["--entropy-coef"]}),
         (dict(global_batch_size=4), {REFERENCE: [], OLD: ["--global-batch-size"], ZEROS: []}),
+        (
+            dict(global_batch_size=4, num_steps_per_rollout=2),
+            {REFERENCE: [], OLD: ["--num-steps-per-rollout"], ZEROS: []},
+        ),
+        (dict(dump_details="dumps", save_debug_train_data="dumps/0.pt"), {REFERENCE: [], ZEROS: ["--dump-details"]}),
         (dict(global_batch_size=4, use_rollout_logprobs=True), {REFERENCE: [], ZEROS: []}),
         (dict(num_trainer_cells=None), {REFERENCE: [], ZEROS: ["the missing --num-trainer-cells"]}),
         (dict(skip_zero_advantages=True), {REFERENCE: []}),
@@ -65,10 +71,11 @@ def test_work_is_kept_for_the_options_that_need_it(given, needs):
 @pytest.mark.parametrize(
     ("given", "flag"),
     [
-        (dict(fp8="e4m3", fp8_recipe="delayed"), "--fp8-recipe delayed"),
+        (dict(fp8="e4m3", fp8_recipe="delayed"), "--fp8-format with the delayed recipe"),
         (dict(save_debug_train_data="dump.pt"), "--save-debug-train-data"),
         (dict(train_backend="fsdp"), "--train-backend"),
         (dict(indep_dp=True), "--indep-dp"),
+        (dict(indep_dp=True, ft_components=["rollout", "train"]), "--ft-components train"),
         (dict(custom_advantage_function_path="mine.f"), "--custom-advantage-function-path"),
         (dict(rollout_data_postprocess_path="mine.f"), "--rollout-data-postprocess-path"),
         (dict(custom_hook_of_a_later_release_path="mine.f"), "--custom-hook-of-a-later-release-path"),
@@ -94,7 +101,10 @@ def test_the_launcher_says_what_it_omits_and_what_needs_the_rest(capsys):
     use_lean_steps("slime", args := options(global_batch_size=4, keep_old_actor=True), is_tested=True)
     assert capsys.readouterr().err == (
         "--lean-steps omits the reference pass and the samples whose advantage is zero in 9 of 10 rollouts. "
-        "It keeps the old-logprob pass because of --global-batch-size and --keep-old-actor.\n"
+        "It keeps the old-logprob pass because of --global-batch-size and --keep-old-actor. "
+        "Only complete rollouts log the metrics of an omitted pass, such as train/kl_loss. "
+        "If a rollout omits samples, its means over tokens get the suffix _of_trained, as in "
+        "train/entropy_loss_of_trained and train/train_rollout_logprob_abs_diff_of_trained.\n"
     )
     assert needs_of("slime", args)[REFERENCE] == [], "our own init hook is no custom function"
 
@@ -131,7 +141,7 @@ def test_every_tenth_rollout_of_a_launch_is_complete_and_the_others_skip_only_ex
 
 
 def test_a_loss_that_only_the_model_shows_keeps_the_samples_with_a_warning(monkeypatch, caplog):
-    assert marks(monkeypatch, range(3), ["--moe-aux-loss-coeff 0.1: a bridge sets this"]) == ([0], [0, 0])
+    assert marks(monkeypatch, range(3), [Obstacle("--moe-aux-loss-coeff", "a bridge sets this", 0.1)]) == ([0], [0, 0])
     (warning,) = caplog.messages
     assert "keeps the samples" in warning and warning.endswith("has --moe-aux-loss-coeff.")
 
@@ -140,10 +150,11 @@ def test_only_the_metrics_of_the_trained_samples_are_renamed():
     step = {"loss": 1.0, "pg_loss": 1.0, "entropy_loss": 2.0}
     assert named_of_trained(step, 0.5) == {"loss": 1.0, "pg_loss": 1.0, "entropy_loss_of_trained": 2.0}
     assert named_of_trained(step, 0.0) == {"loss": 1.0, "pg_loss": 1.0}
-    skipped = Skipped([[0]], [1], [0.5], 2, 1, {"rewards": 0.25}, renames_means=True)
+    skipped = Skipped([[0]], [1], [0.5], 2, 1, renames_means=True)
+    shard = CellData([], [], [], skipped=skipped, statistics={"rewards": 0.25, "unlogged": 1})
     log = {"rewards": (1, 1), "raw_reward": (1, 2), "pass@1": 0.5, "returns": (3.0, 2.0), "kl": (0, 1), "mine": (7, 1)}
     renamed = {"returns_of_trained": (3.0, 1.0), "kl_of_trained": (0, 1), "mine_of_trained": (7, 1)}
-    assert skipped.correct(log) == {"rewards": 0.25, "raw_reward": (1, 2), "pass@1": 0.5, **renamed}
+    assert shard.correct(log) == {"rewards": 0.25, "raw_reward": (1, 2), "pass@1": 0.5, **renamed}
 
 
 def test_a_patch_of_a_method_reaches_the_subclass_that_ray_instantiates():

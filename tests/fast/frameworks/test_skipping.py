@@ -7,7 +7,7 @@ import pytest
 
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
 from trainer_hooks.frameworks.driver.tracking import RunTracker
-from trainer_hooks.frameworks.options.zero_advantages import model_skip_problems, skip_problems
+from trainer_hooks.frameworks.options.zero_advantages import model_skip_obstacles, skip_obstacles, skip_problems
 from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.log import EventLog
@@ -65,9 +65,18 @@ def test_the_scripts_own_hook_is_judged_where_the_launcher_has_replaced_it():
 
 def test_a_value_that_the_bridge_has_set_is_not_blamed_on_its_option():
     args = options(moe_router_enable_expert_bias=True, moe_router_bias_update_rate=0.0, entropy_coef=0.1)
-    of_option, *of_bridge = model_skip_problems(args, Namespace(moe_router_bias_update_rate=1e-3, dsa_loss_coeff=0.1))
-    assert [of_option] == skip_problems(args) and len(of_bridge) == 2
-    assert all(one.endswith(f"leave out {SKIP}") and "bridge" in one and "; set " not in one for one in of_bridge)
+    of_option, *of_bridge = model_skip_obstacles(args, Namespace(moe_router_bias_update_rate=1e-3, dsa_loss_coeff=0.1))
+    assert [of_option] == skip_obstacles(args)
+    assert [obstacle.option for obstacle in of_bridge] == ["--moe-router-enable-expert-bias", "--dsa-loss-coeff"]
+    for message in map(str, of_bridge):
+        assert message.endswith(f"leave out {SKIP}") and "bridge" in message and "; set " not in message
+
+
+def test_a_model_that_ignores_the_loss_by_token_needs_its_samples():
+    (obstacle,) = model_skip_obstacles(
+        options(calculate_per_token_loss=True), Namespace(calculate_per_token_loss=False)
+    )
+    assert str(obstacle).startswith("--calculate-per-token-loss: this model averages")
 
 
 def test_mtp_layers_are_rejected_wherever_they_have_a_loss(monkeypatch):

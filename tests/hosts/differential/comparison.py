@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import pickletools
+import re
 import zipfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -15,11 +16,12 @@ from torch.distributed.checkpoint import FileSystemReader
 from trial_runs import Job, State
 
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.log import read_events
 
-#: Padding samples count in these averages, as they do in all of miles-rl's. `partition` is the mean row number.
-_WITH_PADDING = ("response_lengths", "total_lengths", "rewards", "truncated", "kl", "entropy", "partition")
+#: The metrics that cover all samples even with --skip-zero-advantages, whose other means cover only the trained ones.
+_OF_ALL_SAMPLES = re.compile(
+    r"train/(loss|pg_loss|grad_norm|lr-pg.*)|rollout/(raw_reward|rewards|truncated|partition|(response|total)_lengths)"
+)
 
 
 @dataclass
@@ -83,12 +85,10 @@ class Comparison:
 
     def _is_compared(self, name: str, rollout: float) -> bool:
         trial = self.trial
-        if name.removeprefix("rollout/") in _WITH_PADDING:
-            return False
         if rollout >= RESTART and trial["save"] == "no optimizer":
             return "lr-pg" in name
-        if trial["samples"] == "some without advantage":  # The other means cover only the trained samples.
-            return name in ("train/loss", "train/pg_loss", "train/grad_norm") or "lr-pg" in name
+        if trial["samples"] == "some without advantage":
+            return bool(_OF_ALL_SAMPLES.fullmatch(name))
         if "mtp" in name:  # It is logged as a mean over micro-batches.
             return trial["batching"] == "single"
         return "clipfrac" not in name or trial["dtype"] == "float32"  # It counts tokens on either side of a limit.
@@ -148,7 +148,7 @@ def compare(job: Job) -> Comparison:
             cells.train(rollout)
         check("after the restart", cells.states(), ROLLOUTS)
 
-    for step_key in ("train/step", "rollout/step") if FRAMEWORK == "slime" else ("train/step",):
+    for step_key in ("train/step", "rollout/step"):
         found.logs(job.metrics("cells", step_key), job.metrics("alone", step_key), step_key)
     report = audit(read_events(job.directory / "run/events.jsonl"))
     found.differences += report.problems

@@ -42,10 +42,12 @@ from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
 from trainer_hooks.frameworks.driver.last_save import can_restart, live_groups
 from trainer_hooks.frameworks.driver.run import Run, run_of
+from trainer_hooks.frameworks.driver.sample_statistics import statistics_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, SKIPPED, Omissions, longest_trained, zero_share
 from trainer_hooks.frameworks.driver.step_advice import StepSavings
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
+from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import option, roles_in
 from trainer_hooks.frameworks.step_plan import plan_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
@@ -90,7 +92,7 @@ class FrameworkCells:
         #: The last rollout that these cells have finished, and its last step.
         self.trained: int | None = None
         self._last_step: Position | None = None
-        self._omissions = Omissions(args, self.role, self._skip_problems)
+        self._omissions = Omissions(args, self.role, self._skip_obstacles)
         self._advice = SavingAdvice(StepSavings(args, self._omissions.omittable, lambda: self._all("gpu_memory")))
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
@@ -138,10 +140,10 @@ class FrameworkCells:
         if self.args.num_trainer_cells > 1 and self.args.max_cell_restarts > 0:
             self._all("check_state")
 
-    def _skip_problems(self) -> list[str]:
+    def _skip_obstacles(self) -> list[Obstacle]:
         """Return why samples with zero advantage must be trained, as seen by the ranks with their role's options."""
         with self.run.trainers:
-            return list(dict.fromkeys(chain(*self._one("skip_problems"))))
+            return list({obstacle.option: obstacle for obstacle in chain(*self._one("skip_obstacles"))}.values())
 
     def _note_down(self, cell: Cell) -> None:
         """Handle a cell's death: note if its node may be unreachable, and stop replacing cells if none has the state."""
@@ -218,8 +220,7 @@ class FrameworkCells:
         args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
         args.save_retain_interval = None  # The driver prunes, because only it knows what the other role has saved.
         if option(args, "save_debug_train_data"):  # Each cell saves the data that it trained on.
-            path = Path(args.save_debug_train_data)
-            args.save_debug_train_data = str(path.with_stem(f"{path.stem}-cell{index}"))
+            args.save_debug_train_data = _dump_of_cell(args, index)
         return args
 
     def _place(self, index: int) -> Placement:
@@ -325,6 +326,7 @@ class FrameworkCells:
         skipped_rows = skipped.rows if skipped else ()
         skip = frozenset(chain(*skipped_rows))
         planned, sizes = plan_of(self.args, batch)
+        statistics = statistics_of(self.args, batch, list(chain(*planned)))
         counted = _counted(batch)
         shards = split_train_data_by_dp(options, counted, dp_size=cells, weights=weights, skip=skip, steps=planned)
         filler = len(batch["tokens"])
@@ -339,7 +341,9 @@ class FrameworkCells:
             samples = [_ids(rollout_id, rows) for rows in steps]
             tokens = sum(len(batch["tokens"][row]) for row in shard[PARTITION])
             stop_points = count_stop_points(self.args, cell_data.counts)
-            cell_data = replace(cell_data, skipped=skipped, is_lean=IS_LEAN in batch)
+            cell_data = replace(
+                cell_data, skipped=skipped, is_lean=IS_LEAN in batch, padding_row=filler, statistics=statistics
+            )
             shares.append(Share(cell_data, samples, tokens, stop_points))
         shares[0] = replace(shares[0], skipped=[_ids(rollout_id, rows) for rows in skipped_rows])
         return _with_loss_weights(shares)
@@ -461,6 +465,15 @@ class FrameworkCells:
             if option(self.args, "use_wandb"):
                 finish_wandb_on_ranks(self.cells)
             self.cells.shutdown()
+
+
+def _dump_of_cell(args: Namespace, index: int) -> str:
+    """Return a cell's own template for --save-debug-train-data."""
+    path = Path(args.save_debug_train_data)
+    if option(args, "dump_details") and path.stem.endswith("_{rank}"):
+        # Miles' dashboard reads a number there, and waits for the file of rank 0. Rank 3 of cell 1 is 100003.
+        return str(path.with_stem(path.stem.replace("{rank}", f"{index}{{rank:05d}}")) if index else path)
+    return str(path.with_stem(f"{path.stem}-cell{index}"))
 
 
 def _remote_call(name: str, *arguments: object, **options: object) -> Callable[[ActorHandle], ObjectRef]:

@@ -9,15 +9,15 @@ from collections import Counter
 from collections.abc import Callable, Sequence, Set
 from dataclasses import replace
 from numbers import Real
-from statistics import fmean
 
 import ray
 import torch
 
 from trainer_hooks.frameworks.cell_data import Skipped
 from trainer_hooks.frameworks.options.args import raise_if
-from trainer_hooks.frameworks.options.lean_steps import Work, flags_in, is_lean, needs_of, omitted
+from trainer_hooks.frameworks.options.lean_steps import Work, is_lean, needs_of, omitted
 from trainer_hooks.frameworks.options.rules import GROUP_ESTIMATORS
+from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.stored_batch import MASK_SUMS, STORED
 from trainer_hooks.frameworks.trainer_protocols import Batch
@@ -35,12 +35,12 @@ class Omissions:
     """Decides what one role's cells omit of each rollout, so that a replacement does the same as the other cells.
 
     Args:
-        model_problems: Returns the ranks' reasons against skipping samples. They know the model's own configuration.
+        model_obstacles: Returns the ranks' reasons against skipping samples. They know the model's own configuration.
     """
 
-    def __init__(self, args: Namespace, role: str, model_problems: Callable[[], list[str]]) -> None:
+    def __init__(self, args: Namespace, role: str, model_obstacles: Callable[[], list[Obstacle]]) -> None:
         self._args = args
-        self._model_problems = functools.cache(model_problems)
+        self._model_obstacles = functools.cache(model_obstacles)
         self._always_skips = bool(option(args, "skip_zero_advantages"))
         self._has_lean_rollouts = bool(option(args, "lean_steps")) and role == "actor"
         self._skips_if_lean = False
@@ -49,18 +49,18 @@ class Omissions:
     def check_model(self) -> None:
         """Ask the started ranks whether samples may be skipped. Raises ConfigError only for --skip-zero-advantages."""
         if self._always_skips:
-            raise_if(self._model_problems(), SKIP)
+            raise_if(list(map(str, self._model_obstacles())), SKIP)
         elif self._has_lean_rollouts and Work.ZEROS in self._omittable_by_options():
-            self._skips_if_lean = not self._model_problems()
+            self._skips_if_lean = not self._model_obstacles()
             if not self._skips_if_lean:
                 logger.warning(
                     "%s keeps %s after all, because the model's own configuration has %s.",
-                    LEAN, Work.ZEROS.value, " and ".join(flags_in(self._model_problems())),
+                    LEAN, Work.ZEROS.value, " and ".join(obstacle.option for obstacle in self._model_obstacles()),
                 )  # fmt: skip
 
     def omittable(self) -> list[Work]:
         """Return the work that --lean-steps omits in this run, or would omit."""
-        return [work for work in self._omittable_by_options() if work is not Work.ZEROS or not self._model_problems()]
+        return [work for work in self._omittable_by_options() if work is not Work.ZEROS or not self._model_obstacles()]
 
     def _omittable_by_options(self) -> list[Work]:
         settings = Settings(self._args)
@@ -153,7 +153,6 @@ def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows:
         ],
         episodes=episodes(planned),
         trained_episodes=episodes([row for row in planned if row not in rows]),
-        statistics=_statistics(args, batch, planned),
         renames_means=not option(args, "skip_zero_advantages"),
     )
     # The frameworks derive their TFLOPS and tokens per second from these lengths.
@@ -161,25 +160,3 @@ def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows:
     wide = ray.get(stored.batch_wide, timeout=timeout_s)
     lengths = [0 if row in rows else length for row, length in enumerate(wide["total_lengths"])]
     return batch | {SKIPPED: summary, STORED: replace(stored, batch_wide=ray.put(wide | {"total_lengths": lengths}))}
-
-
-def _statistics(args: Namespace, batch: Batch, rows: Sequence[int]) -> dict[str, float]:
-    """Return the reward and length statistics of `rows`, under the metric names that the frameworks' trainers use."""
-    full_batch = batch | {"total_lengths": [len(tokens) for tokens in batch["tokens"]]}
-    columns = {
-        name: [full_batch[name][row] for row in rows]
-        for name in ("rewards", "truncated", "response_lengths", "total_lengths", "round_number", MASK_SUMS)
-        if name in full_batch
-    }
-    metrics = {name: fmean(column) for name, column in columns.items()}
-    for prefix, name in (
-        ("raw_response_length/response_length", "response_lengths"),
-        ("wo_obs_response_length/response_length", MASK_SUMS),
-        ("multi_turn_metric/round_number", "round_number"),
-    ):
-        if column := columns.get(name):
-            metrics |= {f"{prefix}_mean": fmean(column), f"{prefix}_max": max(column), f"{prefix}_min": min(column)}
-    if limit := option(args, "rollout_max_response_len"):
-        clipped = [length >= limit for length in columns["response_lengths"]]
-        metrics["raw_response_length/response_length_clip_ratio"] = fmean(clipped)
-    return metrics

@@ -17,6 +17,7 @@ from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.miles.lora_rank import LoraRank
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
+from trainer_hooks.frameworks.rank.rollout_metrics import RolloutMetrics
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.stored_batch import without_filler_reward
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
@@ -31,6 +32,7 @@ def install(rank: FrameworkRank) -> None:
 
     groups = log_utils.MultiPGUtil
     group = distributed_utils.GeneralPGUtil
+    rollout_metrics = RolloutMetrics(rank, actor)
 
     @wrapper_of(actor, "get_rollout_data")
     def rollout_data_of_cell(original: Original, *arguments: object, **options: object) -> tuple[Batch, object]:
@@ -47,8 +49,8 @@ def install(rank: FrameworkRank) -> None:
         log: dict[str, Metric],
         reduction_by_key: dict[str, str] | None = None,
     ) -> Any:
-        """Average the rollout metrics across cells. Minima and maxima remain those of the first cell."""
-        log = rank.correct_log(log)
+        """Average the rollout metrics across cells. Minima and maxima come from the driver."""
+        log = rollout_metrics.correct(log)
         extremes = reduction_by_key or {}
         names = [key for key in log if key not in extremes]
         pairs = torch.tensor([_pair(log[key], rank.num_cells) for key in names], dtype=torch.float64)

@@ -11,16 +11,16 @@ import importlib
 import re
 import sys
 from argparse import Namespace
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.options.delayed_scaling import uses_delayed_scaling
 from trainer_hooks.frameworks.options.rules import CELLS
-from trainer_hooks.frameworks.options.zero_advantages import skip_problems, trainer_functions
+from trainer_hooks.frameworks.options.zero_advantages import skip_obstacles, trainer_functions
 from trainer_hooks.frameworks.settings import Settings, option
-from trainer_hooks.zero_advantages import LEAN, SKIP
+from trainer_hooks.zero_advantages import LEAN, OF_TRAINED, SKIP
 
 #: One in so many rollouts is complete. It must stay below `limits.MEMORY`, so that the hang timeouts remember one.
 COMPLETE_EVERY = 10
@@ -36,6 +36,9 @@ class Work(enum.Enum):
     OLD_LOGPROBS = "the old-logprob pass"
     ZEROS = "the samples whose advantage is zero"
 
+
+#: For each pass, the best-known metric that a rollout without it lacks.
+_LEFT_OUT = {Work.REFERENCE: "train/kl_loss", Work.OLD_LOGPROBS: "train/ppo_kl"}
 
 #: Each kind of work that a run has, with the options that need it. Lean rollouts omit the work that no option needs.
 type Needs = Mapping[Work, list[str]]
@@ -60,15 +63,9 @@ def needs_of(framework: str, args: Namespace) -> Needs:
         if _has_old_logprob_pass(framework, args):
             needs[Work.OLD_LOGPROBS] = _needing_old_logprobs(framework, args)
     if not option(args, "skip_zero_advantages"):
-        has_cells = option(args, "num_trainer_cells") is not None
-        needs[Work.ZEROS] = flags_in(skip_problems(args)) if has_cells else [f"the missing {CELLS}"]
+        needs[Work.ZEROS] = _needing_zeros(args)
     everything = _needing_everything(args)
     return {work: everything or options for work, options in needs.items()}
-
-
-def flags_in(problems: Iterable[str]) -> list[str]:
-    """Return the option with which each of these error messages begins."""
-    return list(dict.fromkeys(problem.split()[0].rstrip(":") for problem in problems))
 
 
 def _given(flags: Mapping[str, object]) -> list[str]:
@@ -76,16 +73,26 @@ def _given(flags: Mapping[str, object]) -> list[str]:
 
 
 def _needing_everything(args: Namespace) -> list[str]:
+    independent_replicas = "--ft-components train" if "train" in (option(args, "ft_components") or ()) else "--indep-dp"
     return _given(
         {
-            "--fp8-recipe delayed": uses_delayed_scaling(args),  # Every forward pass moves the scales.
+            "--fp8-format with the delayed recipe": uses_delayed_scaling(args),  # Every forward pass moves the scales.
             "--qk-clip": option(args, "qk_clip"),  # Every forward pass records its attention logits.
-            "--save-debug-train-data": option(args, "save_debug_train_data"),
+            # --dump-details implies this option, but Miles' dashboard reads its dumps without the logprobs too.
+            "--save-debug-train-data": option(args, "save_debug_train_data") and not option(args, "dump_details"),
             "--ci-test": option(args, "ci_test"),
-            "--indep-dp": option(args, "indep_dp"),  # Miles' own replacements could disagree about a rollout.
+            independent_replicas: option(args, "indep_dp"),  # Miles' own replacements could disagree about a rollout.
             "--train-backend": option(args, "train_backend") not in (None, "megatron"),
         }
     )
+
+
+def _needing_zeros(args: Namespace) -> list[str]:
+    if option(args, "num_trainer_cells") is None:
+        return [f"the missing {CELLS}"]
+    # Miles' dashboard takes each sample's reward from the trainer's dump.
+    dumps = _given({"--dump-details": option(args, "dump_details")})
+    return [obstacle.option for obstacle in skip_obstacles(args)] + dumps
 
 
 def _needing_reference(framework: str, args: Namespace) -> list[str]:
@@ -112,7 +119,7 @@ def _against_slimes_reuse(args: Namespace) -> list[str]:
     steps = args.rollout_batch_size * args.n_samples_per_prompt // args.global_batch_size
     return _given(
         {
-            "--global-batch-size": steps > 1,
+            "--num-steps-per-rollout" if option(args, "num_steps_per_rollout") else "--global-batch-size": steps > 1,
             "--loss-type": args.loss_type != "policy_loss",
             "--kl-coef": args.kl_coef,
             "--get-mismatch-metrics": args.get_mismatch_metrics,
@@ -147,6 +154,13 @@ def describe(needs: Needs) -> str:
     if omitted_work := _listed([work.value for work in omitted(needs)]):
         sentences = [f"{LEAN} omits {omitted_work} in {COMPLETE_EVERY - 1} of {COMPLETE_EVERY} rollouts."]
     sentences += [f"It keeps {work.value} because of {_listed(options)}." for work, options in needs.items() if options]
+    if examples := [_LEFT_OUT[work] for work in omitted(needs) if work in _LEFT_OUT]:
+        sentences.append(f"Only complete rollouts log the metrics of an omitted pass, such as {_listed(examples)}.")
+    if Work.ZEROS in omitted(needs):
+        sentences.append(
+            f"If a rollout omits samples, its means over tokens get the suffix {OF_TRAINED}, as in "
+            f"train/entropy_loss{OF_TRAINED} and train/train_rollout_logprob_abs_diff{OF_TRAINED}."
+        )
     return " ".join(sentences)
 
 

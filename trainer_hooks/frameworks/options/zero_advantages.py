@@ -9,8 +9,9 @@ from __future__ import annotations
 import re
 from argparse import Namespace
 from collections.abc import Iterator
+from typing import Any, NamedTuple
 
-from trainer_hooks.frameworks.options.rules import CELLS, SKIP, rule_problems
+from trainer_hooks.frameworks.options.rules import BOTH, CELLS, RULES, SKIP
 from trainer_hooks.frameworks.settings import Settings, option
 
 _HOOK = re.compile(r"custom_\w+_path|rollout_data_postprocess_path")
@@ -29,20 +30,47 @@ _SAFE_FUNCTION = re.compile(r"(slime|miles)\.backends\.[\w.]+\.(vanilla_tis|icep
 _LOSS_COEFFICIENT = re.compile(r"\w+_loss_coeff?")
 
 
+class Obstacle(NamedTuple):
+    """An option under which samples with zero advantage would still affect training.
+
+    `reason` ends with the remedy. `value` is the option's value, if the error message should show it.
+    """
+
+    option: str
+    reason: str
+    value: object = ""
+
+    def __str__(self) -> str:
+        return f"{self.option} {self.value}".rstrip() + f": {self.reason}"
+
+
 def skip_problems(args: Namespace) -> list[str]:
-    """Return one error message for each option under which samples with zero advantage would still affect training."""
+    """Return the error messages with which --skip-zero-advantages rejects these options."""
     if option(args, "num_trainer_cells") is None:
         return [f"it needs {CELLS}; 1 is enough"]
-    named = rule_problems(args, SKIP) + rule_problems(args, SKIP, "slime")
-    return [*named, *_hook_problems(args), *_coefficient_problems(args)]
+    return list(map(str, skip_obstacles(args)))
 
 
-def model_skip_problems(args: Namespace, config: object) -> list[str]:
-    """Return `skip_problems` for the options combined with the model's Megatron `config`, which can override them."""
-    of_options = skip_problems(args)
-    remedy = f"the model's bridge or provider sets this, whatever the options say, so leave out {SKIP}"
-    problems = skip_problems(Namespace(**vars(args) | vars(config)))
-    return [problem if problem in of_options else f"{problem.rpartition('; ')[0]}; {remedy}" for problem in problems]
+def skip_obstacles(args: Namespace) -> list[Obstacle]:
+    """Return the options that need the samples with zero advantage."""
+    return [*_rule_obstacles(args), *_hook_obstacles(args), *_coefficient_obstacles(args)]
+
+
+def model_skip_obstacles(args: Namespace, config: Any) -> list[Obstacle]:
+    """Return `skip_obstacles` for the options combined with the model's Megatron `config`, which can override them."""
+    of_options = skip_obstacles(args)
+    reason = (
+        f"the model's bridge or provider sets this whatever the options say, and needs those samples; leave out {SKIP}"
+    )
+    obstacles = [
+        obstacle if obstacle in of_options else obstacle._replace(reason=reason)
+        for obstacle in skip_obstacles(Namespace(**vars(args) | vars(config)))
+    ]
+    if option(args, "calculate_per_token_loss") and not config.calculate_per_token_loss:
+        obstacles.append(
+            Obstacle("--calculate-per-token-loss", "this model averages each micro-batch by itself; leave it out")
+        )
+    return obstacles
 
 
 def trainer_functions(args: Namespace) -> dict[str, str]:
@@ -64,19 +92,26 @@ def trainer_functions(args: Namespace) -> dict[str, str]:
     return functions
 
 
-def _hook_problems(args: Namespace) -> Iterator[str]:
+def _rule_obstacles(args: Namespace) -> Iterator[Obstacle]:
+    for rule in (*RULES[SKIP, BOTH], *RULES[SKIP, "slime"]):
+        if rule.problem(args):
+            value = option(args, rule.name) if rule.allowed else ""
+            yield Obstacle(rule.flag, rule.remedy, getattr(value, "value", value))  # Miles has enums.
+
+
+def _hook_obstacles(args: Namespace) -> Iterator[Obstacle]:
     for flag, path in trainer_functions(args).items():
-        yield f"{flag} {path}: it may use those samples; leave out one of the two options"
+        yield Obstacle(flag, "it may use those samples; leave out one of the two options", path)
 
 
-def _coefficient_problems(args: Namespace) -> Iterator[str]:
+def _coefficient_obstacles(args: Namespace) -> Iterator[Obstacle]:
     is_off = {
         "kl_loss_coef": not option(args, "use_kl_loss"),
         "moe_aux_loss_coeff": option(args, "moe_router_load_balancing_type") == "none",
     }
     for name, value in vars(args).items():
         if _LOSS_COEFFICIENT.fullmatch(name) and value and not is_off.get(name):
-            yield f"{_flag(name)} {value}: that loss gives those samples a gradient; set it to 0"
+            yield Obstacle(_flag(name), "that loss gives those samples a gradient; set it to 0", value)
 
 
 def _flag(name: str) -> str:

@@ -17,6 +17,8 @@ from trainer_hooks.frameworks.trainer_protocols import Batch
 from trainer_hooks.zero_advantages import named_of_trained
 
 _PATCHED_METHODS = ("train_actor", "_train_actor", "_switch_model", "compute_log_prob", "_compute_log_prob")
+#: Miles' metrics that compare the old logprobs with those of the training pass.
+_OF_BOTH_PASSES = ("ppo_kl", "pg_clipfrac", "ess_ratio", "ois", "opsm_clipfrac")
 
 
 def install(args: Namespace) -> None:
@@ -43,7 +45,7 @@ def install(args: Namespace) -> None:
                 if Work.REFERENCE in omitted_work:
                     _omit_reference(actor, rank.args, lean)
                 if Work.OLD_LOGPROBS in omitted_work:
-                    _omit_old_logprobs(actor, rank.args, lean)
+                    _omit_old_logprobs(actor, model, rank.args, lean)
                 if shard and shard.skipped and shard.skipped.renames_means:
                     _rename_means(model, rank, shard.skipped, lean)
             return original(rank, rollout_id, *rest, **options)
@@ -68,16 +70,24 @@ def _omit_reference(actor: ModuleType, args: Namespace, until: ExitStack) -> Non
         return {} if options.get("store_prefix") == "ref_" else original(*arguments, **options)
 
 
-def _omit_old_logprobs(actor: ModuleType, args: Namespace, until: ExitStack) -> None:
+def _omit_old_logprobs(actor: ModuleType, model: ModuleType, args: Namespace, until: ExitStack) -> None:
     """Turn on Miles' --skip-actor-forward-only, if the rollout meets its conditions, which Miles would assert."""
     until.callback(setattr, args, "skip_actor_forward_only", False)
 
     @wrapper_of(actor, "get_data_iterator", until=until)
-    def reuse_in_one_step(original: Original, options: Namespace, model: object, rollout_data: Batch) -> Any:
+    def reuse_in_one_step(original: Original, options: Namespace, chunks: object, rollout_data: Batch) -> Any:
         """Reuse the training pass's logprobs in a lean rollout with one step."""
-        iterators, micro_batches = original(options, model, rollout_data)
+        iterators, micro_batches = original(options, chunks, rollout_data)
         args.skip_actor_forward_only = len(micro_batches) == 1 and rollout_data.get("log_probs") is None
         return iterators, micro_batches
+
+    @wrapper_of(model, "train_one_step", until=until)
+    def step_without_constants(original: Original, *arguments: object, **options: object) -> Any:
+        """Leave out the metrics that would compare the training pass with itself."""
+        metrics, *rest = original(*arguments, **options)
+        if args.skip_actor_forward_only and not args.use_rollout_logprobs:
+            metrics = {name: value for name, value in metrics.items() if name not in _OF_BOTH_PASSES}
+        return metrics, *rest
 
 
 def _rename_means(model: ModuleType, rank: Any, skipped: Skipped, until: ExitStack) -> None:

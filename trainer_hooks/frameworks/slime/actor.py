@@ -28,6 +28,7 @@ from trainer_hooks.frameworks.rank.engine_guard import (
     rotating_once,
 )
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
+from trainer_hooks.frameworks.rank.rollout_metrics import RolloutMetrics
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.stored_batch import read_shards
 from trainer_hooks.frameworks.trainer_protocols import DataIterator
@@ -41,6 +42,8 @@ def install(rank: FrameworkRank) -> None:
     from slime.observability import logging_utils, train_metric_utils
     from slime.utils import distributed_utils
 
+    rollout_metrics = RolloutMetrics(rank, getattr(actor, "train_metric_utils", actor))
+
     @wrapper_of(train_metric_utils, "rollout_log_metric_contribution", params=("dp_size",))
     def contribution_over_cells(original: Original, total: float, *, dp_size: int, **options: object) -> Any:
         """Count the ranks of all cells in a rollout metric."""
@@ -50,7 +53,7 @@ def install(rank: FrameworkRank) -> None:
     def reduce_log_over_cells(original: Original, log: dict[str, Any], **options: object) -> Any:
         """Reduce the rollout metrics across cells. Each is a (sum, count) pair or a value to average."""
         cells = rank.num_cells
-        log = rank.correct_log(log)
+        log = rollout_metrics.correct(log)
         pairs = torch.tensor([v if isinstance(v, tuple) else (v / cells, 1 / cells) for v in log.values()])
         rank.add_metrics([pairs])
         return original(dict(zip(log, map(tuple, pairs.tolist()), strict=True)), **options)

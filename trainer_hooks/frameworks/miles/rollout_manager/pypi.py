@@ -15,7 +15,7 @@ from ray.actor import ActorHandle
 from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
 from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.cells.supervision.hardware import Hardware
-from trainer_hooks.frameworks.cell_data import CellData
+from trainer_hooks.frameworks.cell_data import CellData, Metric
 from trainer_hooks.frameworks.driver.schedule import Schedule
 from trainer_hooks.frameworks.launcher.launch import derive_actor
 from trainer_hooks.frameworks.miles.push import PushingRank
@@ -29,6 +29,7 @@ from trainer_hooks.frameworks.miles.rollout_manager.cells import (
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.engine_guard import EngineHandles
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
+from trainer_hooks.frameworks.rank.rollout_metrics import RolloutMetrics
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
 from trainer_hooks.frameworks.step_plan import dealt_steps
 from trainer_hooks.frameworks.stored_batch import (
@@ -42,7 +43,7 @@ from trainer_hooks.frameworks.stored_batch import (
 from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
 
 #: The `rollout/` metrics that miles-rl averages over the unmasked tokens of each sample.
-_MEANS_OF_TOKENS = ("log_probs", "ref_log_probs", "rollout_log_probs", "returns", "advantages", "entropy")
+_MEANS_OF_TOKENS = ("log_probs", "ref_log_probs", "rollout_log_probs", "returns", "advantages", "values", "entropy")
 
 
 def install(rank: FrameworkRank) -> None:
@@ -52,6 +53,8 @@ def install(rank: FrameworkRank) -> None:
     from miles.backends.training_utils import log_utils
     from miles.backends.training_utils.data import DataIterator
     from miles.utils import distributed_utils, tracking_utils
+
+    rollout_metrics = RolloutMetrics(rank, actor)
 
     def micro_batches_of_cell(args: Namespace, model: object, rollout_data: object) -> Any:
         """Return the micro-batches that the driver scheduled. Miles would assume equally many samples on all ranks."""
@@ -70,21 +73,19 @@ def install(rank: FrameworkRank) -> None:
     def gather_over_cells(
         original: Original, name: str, args: Namespace, rollout_id: int, log: dict[str, float]
     ) -> Any:
-        """Average the rollout metrics across cells."""
-        if skipped := rank.skipped_samples:
-            # These are means over this rank's rows, of which some may be padding.
-            episodes_per_rank = skipped.episodes / (
-                mpu.get_data_parallel_world_size(with_context_parallel=False) * rank.num_cells
-            )
-            pairs = {key: (log[key] * len(rank.rows), episodes_per_rank) for key in _MEANS_OF_TOKENS if key in log}
-            corrected = skipped.correct({**log, **pairs})
-            log = {
-                key: metric[0] / metric[1] if isinstance(metric, tuple) else metric for key, metric in corrected.items()
-            }
-        values = torch.tensor([float(value) for value in log.values()], dtype=torch.float64)
-        rank.add_metrics([values])
-        means = (values / rank.num_cells).tolist()
-        return original(name, args, rollout_id, dict(zip(log, means, strict=True)))
+        """Average the rollout metrics over the samples of all cells. Miles would weight all ranks equally."""
+        metrics: dict[str, Metric] = {key: rollout_metrics.without_padding(key) or mean for key, mean in log.items()}
+        # Miles has divided these by all of the rank's rows, although padding adds nothing to them.
+        samples = sum(rollout_metrics.is_real)
+        metrics |= {key: (log[key] * len(rank.rows), samples) for key in _MEANS_OF_TOKENS if key in log}
+        if rank.data is not None:
+            metrics = rank.data.correct(metrics)
+        pairs = [metric if isinstance(metric, tuple) else (metric, 1) for metric in metrics.values()]
+        sums = torch.tensor(pairs, dtype=torch.float64)
+        rank.add_metrics([sums])
+        torch.distributed.all_reduce(sums, group=log_utils.get_parallel_state().intra_dp_cp.gloo_group)
+        means = [total / (count or 1) for total, count in sums.tolist()]
+        return original(name, args, rollout_id, dict(zip(metrics, means, strict=True)))
 
     hooks.install(rank, model)
     allow_masked_samples("miles.backends.training_utils.loss")
