@@ -62,7 +62,8 @@ KINDS: dict[str, Kind] = {
     ),
     "accepted": Kind(
         "Samples entered the batch of a rollout. Each of `roles` must train each of them once. reward, response_length: "
-        "their means. zero_advantage_share: the fraction of their tokens in samples whose advantage is zero.",
+        "their means. zero_advantage_share: the fraction of their tokens in samples that the run could omit, "
+        "because their advantage is zero.",
         {"rollout_id": int, "samples": SAMPLES, "roles": list},
         {"reward": float, "response_length": float, "zero_advantage_share": float},
     ),

@@ -1,10 +1,12 @@
-"""What all trainers share of leaving out work without a gradient: the corrected means, and the hint that advises it."""
+"""What all trainers share of leaving out work without a gradient: the corrected means, the hint that advises it,
+and the warning for a run in which no work has one.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from statistics import fmean
 from typing import NamedTuple
 
@@ -16,6 +18,12 @@ LEAN = "--lean-steps"
 SHARE = "rollout/zero_advantage_share"
 #: With --lean-steps, this ends the name of a metric that covers only the trained samples.
 OF_TRAINED = "_of_trained"
+
+#: The entries of `metrics.jsonl` with --lean-steps: 1 if the rollout has omitted work and otherwise 0, the seconds that
+#: the launch has saved so far, and their ratio to the elapsed time.
+HAS_OMITTED, SAVED_TIME, SAVED_RATIO = "lean/has_omitted", "lean/saved_time", "lean/saved_ratio"
+#: A warning comes after this many consecutive rollouts whose rewards give no learning signal.
+PATIENCE = 3
 
 #: A step's metrics that do not depend on whether samples with zero advantage are trained.
 _UNCHANGED = ("loss", "pg_loss", "grad_norm", "lr")
@@ -57,6 +65,7 @@ class StepTimes(NamedTuple):
 
     `step_s` is the whole iteration, and `generation_s` its generation. `passes_s` covers the trainer's forward and
     backward passes, and includes `reference_s` and `old_logprobs_s`. `offload_s` moves the trainer off the GPU and back.
+    `trainer_s` is the framework's `perf/train_time`, which also covers loading the reference weights.
     """
 
     step_s: float
@@ -65,6 +74,7 @@ class StepTimes(NamedTuple):
     reference_s: float
     old_logprobs_s: float = 0.0
     offload_s: float = 0.0
+    trainer_s: float = 0.0
 
 
 class Saving(NamedTuple):
@@ -112,3 +122,41 @@ class SavingAdvice:
                 "A step takes %.1f s, and could be up to %.0f %% shorter with the same gradient. %s",
                 times.step_s, 100 * saved_s / times.step_s, changes,
             )  # fmt: skip
+
+
+class SignalStreak:
+    """Counts the consecutive rollouts whose rewards favor no response, and warns after `patience`, 30 and 300 of them."""
+
+    def __init__(self, patience: int = PATIENCE) -> None:
+        self._patience = patience
+        self._rewards: Set[float] = set()
+        self._rollouts = 0
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the warning applies now. Advice on speed would then only help to learn nothing faster."""
+        return self._rollouts >= self._patience
+
+    def note_rewards(self, rewards: Set[float], explain: Callable[[], str]) -> None:
+        """Record a rollout's distinct rewards, which are group-relative if the estimator uses groups.
+
+        The advantages would hide the lack of a signal behind a critic's errors or a KL penalty. `explain` returns the
+        sentences on the likely cause.
+        """
+        self._rollouts = (self._rollouts if len(self._rewards | rewards) <= 1 else 0) + (len(rewards) <= 1)
+        self._rewards = rewards
+        if self._rollouts in (self._patience, 10 * PATIENCE, 100 * PATIENCE):
+            logger.warning(
+                "The reward favored no response in the last %d rollouts, so it teaches nothing. %s",
+                self._rollouts,
+                explain(),
+            )
+
+
+def cause_of_equal_rewards(highest_reward: float, are_all_truncated: bool) -> str:
+    """Return the likely reason why different responses to a prompt get the same reward."""
+    if highest_reward > 0:
+        return "All responses to a prompt get the same reward: the task is too easy, or the reward too coarse."
+    if are_all_truncated:
+        return "Every response is cut off: raise --rollout-max-response-len, or apply the chat template."
+    return "No response earns a reward: the reward expects another format, or the task is too hard."

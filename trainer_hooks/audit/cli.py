@@ -45,6 +45,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         print("note: some steps ran with fewer cells or other shards, so the run is not bitwise reproducible")
     if torn:
         print("note: the last line was cut off while it was written, and was ignored")
-    print("  ".join(f"{name}={count}" for name, count in report.counts.items()))
+    counts = {name: f"{name}={count}" for name, count in report.counts.items()}
+    if skipped := counts.pop("samples skipped", None):
+        counts["samples committed"] += f" (including {skipped})"
+    print("  ".join(counts.values()))
     print(f"{options.log}: {f'{len(report.problems)} problem(s)' if report.problems else 'clean'}")
     return int(bool(report.problems))

@@ -53,6 +53,8 @@ class StepRules(Rules):
         self._promised: dict[Step, Attempt] = {}
         #: The committed steps of each role, each with the handle of its samples in `_lists`.
         self._steps: dict[str, dict[Position, range]] = defaultdict(dict)
+        #: How many samples each committed step has skipped, if any.
+        self._skipped: dict[tuple[str, Position], int] = {}
         self._checkpoints: dict[str | None, dict[str, Any]] = {}
 
     def on_run_started(self, event: Event) -> None:
@@ -133,6 +135,7 @@ class StepRules(Rules):
             yield f"{attempt}: {len(samples)} samples are committed, its shards held {len(trained)} distinct ones"
         if skipped := event.get("skipped"):
             self.counts["samples skipped"] += len(skipped)
+            self._skipped[step.role, step.position] = len(skipped)
             samples = [*samples, *skipped]
         for sample in samples:
             yield from self._commit(sample, step)
@@ -184,6 +187,8 @@ class StepRules(Rules):
         last = _START if at is None else (at[0], at[1])
         for position in [p for p in self._steps[role] if p > last]:
             self.counts["voided commits"] += 1
+            if skipped := self._skipped.pop((role, position), 0):
+                self.counts["samples skipped"] -= skipped
             committed = self._committed[role]
             for slot in map(slot_of, self._lists.get(self._steps[role].pop(position))):
                 count, batch = committed[slot], self._batches.get(self._accepted[slot])

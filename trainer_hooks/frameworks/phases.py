@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterator
 
 #: The entry of a rank's metrics that holds its `phase` events, because only the driver writes the log.
 PHASES = "phases"
-#: The frameworks' own timers: of a whole step, of the reference model's pass, of the policy's two passes, and of offloading.
+#: The frameworks' own timers: of a whole step, of its training, of the reference model's pass, of the policy's two passes,
+#: and of offloading.
 TRAINER_TIMES = tuple(
-    f"perf/{name}_time" for name in ("step", "ref_log_probs", "log_probs", "actor_train", "sleep", "wake_up")
+    f"perf/{name}_time" for name in ("step", "train", "ref_log_probs", "log_probs", "actor_train", "sleep", "wake_up")
 )
 
 type PhaseFields = dict[str, object]

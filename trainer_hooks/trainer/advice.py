@@ -10,13 +10,19 @@ from typing import Any
 from trainer_hooks.trainer.data import PromptData, Sample, prompt_ids, response_text
 from trainer_hooks.trainer.options import skip_problems
 from trainer_hooks.trainer.rewards import by_type
-from trainer_hooks.zero_advantages import SKIP, Saving, SavingAdvice, StepTimes
+from trainer_hooks.zero_advantages import (
+    PATIENCE,
+    SKIP,
+    Saving,
+    SavingAdvice,
+    SignalStreak,
+    StepTimes,
+    cause_of_equal_rewards,
+)
 
 logger = logging.getLogger(__name__)
 
 _GRADED_LABELS = 16
-#: Warn after this many consecutive rollouts whose rewards give no learning signal.
-_PATIENCE = 3
 
 
 def warn_about_options(args: argparse.Namespace) -> None:
@@ -100,33 +106,28 @@ def step_times(row: Mapping[str, float]) -> StepTimes:
     return StepTimes(row["seconds/total"], row["seconds/generate"], passes_s, row.get("seconds/reference", 0.0))
 
 
-class SignalWatch:
+class SignalWatch(SignalStreak):
     """Warns when several consecutive rollouts give no learning signal, because the reward favors no response.
 
     The warning comes after 3 such rollouts, or after `total` in a shorter run, and again after 30 and 300.
     """
 
     def __init__(self, total: int) -> None:
-        self._patience = min(_PATIENCE, total)
-        self._rewards: set[float] = set()
-        self._rollouts = 0
+        super().__init__(min(PATIENCE, total))
 
     def see(self, samples: Sequence[Sample], data: Mapping[str, Any]) -> None:
         """Check one rollout for a learning signal.
 
         `data` is the training batch of `samples`. Its `rewards` are group-relative if the estimator uses groups.
         """
-        # The advantages would hide the lack of a signal behind a critic's errors or a KL penalty.
         rewards = {reward for reward, mask in zip(data["rewards"], data["loss_masks"], strict=True) if any(mask)}
-        self._rollouts = (self._rollouts if len(self._rewards | rewards) <= 1 else 0) + (len(rewards) <= 1)
-        self._rewards = rewards
-        if self._rollouts in (self._patience, 10 * _PATIENCE, 100 * _PATIENCE):
-            shown = max(samples, key=lambda sample: sample.response_length > 0)
-            logger.warning(
-                "The reward favored no response in the last %d rollouts, so it teaches nothing. %s "
-                "For example, the response %r with the label %.80r got %g.",
-                self._rollouts, _cause(samples), str(shown.response)[-200:], shown.label, shown.reward,
-            )  # fmt: skip
+        self.note_rewards(rewards, lambda: f"{_cause(samples)} {_example(samples)}")
+
+
+def _example(samples: Sequence[Sample]) -> str:
+    shown = max(samples, key=lambda sample: sample.response_length > 0)
+    response = str(shown.response)[-200:]
+    return f"For example, the response {response!r} with the label {shown.label!r:.80} got {shown.reward:g}."
 
 
 def _cause(samples: Sequence[Sample]) -> str:
@@ -136,8 +137,5 @@ def _cause(samples: Sequence[Sample]) -> str:
         return "No response is trained: the prompts fill the context, or the reward removes the samples."
     if len({(sample.group_index, str(sample.response)) for sample in answered}) == len(groups) < len(answered):
         return "The responses to each prompt are identical: the policy has converged, or the temperature is too low."
-    if max(sample.reward for sample in answered) > 0:
-        return "All responses to a prompt get the same reward: the task is too easy, or the reward too coarse."
-    if all(sample.status == Sample.Status.TRUNCATED for sample in answered):
-        return "Every response is cut off: raise --rollout-max-response-len, or apply the chat template."
-    return "No response earns a reward: the reward expects another format, or the task is too hard."
+    are_all_truncated = all(sample.status == Sample.Status.TRUNCATED for sample in answered)
+    return cause_of_equal_rewards(max(sample.reward for sample in answered), are_all_truncated)

@@ -111,7 +111,8 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
             if ends:
                 break
             one_rollout(job, runtime, checkpoints, report, rollout_id)
-            advice.note_rollout(step_times(report.rows[-1]), report.rows[-1][SHARE])
+            if not report.signal.is_lost:
+                advice.note_rollout(step_times(report.rows[-1]), report.rows[-1][SHARE])
             checkpoints.maybe_save(rollout_id)
             rollout_id += 1
         except NoLiveCells as cause:

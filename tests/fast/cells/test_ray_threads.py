@@ -51,3 +51,31 @@ def test_the_end_of_a_run_kills_the_trainers_and_then_waits_for_a_rescue_that_us
         assert rescuing.wait(60)
         cells._end()
     assert order == ["rescue ended"]
+
+
+def watched_pool(monkeypatch, report):
+    """Return a pool that polls only at its end, and its event log."""
+    monkeypatch.setattr("trainer_hooks.frameworks.driver.pool._POLL_S", 600)
+    log = mock.Mock()
+    pool = ServerPool(Namespace(colocate=True, rollout_manager_timeout=600.0), mock.Mock(), None, log)
+    pool.control = mock.Mock(report=report)
+    pool.watch(rescue=print)
+    return pool, log
+
+
+def test_the_events_that_are_queued_at_the_end_of_a_run_are_logged(monkeypatch):
+    monkeypatch.setattr("trainer_hooks.frameworks.driver.pool._LAST_POLL_S", 600)
+    entries = [("generation_ended", {"scores": {"aime": 0.375}})]
+    pool, log = watched_pool(monkeypatch, lambda _: SimpleNamespace(entries=entries))
+    pool.finish()
+    log.append.assert_called_once_with("generation_ended", scores={"aime": 0.375})
+
+
+def test_a_hanging_manager_does_not_hold_up_the_end_and_its_late_events_are_dropped(monkeypatch):
+    monkeypatch.setattr("trainer_hooks.frameworks.driver.pool._LAST_POLL_S", 0.05)
+    answers = threading.Event()
+    pool, log = watched_pool(monkeypatch, lambda _: answers.wait(600) and SimpleNamespace(entries=[("phase", {})]))
+    pool.finish()
+    answers.set()
+    pool.threads.join(60)
+    log.append.assert_not_called()

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
+from trainer_hooks.frameworks.driver.skipping import _rounded_zeros, zero_advantage_rows, zero_share
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.options.zero_advantages import model_skip_obstacles, skip_obstacles, skip_problems
 from trainer_hooks.frameworks.rank.tracking import RankTracker
@@ -94,11 +94,19 @@ def test_only_numbers_of_a_group_estimator_are_taken_for_advantages():
     assert zero_advantage_rows(options(loss_type="sft_loss"), batch) == set()
 
 
+def test_the_share_counts_rounding_errors_only_with_the_option_that_skips_them():
+    error = _rounded_zeros(0.1, 8)[2]
+    batch = dict(rollout_ids=range(16), tokens=[range(3)] * 8 + [range(9)] * 8)
+    batch |= dict(raw_reward=[1.0] * 8 + [0.1] * 8, rewards=[0.0] * 8 + [error] * 8)
+    for given, share in ((dict(), 0.25), (dict(lean_steps=True), 0.25), (dict(skip_zero_advantages=True), 1.0)):
+        assert zero_share(options(n_samples_per_prompt=8, **given), batch) == share
+
+
 def test_the_frameworks_times_reach_the_driver_and_the_share_reaches_the_trackers(tmp_path):
     sent = []
     rank = RankTracker(lambda args, metrics, key: sent.append(metrics))
     rank.record(0, {"train/loss": 1.0}, "train/step")
-    times = dict(step=9, ref_log_probs=1, actor_train=3, sleep=0.5, wake_up=0.25)
+    times = dict(step=9, train=4.5, ref_log_probs=1, actor_train=3, sleep=0.5, wake_up=0.25)
     rank.record(0, {f"perf/{name}_time": seconds for name, seconds in times.items()}, "rollout/step")
     actor = SimpleNamespace(exchange_metrics=SimpleNamespace(remote=lambda *given: rank.exchange(None, *given)))
     cell = SimpleNamespace(index=0)
@@ -109,4 +117,4 @@ def test_the_frameworks_times_reach_the_driver_and_the_share_reaches_the_tracker
         log.append("generation_ended", rollout_id=0, evaluation=False, seconds=4.0, at=0.0)
         log.append("accepted", rollout_id=0, samples=[], roles=["actor"], zero_advantage_share=0.25)
         tracker.report(group, 0)
-    assert tracker.step_times() == (9, 4, 4, 1, 0, 0.75) and [metrics[SHARE] for metrics in sent] == [0.25]
+    assert tracker.step_times() == (9, 4, 4, 1, 0, 0.75, 4.5) and [metrics[SHARE] for metrics in sent] == [0.25]

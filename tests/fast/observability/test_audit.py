@@ -147,7 +147,9 @@ def test_a_run_with_failures_is_clean(tmp_path: Path, capsys: pytest.CaptureFixt
     assert "clean" in capsys.readouterr().out
 
 
-def test_skipped_samples_are_accounted_for_through_a_rollback(tmp_path: Path) -> None:
+def test_skipped_samples_are_accounted_for_through_a_rollback(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     run = failures(tmp_path / "log")
     for kind, fields in run.events:
         if kind in ("trained", "committed"):
@@ -156,6 +158,9 @@ def test_skipped_samples_are_accounted_for_through_a_rollback(tmp_path: Path) ->
             fields |= {"skipped": skipped} if kind == "committed" else {}
     report = audit(read_events(run.write()))
     assert report.problems == [] and report.counts["samples committed"] == 17
+    standing = report.counts["committed"] - report.counts["voided commits"]  # Each step has skipped one sample.
+    assert main([str(run.path)]) == 0
+    assert f"samples committed=17 (including samples skipped={standing})" in capsys.readouterr().out
     change(run.events, "committed", -1, skipped=[])
     run.path = tmp_path / "other"
     assert audit(read_events(run.write())).problems == ["accepted and not committed: '3/0' for actor (1 in all)"]

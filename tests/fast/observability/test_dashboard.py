@@ -27,6 +27,7 @@ from trainer_hooks import log, view
 from trainer_hooks.audit.cli import main as audit
 from trainer_hooks.trainer import report
 from trainer_hooks.trainer.data import Sample
+from trainer_hooks.zero_advantages import OF_TRAINED, SAVED_RATIO, SAVED_TIME
 
 
 def write_run(output: Path, *, cells: int = 2, rollouts: int = 4, samples: int = 8) -> None:
@@ -431,6 +432,24 @@ def test_a_restart_discards_the_open_attempt_and_the_steps_after_its_checkpoint(
         server.stop()
     assert bars_of(page, "trainer 0") == [("train", "1"), ("train", "2"), *[("discarded", "1"), ("discarded", "2")] * 2]
     assert "eval/aime" in text and page.count("<circle") == 1 and ">0.25</b>" in page
+
+
+@pytest.mark.e2e
+@needs_chromium
+def test_the_means_of_lean_rollouts_continue_their_curves_and_the_saving_is_shown(tmp_path, monkeypatch):
+    rows = []
+    for rollout in range(12):
+        suffix = OF_TRAINED if rollout % 10 else ""
+        rows.append({"rollout_id": rollout, f"train/train_rollout_logprob_abs_diff{suffix}": 0.01 * (1 + rollout)})
+        rows[-1] |= {f"train/entropy_loss{suffix}": 0.5} | (
+            {SAVED_TIME: 41.0, SAVED_RATIO: 0.2} if rollout >= 10 else {}
+        )
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    page, text = framework_page(tmp_path, monkeypatch, [])
+    (chart,) = (chart for chart in page.split('class="chart"') if "of the trained samples" in chart)
+    assert re.search(r'class="curve" d="([^"]*)"', chart)[1].count(",") == 12 and '<b class="">0.12</b>' in chart
+    assert "train/entropy_loss" in text and OF_TRAINED not in text
+    assert "saved by lean steps 41 s, 1.20 times as fast" in text
 
 
 def test_damaged_log_is_reported_in_one_line(run, tmp_path, capsys):

@@ -45,7 +45,7 @@ from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.driver.sample_statistics import statistics_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, SKIPPED, Omissions, longest_trained, zero_share
-from trainer_hooks.frameworks.driver.step_advice import StepSavings
+from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import option, roles_in
@@ -53,7 +53,6 @@ from trainer_hooks.frameworks.step_plan import plan_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
-from trainer_hooks.zero_advantages import SavingAdvice
 
 
 @renamed_method(old="start_host", new="start_actors")
@@ -93,7 +92,7 @@ class FrameworkCells:
         self.trained: int | None = None
         self._last_step: Position | None = None
         self._omissions = Omissions(args, self.role, self._skip_obstacles)
-        self._advice = SavingAdvice(StepSavings(args, self._omissions.omittable, lambda: self._all("gpu_memory")))
+        self._feedback = StepFeedback(args, self._omissions, lambda: self._all("gpu_memory"))
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
         """Start all cells, and return the first rollout ID of each rank."""
@@ -115,6 +114,7 @@ class FrameworkCells:
         )
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.add_group(self.cells)
+        self.run.log.listeners.append(self._feedback.gain.see)
         self.saver = RoleSaver(args, self.cells, pruner=self.run.pruner, advisor=self.run.advisor)
         self.run.savers.append(self.saver)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
@@ -270,7 +270,8 @@ class FrameworkCells:
         self.trained = rollout_id
         self._last_step = self.run.arbiter.committed.get(self.role)
         self.cells.pace.end_batch(self.cells.members)
-        self.run.tracker.report(self.cells, rollout_id)
+        tracker = self.run.tracker
+        tracker.report(self.cells, rollout_id, lambda: self._feedback.lean_metrics(batch, steps, tracker.step_times()))
         self.next_rollout = rollout_id + 1
         if self._is_first_rollout:  # The optimizer's moments and FP8's scales exist only now.
             self._is_first_rollout = False
@@ -278,7 +279,7 @@ class FrameworkCells:
         self._give_gpus_back()
         if self.role == "actor":
             self.run.advisor.note_rollout(self.args, len(self.run.groups))
-            self._advice.note_rollout(self.run.tracker.step_times(), zero_share(self.args, batch, exactly=True))
+            self._feedback.comment(batch, tracker.step_times(), is_last=self.next_rollout == self.args.num_rollout)
         return publish_values(self.cells.results, *filler_rows(batch))
 
     def fetch(self, rollout_data_ref: Any) -> Batch:

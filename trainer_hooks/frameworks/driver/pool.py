@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import threading
@@ -31,6 +32,8 @@ from trainer_hooks.log import EventLog
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.25
+#: The end of a run waits this long for the supervisor's last events.
+_LAST_POLL_S = 5.0
 
 
 class ServerPool:
@@ -75,6 +78,8 @@ class ServerPool:
         self._received = 0
         self._deaths = 0
         self._deaths_before_try = 0
+        self._watcher: threading.Thread | None = None
+        self._stopping = threading.Event()
         self._closed = threading.Event()
         self._limits: dict[str, AdaptiveTimeout] = defaultdict(lambda: command_limit(args))
         self.manager_watch = ManagerWatch(args, manager, log)
@@ -95,17 +100,28 @@ class ServerPool:
         `rescue` is called to send an emergency weight update when no server has the weights. If no trainer cell has
         them either (`is_trainer_lost`), requests stop waiting for a server, so that the run can restart.
         """
-        self.threads.start("server-pool", self._watch, rescue, is_trainer_lost)
+        self._watcher = self.threads.start("server-pool", self._watch, rescue, is_trainer_lost)
         self.threads.start("manager-watch", self.manager_watch.run, self._closed)
+
+    def finish(self) -> None:
+        """Log the events that the supervisor still holds, such as the last evaluation, and `close`.
+
+        The watching thread polls, because the manager may hang, and no thread can start while Python exits.
+        """
+        self._stopping.set()
+        if self._watcher is not None:
+            self._watcher.join(_LAST_POLL_S)
+        self.close()
 
     def close(self) -> None:
         """Stop watching the servers, and write nothing more to the event log."""
         with self._logging:
             self._closed.set()
+        self._stopping.set()
 
     def _watch(self, rescue: Callable[[], None], is_trainer_lost: Callable[[], bool]) -> None:
         rescuer = threading.Thread()
-        while not self._closed.wait(_POLL_S):
+        while not self._stopping.wait(_POLL_S):
             try:
                 report = self.log_events()
                 if report.incomplete:
@@ -117,10 +133,13 @@ class ServerPool:
                 continue  # The manager has died, which the training script notices at its next call.
             except Exception:
                 logger.exception("Polling the supervisor of the rollout servers failed and will be retried")
-                self._closed.wait(5.0)
+                self._stopping.wait(5.0)
                 continue
             if report.needs_trainer and not rescuer.is_alive():
                 rescuer = self.threads.start("server-rescue", rescue)
+        if not self._closed.is_set():
+            with contextlib.suppress(NoLiveEngines):
+                self.log_events()
 
     def log_events(self) -> ServerReport:
         """Fetch the server supervisor's report, write its new events to the event log, and return the report."""

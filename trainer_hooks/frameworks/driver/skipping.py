@@ -42,7 +42,7 @@ class Omissions:
         self._args = args
         self._model_obstacles = functools.cache(model_obstacles)
         self._always_skips = bool(option(args, "skip_zero_advantages"))
-        self._has_lean_rollouts = bool(option(args, "lean_steps")) and role == "actor"
+        self.has_lean_rollouts = bool(option(args, "lean_steps")) and role == "actor"
         self._skips_if_lean = False
         self._first_rollout_id: int | None = None
 
@@ -50,7 +50,7 @@ class Omissions:
         """Ask the started ranks whether samples may be skipped. Raises ConfigError only for --skip-zero-advantages."""
         if self._always_skips:
             raise_if(list(map(str, self._model_obstacles())), SKIP)
-        elif self._has_lean_rollouts and Work.ZEROS in self._omittable_by_options():
+        elif self.has_lean_rollouts and Work.ZEROS in self._omittable_by_options():
             self._skips_if_lean = not self._model_obstacles()
             if not self._skips_if_lean:
                 logger.warning(
@@ -70,17 +70,31 @@ class Omissions:
         """Return the stored `batch` with its entries `IS_LEAN` and `SKIPPED`. `steps` holds the rows of each step."""
         if self._first_rollout_id is None:
             self._first_rollout_id = rollout_id
-        if self._has_lean_rollouts and is_lean(rollout_id, self._first_rollout_id):
+        if self.has_lean_rollouts and is_lean(rollout_id, self._first_rollout_id):
             batch = batch | {IS_LEAN: True}
         if self._always_skips or (self._skips_if_lean and IS_LEAN in batch):
             rows = zero_advantage_rows(self._args, batch, exactly=not self._always_skips)
             return without(self._args, batch, steps, rows, timeout_s)
         return batch
 
+    def has_omitted(self, batch: Batch) -> bool:
+        """Return whether --lean-steps omits any work of a marked batch."""
+        omits_passes = any(work is not Work.ZEROS for work in self._omittable_by_options())
+        return IS_LEAN in batch and (omits_passes or (self._skips_if_lean and SKIPPED in batch))
+
+    def tokens_if_complete(self, batch: Batch, steps: Sequence[Sequence[int]]) -> int:
+        """Return the number of tokens that a complete rollout would train of a marked batch."""
+        skipped = _skipped_rows(batch) if self._always_skips else set()
+        return sum(len(batch["tokens"][row]) for step in steps for row in step if row not in skipped)
+
+
+def _skipped_rows(batch: Batch) -> set[int]:
+    return {row for step in batch[SKIPPED].rows for row in step} if SKIPPED in batch else set()
+
 
 def longest_trained(batch: Batch) -> int:
     """Return the number of tokens in the longest sample of a marked batch that is not skipped."""
-    skipped = {row for step in batch[SKIPPED].rows for row in step} if SKIPPED in batch else set()
+    skipped = _skipped_rows(batch)
     return max(len(tokens) * (row not in skipped) for row, tokens in enumerate(batch["tokens"]))
 
 
@@ -122,12 +136,12 @@ def _rounded_zeros(reward: float, group_size: int) -> tuple[float, ...]:
     return 0, float(residue), *divided
 
 
-def zero_share(args: Namespace, batch: Batch, *, exactly: bool = False) -> float:
-    """Return the fraction of the batch's tokens that are in its `zero_advantage_rows`.
+def zero_share(args: Namespace, batch: Batch) -> float:
+    """Return the fraction of the batch's tokens that --lean-steps could omit, or --skip-zero-advantages if the run has it.
 
     Prompt tokens count, as the trainer computes them too.
     """
-    rows = zero_advantage_rows(args, batch, exactly=exactly)
+    rows = zero_advantage_rows(args, batch, exactly=not option(args, "skip_zero_advantages"))
     return sum(len(batch["tokens"][row]) for row in rows) / max(1, sum(map(len, batch["tokens"])))
 
 

@@ -10,7 +10,7 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -59,8 +59,12 @@ class RunTracker:
         with self._lock:
             self._health.servers.update(live)
 
-    def report(self, group: TrainGroup, rollout_id: int) -> None:
-        """Collect the metrics of a group that has trained a rollout. After the last group, publish them."""
+    def report(self, group: TrainGroup, rollout_id: int, derive: Callable[[], Mapping[str, float]] = dict) -> None:
+        """Collect the metrics of a group that has trained a rollout. After the last group, publish them.
+
+        `derive` returns further entries for `metrics.jsonl`. It is called once `step_times` describes this rollout.
+        """
+        self._times = {}
         self._roles.discard(group.role)
         with self._lock:
             health = {} if self._roles else self._health.metrics()
@@ -77,6 +81,7 @@ class RunTracker:
                 self._row.update(means)
             if results:
                 break
+        self._row.update(derive())
         if health:
             try:
                 with open(self._path, "a") as file:
@@ -86,9 +91,10 @@ class RunTracker:
 
     def step_times(self) -> StepTimes:
         """Return the durations of the last reported rollout's parts, from the framework's timers. Missing ones are 0."""
-        step_s, reference_s, old_s, training_s, *offload_s = (self._times.get(name, 0.0) for name in TRAINER_TIMES)
+        times = (self._times.get(name, 0.0) for name in TRAINER_TIMES)
+        step_s, trainer_s, reference_s, old_s, training_s, *offload_s = times
         passes_s = reference_s + old_s + training_s
-        return StepTimes(step_s, self._generation_s, passes_s, reference_s, old_s, sum(offload_s))
+        return StepTimes(step_s, self._generation_s, passes_s, reference_s, old_s, sum(offload_s), trainer_s)
 
     def rollout_status(self) -> dict[str, Any]:
         """Return the servers' part of the control API's status. It is safe to call from any thread."""

@@ -77,7 +77,7 @@ class UpdatingCells(FrameworkCells):
     def _end(self) -> None:
         if pool := self.run.pool:
             self.run.pool = None
-            pool.close()
+            pool.finish()
         super()._end()
         if pool:
             pool.threads.join(self.timeouts.kill_s)
