@@ -6,7 +6,8 @@ import pytest
 import torch
 from cells import cells_of, rollout_data
 from moe_job import make_moe_job
-from worlds import Harness, call
+from unrounded_gradient import use_unfused_cross_entropy
+from worlds import Harness, TrainActor, call
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
@@ -42,13 +43,21 @@ def job(tmp_path_factory):
     return directory
 
 
+class Unrounded(TrainActor):
+    """Three cells scale the loss by 3, which would change how Miles rounds its gradient to bfloat16."""
+
+    def init(self, *arguments, **options):
+        use_unfused_cross_entropy()
+        return super().init(*arguments, **options)
+
+
 def merged(logs_by_rank):
     return {name: float(value) for logs in logs_by_rank for log in logs for name, value in log.items()}
 
 
 def on_one_rank(job, options):
     with Harness(job, *options) as host:
-        world = host.start()
+        world = host.start(actor=Unrounded)
         for rollout in range(ROLLOUTS):
             call(world, "train", rollout, host.batch(rollout, dp_size=1))
             yield merged(call(world, "metrics")[0])
@@ -57,7 +66,7 @@ def on_one_rank(job, options):
 def in_cells(job, output, options, **layout):
     """Return the metrics of each rollout, and the number of padding samples in all."""
     metrics, padding = [], []
-    with cells_of(job, output, *options, rollouts=ROLLOUTS, **layout) as (group,):
+    with cells_of(job, output, *options, rollouts=ROLLOUTS, actor=Unrounded, **layout) as (group,):
         build = group.build_micro_batches
 
         def build_and_count(*arguments):
