@@ -59,7 +59,7 @@ class RunBase[Group: TrainGroup]:
 
     def start_control_api(self, args: Namespace) -> None:
         """Start the control server."""
-        from trainer_hooks.control import ControlServer  # Imported late because it needs httptools.
+        from trainer_hooks.control import ControlServer  # Imported late because it needs Starlette and uvicorn.
 
         def facts() -> dict[str, object]:
             progress = dict(rollout_id=self.rollout_id, num_rollout=args.num_rollout)

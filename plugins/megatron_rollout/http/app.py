@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
+from typing import Literal
 from urllib.parse import urlsplit
 
 import uvicorn
@@ -20,7 +21,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from megatron_rollout.compat.http import admit_token_holder
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, is_loopback
@@ -145,7 +145,7 @@ class ServerHandle(threading.Thread):
         super().__init__(name=f"http-{self.port}", daemon=True)
         self._sock = sock
         config = uvicorn.Config(
-            _guarded(app, loopback=is_loopback(self.host)), http=_Protocol, ws="none", lifespan="off", log_level="error",
+            _guarded(app, loopback=is_loopback(self.host)), http=_protocol(), ws="none", lifespan="off", log_level="error",
             access_log=False, server_header=False, date_header=False, timeout_keep_alive=KEEP_ALIVE_S,
         )  # fmt: skip
         self._server = uvicorn.Server(config)
@@ -167,21 +167,30 @@ class ServerHandle(threading.Thread):
         self._sock.close()  # In case the server never started.
 
 
-class _Protocol(HttpToolsProtocol):
-    """uvicorn's HTTP protocol, with added timeouts for a connection's first request and for each request's headers."""
+def _protocol() -> type[asyncio.Protocol] | Literal["h11"]:
+    """Return the HTTP protocol. A framework's environment, which serves only the dashboard, may lack httptools."""
+    try:
+        from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+    except ImportError:
+        return "h11"
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        self._due = self.loop.call_later(KEEP_ALIVE_S, transport.close)
+    class Protocol(HttpToolsProtocol):
+        """uvicorn's HTTP protocol, with added timeouts for a connection's first request and for each request's headers."""
 
-    def on_message_begin(self) -> None:
-        super().on_message_begin()
-        self._due.cancel()
-        self._due = self.loop.call_later(HEADERS_S, self.transport.close)
+        def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+            super().connection_made(transport)
+            self._due = self.loop.call_later(KEEP_ALIVE_S, transport.close)
 
-    def on_headers_complete(self) -> None:
-        self._due.cancel()
-        super().on_headers_complete()
+        def on_message_begin(self) -> None:
+            super().on_message_begin()
+            self._due.cancel()
+            self._due = self.loop.call_later(HEADERS_S, self.transport.close)
+
+        def on_headers_complete(self) -> None:
+            self._due.cancel()
+            super().on_headers_complete()
+
+    return Protocol
 
 
 def _guarded(app: Starlette, *, loopback: bool) -> ASGIApp:

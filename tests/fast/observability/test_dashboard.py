@@ -9,11 +9,13 @@ import random
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import httpx
 import numpy as np
 import pytest
 from starlette.applications import Starlette
@@ -166,6 +168,21 @@ def test_the_audit_takes_a_directory_as_the_dashboard_does(run: Path, capsys: py
     assert audit([str(run)]) == audit([str(run / "events.jsonl")])
     first, second, _ = capsys.readouterr().out.split(str(run / "events.jsonl"))
     assert second.endswith(first)
+
+
+def test_the_dashboard_is_served_without_httptools(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither the frameworks nor SGLang install it."""
+    monkeypatch.setitem(sys.modules, "httptools", None)
+    monkeypatch.delitem(sys.modules, "uvicorn.protocols.http.httptools_impl", raising=False)
+    server = serve(Starlette(routes=view.routes(run)), bind_socket("127.0.0.1", 0))
+    try:
+        assert "<title>" in httpx.get(server.url, trust_env=False, timeout=60).text
+        assert (
+            httpx.get(server.url, headers={"origin": "http://localhost"}, trust_env=False, timeout=60).status_code
+            == 403
+        )
+    finally:
+        server.stop()
 
 
 def test_a_directory_without_a_run_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
