@@ -1,8 +1,9 @@
 """Install the plugin beside slime or Miles without changing any of their packages.
 
-Run it with the Python of the training job. That environment receives the plugin and nothing else. The rollout servers get
-their own environment in DIRECTORY, with the tested versions of all dependencies, except that NCCL is the training job's. Run
-it again to upgrade, and after changing the job's torch.
+Run it with the Python of the training job. That environment receives the plugin and nothing else, which is enough for
+trainer cells and --lean-steps with SGLang. For --rollout-backend megatron, also give a DIRECTORY. The rollout servers get
+their own environment there, with the tested versions of all dependencies, except that NCCL is the training job's. Run it
+again to upgrade, and after changing the job's torch.
 """
 
 import argparse
@@ -18,6 +19,7 @@ from pathlib import Path
 SOURCE = Path(__file__).resolve().parent
 #: Marks an environment that this script created, and that it may therefore change.
 MARKER = ".megatron-rollout"
+_UV_INSTALL = ("pip", "install", "--quiet", "--reinstall-package", "megatron-rollout")
 #: Prints the NCCL that torch loads, which may differ from the one that it was built with, and torch's CUDA version.
 _PROBE = """
 import ctypes, os, torch
@@ -80,34 +82,45 @@ def _match_nccl(uv: str, python: Path) -> None:
     )
 
 
+def _install_servers(uv: str, directory: Path, cpu: bool, torch_backend: str | None) -> Path:
+    """Create or upgrade the servers' environment, and return its Python."""
+    python = directory / "bin" / "python"
+    run(uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, directory)
+    (directory / MARKER).touch()
+    backend = ["--torch-backend", torch_backend] if torch_backend else []
+    # Another torch build needs other CUDA libraries than the pinned ones.
+    pins = ["--no-config", *_tested("torch", "megatron-core")] if backend else []
+    run(uv, *_UV_INSTALL, "--python", python, *backend, *pins, "." if cpu else ".[gpu]")
+    _match_nccl(uv, python)
+    return python
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path, metavar="DIRECTORY", help="where to create the servers' environment")
+    parser.add_argument(
+        "directory", type=Path, nargs="?", metavar="DIRECTORY", help="where to create the servers' environment"
+    )
     parser.add_argument("--cpu", action="store_true", help="leave out FlashAttention")
     parser.add_argument("--torch-backend", help="torch build for the servers, as in uv: auto, cu128, ...")
     args = parser.parse_args()
-    directory = args.directory.resolve()
-    python = directory / "bin" / "python"
+    directory = args.directory and args.directory.resolve()
     if sys.version_info < (3, 12):  # noqa: UP036
         parser.error(f"the plugin needs Python 3.12 or later, but {sys.executable} is {sys.version.split()[0]}")
-    if directory.is_file() or (any(directory.glob("*")) and not (directory / MARKER).exists()):
+    if directory is None:
+        if args.cpu or args.torch_backend:
+            parser.error("--cpu and --torch-backend concern the servers' environment; also give its DIRECTORY")
+    elif directory.is_file() or (any(directory.glob("*")) and not (directory / MARKER).exists()):
         parser.error(f"{directory} is not empty and was not created by this script; choose a new directory")
 
+    doctor: list[object] = [sys.executable, "-m", "trainer_hooks.doctor"]
     with tempfile.TemporaryDirectory() as scratch:
-        uv = find_uv(scratch)
-        run(uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, directory)
-        (directory / MARKER).touch()
-        install = [uv, "pip", "install", "--quiet", "--reinstall-package", "megatron-rollout"]
-        backend = ["--torch-backend", args.torch_backend] if args.torch_backend else []
-        # Another torch build needs other CUDA libraries than the pinned ones.
-        pins = ["--no-config", *_tested("torch", "megatron-core")] if backend else []
-        run(*install, "--python", python, *backend, *pins, "." if args.cpu else ".[gpu]")
-        _match_nccl(uv, python)
+        if directory:
+            doctor += ["--rollout-python", _install_servers(find_uv(scratch), directory, args.cpu, args.torch_backend)]
         if importlib.util.find_spec("pip"):
             run(sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--force-reinstall", ".")
         else:
-            run(*install, "--python", sys.executable, "--no-deps", ".")
-    print(f"\nInstalled. Check it with:\n  {sys.executable} -m trainer_hooks.doctor --rollout-python {python}")
+            run(find_uv(scratch), *_UV_INSTALL, "--python", sys.executable, "--no-deps", ".")
+    print(f"\nInstalled. Check it with:\n  {shlex.join(map(str, doctor))}")
 
 
 if __name__ == "__main__":

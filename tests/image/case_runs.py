@@ -33,10 +33,13 @@ _TRAINING = "--lr 1e-3 --adam-eps 1e-3 --make-vocab-size-divisible-by 64"
 
 
 class CaseRuns:
-    """Writes the inputs of all cases to `directory`, where their runs also go."""
+    """Writes the inputs of all cases to `directory`, where their runs also go.
 
-    def __init__(self, image, directory, sizes):
-        self._image, self._directory = image, directory
+    `has_engine` says whether our rollout servers have an environment.
+    """
+
+    def __init__(self, image, directory, sizes, has_engine=True):
+        self._image, self._directory, self._has_engine = image, directory, has_engine
         self._inputs = directory / "inputs"
         self._batches = dict(rollouts=checks.ROLLOUTS, groups=sizes.groups, answers=_ANSWERS, longest=sizes.longest)
         # With a folder that is named like a checkpoint but has none, Megatron starts from seeded weights.
@@ -56,6 +59,8 @@ class CaseRuns:
         """Return the outcome of a case. Several threads may call this at once."""
         if case.has_fp8 and not self._image.has_fp8:
             return Outcome(not_run="blockwise FP8 needs a Hopper GPU or a later one")
+        if case.has_our_servers and not self._has_engine:
+            return Outcome(not_run="it needs ROLLOUT_PYTHON, which is DIR/bin/python of `python3 install.py DIR`")
         outcome = Outcome()
         try:
             self._run_and_check(case, outcome)

@@ -42,6 +42,10 @@ class Case:
         return ("actor", "critic") if "ppo" in self.options else ("actor",)
 
     @property
+    def has_our_servers(self):
+        return "--rollout-backend megatron" in self.servers
+
+    @property
     def has_fp8(self):
         return "--fp8-format" in self.options
 

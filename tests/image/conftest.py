@@ -4,6 +4,7 @@ The selected cases start at once in a pool of threads, in their order, and each 
 """
 
 import os
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -37,7 +38,9 @@ def pytest_sessionstart(session):
         raise pytest.UsageError("these tests run side by side on their own; use --jobs=N instead of -n")
     limit_s = config.option.job_timeout
     try:
-        image = Rehearsal(limit_s) if config.option.rehearse else Image(os.environ.get("ROLLOUT_PYTHON"), limit_s)
+        # Without a second environment, no case starts a server with this Python. See `outcomes`.
+        rollout_python = os.environ.get("ROLLOUT_PYTHON") or sys.executable
+        image = Rehearsal(limit_s) if config.option.rehearse else Image(rollout_python, limit_s)
     except Unusable as error:
         raise pytest.UsageError(str(error)) from None
     config.stash[_IMAGE] = image
@@ -61,7 +64,8 @@ def outcomes(request):
     config, cases = request.config, [item.callspec.params["case"] for item in request.session.items]
     image, directory = config.stash[_IMAGE], config.option.output_dir.resolve()
     results = config.stash[_RESULTS] = ResultFile(directory / "results.json", image, [case.name for case in cases])
-    runs = CaseRuns(image, directory, REHEARSED if config.option.rehearse else REAL)
+    has_engine = config.option.rehearse or bool(os.environ.get("ROLLOUT_PYTHON"))
+    runs = CaseRuns(image, directory, REHEARSED if config.option.rehearse else REAL, has_engine)
     jobs = config.option.jobs or _fitting_jobs()
     print(f"\nRunning {len(cases)} cases in {image.framework}, {jobs} at a time. The logs go to {directory}/jobs.")
     pool = ThreadPoolExecutor(jobs)

@@ -29,6 +29,20 @@ def test_the_installer_rejects_an_existing_environment(tmp_path):
     assert os.listdir(tmp_path) == ["pyvenv.cfg"]
 
 
+def test_without_a_directory_the_installer_creates_no_environment(monkeypatch, capsys):
+    main, commands = runpy.run_path(str(ROOT / "install.py"))["main"], []
+    main.__globals__.update(run=lambda *words: commands.append(words), find_uv=lambda scratch: "uv")
+    monkeypatch.setattr(sys, "argv", ["install.py"])
+    main()
+    (command,) = commands
+    assert {sys.executable, "install", "--no-deps", "."} <= set(command)
+    assert capsys.readouterr().out.endswith(" -m trainer_hooks.doctor\n")
+    monkeypatch.setattr(sys, "argv", ["install.py", "--cpu"])
+    with pytest.raises(SystemExit):
+        main()
+    assert "also give its DIRECTORY" in capsys.readouterr().err and len(commands) == 1
+
+
 @pytest.mark.parametrize(
     ("trainer", "installed"),
     [(None, []), ("2.28.9", []), ("2.30.7", ["2.30.7"]), ("2.21.5", ["2.21.5", "2.28.9"])],
