@@ -11,7 +11,7 @@ from megatron_rollout import __version__
 COMMANDS = {
     "doctor": ("trainer_hooks.doctor", "check the installation, the GPUs and a model"),
     "compare": ("trainer_hooks.compare", "replay your rollouts against SGLang and this engine"),
-    "report": ("trainer_hooks.report", "print one shareable page about a trial"),
+    "report": ("trainer_hooks.report", "print one shareable page about a trial or a run"),
     "slime": ("trainer_hooks.slime", "run a slime training script with the plugin"),
     "miles": ("trainer_hooks.miles", "run a Miles training script with the plugin"),
     "train": ("trainer_hooks.trainer", "run the built-in trainer"),

@@ -1,8 +1,8 @@
-"""Print one Markdown page about a trial (docs/trial.md), from whichever of its steps have run.
+"""Print one Markdown page about a trial (docs/trial.md), from whichever of its steps have run, or about a run.
 
 A check passes only on complete evidence. With less it is "not run", unless the evidence at hand already fails it.
 
-The command only reads the trial's directory. The page is meant to be pasted into an issue, so it takes only numbers,
+The command only reads the directory. The page is meant to be pasted into an issue, so it takes only numbers,
 versions and fixed names from the files: their texts may hold prompts, paths, host names and tokens.
 """
 
@@ -19,53 +19,43 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from megatron_rollout import __version__
 from trainer_hooks.audit import audit
 from trainer_hooks.audit.heals import replacement_after, trainer_deaths
-from trainer_hooks.cells.supervision.health import DeathKind
 from trainer_hooks.compare.tolerance import DECODING, PREFILL, tolerance_of
 from trainer_hooks.failures import reject
-from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE, TRUE_ON_POLICY
+from trainer_hooks.frameworks.launcher.run_facts import TRUE_ON_POLICY
 from trainer_hooks.frameworks.logged_metrics import metrics_in
 from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER
 from trainer_hooks.log import Event, read_events
+from trainer_hooks.run_report import (
+    DEATHS,
+    UNREADABLE,
+    count_lean,
+    describe_deaths,
+    describe_lean_steps,
+    describe_setup,
+    facts_of,
+    markdown_table,
+    rollout_rows,
+    run_page,
+)
 from trainer_hooks.zero_advantages import OF_TRAINED
 
 PASSED, FAILED, NOT_RUN, NOT_APPLICABLE = "passed", "**failed**", "not run", "does not apply"
 #: The trial's runs with their steps, ordered by how closely their layout matches that of the real run.
-_RUNS = {"live": 5, "cells": 4, "plain": 4, "record": 2}
+_RUNS = {"live": 5, "cells": 4, "lean": 4, "plain": 4, "record": 2}
 _RECORDED_ROLLOUTS = 3
+_DUMPS = "record/rollout_data/[0-9]*.pt"
+#: The steps whose input is the recording.
+_REPLAYING_STEPS = (3, 4)
 #: Two gradient norms may differ by this fraction through rounding, because cells pack different micro-batches.
 _NORM_TOLERANCE = 0.02
 #: A logprob difference may be this multiple of the one that it is compared with. Below the floor, any ratio is rounding.
 _LOGPROB_FACTOR, _LOGPROB_FLOOR = 2.0, 1e-3
 _SERVER_VERSIONS = re.compile(r"(?m)^ok +servers +((?:(?:megatron-rollout|torch|megatron-core) \d[\w.+]*(?:, )?)+)$")
-#: The cause of a server's death is free text. The page shows only these phrases of it, which Troubleshoot explains.
-SERVER_CAUSES = (
-    "its server has exited",
-    "it has answered no request for",
-    "it has generated nothing for",
-    "it failed the framework's health check",
-    "it holds weight version",
-    "its GPUs were lost or excluded",
-    "it did not answer within",
-    "failed in a weight update",
-    "it did not start within",
-    "it hangs while it copies weights",
-    "it hangs while it moves its GPU memory",
-)
-_SYMPTOMS = (
-    "NonFiniteLogits",
-    "out of memory",
-    "CUDA error",
-    "ActorDiedError",
-    "SIGKILL",
-    "SIGSEGV",
-    "SIGABRT",
-    "SIGBUS",
-)
 _TROUBLESHOOT = "See docs/troubleshooting.md, and report it."
 
 #: A role, and the framework's number of one of its optimizer steps.
@@ -82,20 +72,20 @@ class Result(NamedTuple):
 
 
 def check_installation(trial: Path) -> Result:
-    """Require every finding of `doctor`, and no error. Its last finding compares the NCCL of both environments."""
+    """Require every finding of `doctor`, and no error. Its last one is about NCCL, or says that there is no engine."""
     text = (trial / "doctor.log").read_text(errors="replace")
     levels = Counter(line.partition(" ")[0] for line in text.splitlines())
     finding = f"{levels['ok']} ok, {levels['warning']} warnings, {levels['error']} errors"
     if levels["error"]:
         return Result(FAILED, finding, "Follow the remedies in `doctor.log`.")
-    if not re.search(r"(?m)^\w+ +NCCL ", text):
+    if not re.search(r"(?m)^\w+ +(NCCL|SGLang only) ", text):
         next_step = "Repeat step 1 in the framework's environment, and let it finish."
         return Result(NOT_RUN, "`doctor` has not checked both environments", next_step)
     return Result(PASSED, finding)
 
 
 def check_recording(trial: Path) -> Result:
-    dumps = len(list(trial.glob("record/rollout_data/[0-9]*.pt")))
+    dumps = len(list(trial.glob(_DUMPS)))
     if dumps < _RECORDED_ROLLOUTS:
         return Result(FAILED, f"{dumps} of {_RECORDED_ROLLOUTS} rollouts", "Read the end of `record.log`.")
     return Result(PASSED, f"{dumps} rollouts")
@@ -152,9 +142,35 @@ def _failed_comparison(label: str, finished_rounds: int) -> Result:
 
 
 def check_gradients(trial: Path) -> Result:
-    """Require the gradient norm of every step from both runs, and that they differ only by rounding."""
-    plain, cells = _logged(trial, "plain", "grad_norm"), _logged(trial, "cells", "grad_norm")
-    table: list[Sequence[object]] = [("Role and step", "Without cells", "With cells", "Relative difference")]
+    """Require that cells, without --lean-steps, train the gradients of the framework alone."""
+    return _compare_norms(trial, "cells", "cells")
+
+
+def check_lean_steps(trial: Path) -> Result:
+    """Require that one cell with --lean-steps has omitted work, and has trained the gradients of the framework alone."""
+    result = _compare_norms(trial, "lean", "`--lean-steps`")
+    if result.status == FAILED:  # This run has a cell too.
+        of_cells = check_gradients(trial).status if (trial / "cells.log").exists() else NOT_RUN
+        if of_cells == FAILED:
+            finding = "the norms differ, but they also do in cells without `--lean-steps`"
+            return Result(NOT_RUN, finding, "See the check of cells.", result.table)
+        if of_cells == NOT_RUN:
+            return result._replace(next_step="Finish step 4, which tells whether the cell or the option is the cause.")
+    if result.status != PASSED:
+        return result
+    if (audited := check_audit(trial, "lean")).status != PASSED:
+        return audited
+    rows = rollout_rows(trial / "lean")
+    if not (lean := count_lean(rows)):
+        next_step = "`lean.log` says what `--lean-steps` could omit, and why it keeps the rest."
+        return Result(NOT_APPLICABLE, "no rollout was lean", next_step)
+    return result._replace(finding=f"{lean} of {len(rows)} rollouts were lean; {result.finding}")
+
+
+def _compare_norms(trial: Path, run: str, feature: str) -> Result:
+    """Require the gradient norm of every step from `run` and from the plain run, and that they differ only by rounding."""
+    plain, cells = _logged(trial, "plain", "grad_norm"), _logged(trial, run, "grad_norm")
+    table: list[Sequence[object]] = [("Role and step", "The framework alone", f"With {feature}", "Relative difference")]
     differences = []
     for role, step in sorted(plain.keys() & cells.keys()):
         expected = plain[role, step][0]
@@ -164,12 +180,12 @@ def check_gradients(trial: Path) -> Result:
     largest = max(differences, default=0.0)
     finding = f"the norms differ by up to {largest:.1e}, and {_NORM_TOLERANCE:g} counts as rounding"
     if largest > _NORM_TOLERANCE:
-        return Result(FAILED, finding, "Do not train with cells, and report it.", table)
-    events = _events(trial, "cells")
+        return Result(FAILED, finding, f"Do not train with {feature}, and report it.", table)
+    events = _events(trial, run)
     steps = _committed_steps(events) | plain.keys() | cells.keys()
     if not (differences and len(differences) == len(steps) and _has_finished(events)):
-        finding = f"steps with a norm: {len(plain)} without cells, and {len(cells)} with cells"
-        next_step = "Read the ends of `plain.log` and `cells.log`, and repeat step 4 until both runs finish."
+        finding = f"steps with a norm: {len(plain)} in the framework alone, and {len(cells)} with {feature}"
+        next_step = f"Read the ends of `plain.log` and `{run}.log`, and repeat step 4 until both runs finish."
         return Result(NOT_RUN, finding, next_step, table)
     if not any(norms[0] for norms in plain.values()):
         return Result(NOT_RUN, "all gradients are zero", "Record prompts whose answers get different rewards.", table)
@@ -203,10 +219,10 @@ def check_audit(trial: Path, run: str) -> Result:
     if not events:
         return Result(NOT_RUN, "the run has not started", f"{repeat} If two cells do not fit, take one.")
     report = audit(events)
-    deaths = [event for event in events if event.kind in ("cell_dead", "manager_dead")]
+    deaths = [event for event in events if event.kind in DEATHS]
     kills = report.counts.get("fault_injected", 0) if run == "cells" else 0
     if len(deaths) > kills:
-        causes = "; ".join(f"{count} x {cause}" for cause, count in Counter(map(_shared_cause, deaths)).items())
+        causes = describe_deaths(deaths)
         return Result(FAILED, f"deaths: {len(deaths)}, of which {kills} were planned; {causes}", _TROUBLESHOOT)
     if not report.finished:
         return Result(FAILED, "the run has not finished", f"Wait for it, or read the end of `{run}.log`.")
@@ -217,15 +233,6 @@ def check_audit(trial: Path, run: str) -> Result:
     if (launches := report.counts["run_started"]) > 1 or not steps:
         return Result(NOT_RUN, f"the run was resumed, or has not trained; launches: {launches}, steps: {steps}", repeat)
     return Result(PASSED, f"clean; steps: {steps}, samples: {samples}, deaths: {len(deaths)}")
-
-
-def _shared_cause(death: Event) -> str:
-    """Return who has died and why, in fixed names only."""
-    who = {"trainer": "trainer cell", "rollout": "server"}.get(death.get("side"), "rollout manager")
-    text = f"{death['cause']} {death.get('detail', '')}"
-    names = [kind.value for kind in DeathKind if kind.value == death["cause"]]
-    names += [f'"{phrase}"' for phrase in (*SERVER_CAUSES, *_SYMPTOMS) if phrase in text]
-    return f"{who} ({', '.join(names) or 'another cause'})"
 
 
 def check_logprobs(trial: Path) -> Result:
@@ -249,7 +256,7 @@ def check_logprobs(trial: Path) -> Result:
             return Result(FAILED, finding, _TROUBLESHOOT)
     if not (live.keys() >= set(steps) and _has_finished(events)):
         return Result(NOT_RUN, f"the live run is unfinished, or has logged {len(live)} of {len(steps)} steps", repeat)
-    if largest == 0 and TRUE_ON_POLICY not in _facts(trial, "live").get("layout", ()):
+    if largest == 0 and TRUE_ON_POLICY not in facts_of(trial / "live").get("layout", ()):
         next_step = "Repeat steps 4 and 5 without `--use-rollout-logprobs`, with which Miles always logs 0."
         return Result(NOT_RUN, "the difference is exactly 0 in every step", next_step)
     return Result(PASSED, finding)
@@ -312,62 +319,47 @@ CHECKS: Sequence[tuple[str, Callable[[Path], Result], dict[str, int]]] = (
     ("The installation works", check_installation, {"doctor.log": 1}),
     ("Rollouts are recorded", check_recording, {"record.log": 2}),
     ("The engine is faster than SGLang", check_speed, {"compare.json": 3}),
+    ("Lean steps have the same gradients", check_lean_steps, {"plain.log": 4, "lean.log": 4}),
     ("Cells have the same gradients", check_gradients, {"plain.log": 4, "cells.log": 4}),
     ("The run survives a killed cell", check_kill, {"cells.log": 4}),
     ("Audit of the run with cells", partial(check_audit, run="cells"), {"cells.log": 4}),
     ("Audit of the live run", partial(check_audit, run="live"), {"live.log": 5}),
     ("Logprobs stay close to the trainer's", check_logprobs, {"plain.log": 4, "live.log": 5}),
 )
-_UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError)
 
 
 def _run_check(trial: Path, check: Callable[[Path], Result], inputs: dict[str, int]) -> Result:
     if missing := sorted({step for name, step in inputs.items() if not (trial / name).exists()}):
         return Result(NOT_RUN, next_step=f"Run step {' and step '.join(map(str, missing))}.")
-    recorded_model = _facts(trial, "record").get("model")
+    recorded_at = max((dump.stat().st_mtime for dump in trial.glob(_DUMPS)), default=0.0)
+    for name, step in inputs.items():
+        if step in _REPLAYING_STEPS and (trial / name).stat().st_mtime < recorded_at:
+            return Result(NOT_RUN, f"`{name}` is older than the recording", f"Repeat step {step}.")
+    recorded_model = facts_of(trial / "record").get("model")
     for run, step in _RUNS.items():
-        model = _facts(trial, run).get("model")
+        model = facts_of(trial / run).get("model")
         if f"{run}.log" in inputs and model and recorded_model and model != recorded_model:
             finding = f"the run `{run}` has another model than the recording"
             return Result(NOT_RUN, finding, f"Repeat step {step}, or steps 2 and 3, with the same model.")
     try:
         return check(trial)
-    except _UNREADABLE as error:
+    except UNREADABLE as error:
         print(f"warning: {error!r}", file=sys.stderr)  # It may hold a path, so it stays off the page.
         return Result(FAILED, f"a file cannot be read ({type(error).__name__})", f"Repeat step {max(inputs.values())}.")
 
 
-def _facts(trial: Path, run: str) -> dict[str, Any]:
-    """Return what a run has recorded about its setup, or {} if that cannot be read."""
-    with suppress(*_UNREADABLE):
-        return dict(json.loads((trial / run / FACTS_FILE).read_text()))
-    return {}
-
-
 def _setup(trial: Path) -> Iterator[str]:
-    """Yield the lines about the versions, the GPUs, the model and the layout."""
-    for run in _RUNS:
-        facts = _facts(trial, run)
-        try:
-            gpus = "; ".join(f"{count} x {gpu}" for gpu, count in Counter(facts["gpus"]).items())
-            model, layout = (", ".join(f"{k} {v}" for k, v in facts[part].items()) for part in ("model", "layout"))
-            versions = ", ".join(facts["versions"])
-        except _UNREADABLE:
-            continue
-        yield f"- Versions: {versions}"
-        yield f"- GPUs of the driver's node: {gpus or 'none'}"
-        yield f"- Model: {model or 'unknown'}"
-        yield f"- Layout of the run `{run}`: {layout}"
-        break
-    else:
-        yield f"- No run has recorded its setup yet. This is megatron-rollout {__version__}."
+    """Yield the lines about the setup, and about the live run's lean steps."""
+    setups = (describe_setup(trial / run, f"Layout of the run `{run}`") for run in _RUNS)
+    yield from next(
+        filter(None, setups), [f"- No run has recorded its setup yet. This is megatron-rollout {__version__}."]
+    )
+    with suppress(*UNREADABLE):
+        if rows := rollout_rows(trial / "live"):
+            yield f"- Lean steps in the run `live`: {describe_lean_steps(rows)}"
     with suppress(OSError):
         if servers := _SERVER_VERSIONS.search((trial / "doctor.log").read_text(errors="replace")):
             yield f"- Versions of the servers: {servers[1]}"
-
-
-def _table(rows: Sequence[Sequence[object]]) -> list[str]:
-    return [f"| {' | '.join(map(str, row))} |" for row in (rows[0], ["---"] * len(rows[0]), *rows[1:])]
 
 
 def page(trial: Path) -> str:
@@ -375,23 +367,30 @@ def page(trial: Path) -> str:
     results = {title: _run_check(trial, check, inputs) for title, check, inputs in CHECKS}
     rows = [(title, result.status, result.finding, result.next_step) for title, result in results.items()]
     lines = ["# Trial of megatron-rollout", "", *_setup(trial), ""]
-    lines += _table([("Check", "Result", "Finding", "Next step"), *rows])
+    lines += markdown_table([("Check", "Result", "Finding", "Next step"), *rows])
     if all(result.status in (PASSED, NOT_APPLICABLE) for result in results.values()):
         lines += ["", "All checks have passed. Next, change your real script as docs/slime.md or docs/miles.md says."]
     for title, result in results.items():
         if len(result.table) > 1:
-            lines += ["", f'## Figures for "{title}"', "", *_table(result.table)]
+            lines += ["", f'## Figures for "{title}"', "", *markdown_table(result.table)]
     return "\n".join(lines)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Print the trial's report. Return 0 even if checks have failed, or 2 if the directory holds no trial."""
+    """Print the report. Return 0 even if checks have failed, or 2 if the directory holds no trial or readable run."""
     parser = argparse.ArgumentParser(prog="megatron-rollout report", description=__doc__)
-    parser.add_argument("trial", type=Path, metavar="TRIAL_DIRECTORY", help="The directory $TRIAL of docs/trial.md.")
-    trial = parser.parse_args(argv).trial
-    if not any(os.path.exists(trial / name) for _, _, inputs in CHECKS for name in inputs):
-        return reject(ValueError(f"{trial} has no file of a trial, such as record.log; give $TRIAL of docs/trial.md"))
-    print(page(trial))
+    parser.add_argument("directory", type=Path, help="$TRIAL of docs/trial.md, or the --output-dir of a run with cells")
+    directory = parser.parse_args(argv).directory
+    if os.path.exists(directory / "events.jsonl"):
+        try:
+            print(run_page(directory))
+        except UNREADABLE as error:
+            return reject(ValueError(f"the run in {directory} cannot be read: {error}"))
+    elif any(os.path.exists(directory / name) for _, _, inputs in CHECKS for name in inputs):
+        print(page(directory))
+    else:
+        problem = f"{directory} has no file of a trial, such as record.log, and no events.jsonl"
+        return reject(ValueError(f"{problem}; give $TRIAL of docs/trial.md, or the --output-dir of a run with cells"))
     return 0
 
 

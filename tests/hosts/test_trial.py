@@ -19,13 +19,16 @@ from our_warnings import our_warnings
 from real_run import contents
 from trial_shell import CHECKOUT, shell
 
+from megatron_rollout import __version__
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.log import EventLog, read_events
 from trainer_hooks.report import page
+from trainer_hooks.run_report import rollout_rows, run_page
+from trainer_hooks.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SHARE
 
 PAGE = (Path(__file__).parents[2] / "docs/trial.md").read_text()
 LAUNCH_SLIME, LAUNCH_MILES, EXPORTS, FUNCTION, *STEPS = re.findall(r"(?s)```bash\n(.*?)```", PAGE)
-ONE_CELL = STEPS.pop(4)  # It replaces the second command of step 4.
+ONE_CELL = STEPS.pop(4)  # It replaces the last command of step 4.
 pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.slow, pytest.mark.timeout(4 * LIMIT_S)]
 
 
@@ -102,24 +105,29 @@ def test_the_recording_is_replayed_with_its_own_settings_and_logprobs(trial):
         assert entry["rounds"][0]["tokens"] == report["recording"]["generated_tokens"]
 
 
-def test_cells_have_the_frameworks_gradient_norms_also_if_one_is_killed(trial):
+def test_lean_steps_and_cells_have_the_frameworks_gradient_norms_also_if_a_cell_is_killed(trial):
     trial.step(2)
     trial.step(4)
     output = page(trial.scratch)
     rows = re.findall(r"(?m)^\| actor \d \| (\S+) \| (\S+) \|", output)
     plain, cells = ([float(norm) for norm in column] for column in zip(*rows, strict=True))
-    assert len(plain) == 3 and cells == pytest.approx(plain, rel=1e-4)
-    assert results(output)[3:6] == ["passed"] * 3 and "clean; steps: 3, samples: 24, deaths: 1" in output
+    assert len(plain) == 6 and min(plain) > 0 and cells == pytest.approx(plain, rel=1e-4)
+    assert results(output)[3:7] == ["passed"] * 4 and "clean; steps: 3, samples: 24, deaths: 1" in output
+    assert "2 of 3 rollouts were lean" in output
+    omitted = 8 * (FRAMEWORK == "slime")  # Miles' script has --dump-details.
+    assert f"| 24, of which {omitted} were omitted |" in run_page(trial.scratch / "lean")
 
 
 def test_the_live_run_keeps_its_logprobs_and_shows_its_generation(trial):
-    trial.step(5)
-    rows = [json.loads(line) for line in (trial.scratch / "live/metrics.jsonl").read_text().splitlines()]
-    assert len(rows) == 10 and max(row["train/train_rollout_logprob_abs_diff"] for row in rows) < 1e-5
-    assert [row["rollout_id"] for row in rows if "train/kl_loss" in row] == [0]
+    output, rows = trial.step(5), rollout_rows(trial.scratch / "live")
+    mismatch, suffix = "train/train_rollout_logprob_abs_diff", OF_TRAINED * (FRAMEWORK == "slime")
+    assert len(rows) == 12 and max(row[mismatch + suffix * row[HAS_OMITTED]] for row in rows) < 1e-5
+    assert [row["rollout_id"] for row in rows if "train/kl_loss" in row] == [0, 10]
+    assert all(0 < row[SHARE] < 1 for row in rows)
+    assert [SAVED_RATIO in row for row in rows] == [False] * 10 + [True] * 2 and "--lean-steps has saved" in output
     events = [event for event in read_events(trial.scratch / "live/events.jsonl") if not event.get("evaluation")]
     kinds = ("generation_began", "generation_ended", "accepted")
-    assert [event.kind for event in events if event.kind in kinds] == [*kinds] * 10
+    assert [event.kind for event in events if event.kind in kinds] == [*kinds] * 12
     ended, accepted = ([event for event in events if event.kind == kind] for kind in kinds[1:])
     assert [event["tokens"] for event in ended] == [round(8 * event["response_length"]) for event in accepted]
     assert [server["state"] for server in trial.status["rollout"]] == ["ready", "ready"]
@@ -127,10 +135,12 @@ def test_the_live_run_keeps_its_logprobs_and_shows_its_generation(trial):
 
 
 def test_the_live_run_logs_the_frameworks_own_evaluation_scores(trial):
-    logged = re.findall(r"eval (\d): \{.*'eval/aime': ([\d.]+)", trial.step(5))
+    logged = re.findall(r"eval (\d+): \{.*'eval/aime': ([\d.]+)", trial.step(5))
     events = [event for event in read_events(trial.scratch / "live/events.jsonl") if event.get("scores")]
     scores = {event["rollout_id"]: event["scores"]["aime"] for event in events}
-    assert list(scores) == [3, 7] and scores == pytest.approx({int(rollout): float(score) for rollout, score in logged})
+    assert list(scores) == [3, 7, 11] and scores == pytest.approx(
+        {int(rollout): float(score) for rollout, score in logged}
+    )
 
 
 def test_every_call_of_the_colocated_training_loop_is_a_phase(trial):
@@ -140,7 +150,7 @@ def test_every_call_of_the_colocated_training_loop_is_a_phase(trial):
     timed = [event for event in events if event.kind == "phase" or (event.get("evaluation") and event.get("at"))]
     spans = sorted((one["at"] - one["seconds"], one["at"], one.get("phase", "evaluate")) for one in timed)
     starts = [start for start, _, phase in spans if phase == "generate"]
-    assert len(starts) == 10
+    assert len(starts) == 12
     for rollout, (begin, end) in enumerate(itertools.pairwise(starts)):
         outer, reached, unexplained = [], begin, 0.0
         for start, stop, phase in spans:
@@ -168,7 +178,7 @@ def test_every_call_of_the_colocated_training_loop_is_a_phase(trial):
 def test_the_trial_ends_with_a_report_that_can_be_published(trial):
     """Which engine wins on the CPU depends on the machine's load, and one round names no winner."""
     *_, output = (trial.step(number) for number in range(1, 7))
-    assert results(output) == ["passed", "passed", "failed", *["passed"] * 5] and "no winner; rounds: 1" in output
+    assert results(output) == ["passed", "passed", "failed", *["passed"] * 6] and "no winner; rounds: 1" in output
     assert re.search(rf"- Versions: megatron-rollout \S+, {FRAMEWORK} .* torch 2", output)
     assert (
         re.search(r"- Model: model_type \w+, num_hidden_layers", output) and "trainer cells 2, colocated True" in output
@@ -190,11 +200,11 @@ def test_either_source_of_the_steps_metrics_gives_the_same_report(trial, tmp_pat
         trial.step(number)
     if source == "the ranks' files":
         copy = copy_of(trial, tmp_path, "save")
-        for run in ("plain", "cells", "live"):
+        for run in ("plain", "lean", "cells", "live"):
             (copy / f"{run}.log").write_text("")
     else:
         copy = copy_of(trial, tmp_path, "save", "steps")
-    assert page(copy) == page(trial.scratch) and results(page(copy))[3:] == ["passed"] * 5
+    assert page(copy) == page(trial.scratch) and results(page(copy))[3:] == ["passed"] * 6
 
 
 def test_every_step_can_be_repeated_and_a_trial_with_one_cell_passes(trial, tmp_path):
@@ -202,15 +212,15 @@ def test_every_step_can_be_repeated_and_a_trial_with_one_cell_passes(trial, tmp_
     for number in (2, 4, 5):
         trial.step(number)
     copy, log = copy_of(trial, tmp_path), tmp_path / "output.log"
-    plain = STEPS[3].partition("\n")[0]
+    plain, lean, *_ = STEPS[3].splitlines()
     live = STEPS[4].replace("--num-trainer-cells 2", "--num-trainer-cells 1")
-    commands = "\n".join([f"TRIAL={copy}", trial.functions, *STEPS[:3], plain, ONE_CELL, live, STEPS[5]])
+    commands = "\n".join([f"TRIAL={copy}", trial.functions, *STEPS[:3], plain, lean, ONE_CELL, live, STEPS[5]])
     with trial.terminal.run(commands, trial.scripts, log) as process:
         status = process.wait()
     output = log.read_text()
     assert status == 0, f"{log} ends with:\n{output[-3000:]}"
     assert "Resuming the run" not in output and "trainer cells 1, colocated True" in output
-    assert results(output) == ["passed", "passed", "failed", "passed", "does not apply", "passed", "passed", "passed"]
+    assert results(output) == ["passed", "passed", "failed", *["passed"] * 2, "does not apply", *["passed"] * 3]
     assert "no winner; rounds: 1" in output and "clean; steps: 3, samples: 24, deaths: 0" in output
 
 
@@ -227,10 +237,20 @@ def test_the_report_shows_a_wrong_gradient_a_dirty_audit_and_a_missing_step(tria
         for event in events:
             if event is not lost_commit:
                 log.append(event.kind, **event.fields)
-    assert results(page(copy)) == ["passed", "passed", "not run", "failed", "passed", "passed", "failed", "passed"]
+    of_step_4 = ["passed", "failed", "passed", "passed"]
+    assert results(page(copy)) == ["passed", "passed", "not run", *of_step_4, "failed", "passed"]
 
 
-def test_a_correct_run_with_the_readmes_options_prints_only_advice(trial, tmp_path):
+#: The README's first step, which needs no second environment, and the options that it offers next.
+README_OPTIONS = {
+    "one cell on SGLang": "--num-trainer-cells 1 --lean-steps",
+    "two cells on the engine": "--num-trainer-cells 2 --lean-steps --rollout-backend megatron "
+    "--rollout-python $ROLLOUT_PYTHON",
+}
+
+
+@pytest.mark.parametrize("case", README_OPTIONS)
+def test_a_correct_run_with_the_readmes_options_prints_only_advice(trial, tmp_path, case):
     """The run has --output-dir where the trial has --scratch-dir. Each warning names an option to change."""
     launch, scripts = LAUNCH_MILES.replace("--scratch-dir", "--output-dir"), trial.scripts
     if FRAMEWORK == "slime":
@@ -238,8 +258,7 @@ def test_a_correct_run_with_the_readmes_options_prints_only_advice(trial, tmp_pa
         script.write_text(scripts[0].read_text().replace("--scratch-dir", "--output-dir"))
         launch, scripts = LAUNCH_SLIME.replace("trial.sh", script.name), [script, *scripts]
     run, log = tmp_path / "run", tmp_path / "output.log"
-    options = "--rollout-backend megatron --rollout-python $ROLLOUT_PYTHON --num-trainer-cells 2 --lean-steps"
-    options += f" --load {run}/checkpoints --save {run}/checkpoints --num-rollout 5"
+    options = f"{README_OPTIONS[case]} --load {run}/checkpoints --save {run}/checkpoints --num-rollout 5"
     with trial.terminal.run(f"{launch}launch {run} {options}", scripts, log) as process:
         status = process.wait()
     output = log.read_text()
@@ -248,5 +267,8 @@ def test_a_correct_run_with_the_readmes_options_prints_only_advice(trial, tmp_pa
     advice = "--recovery-save-interval"
     assert warnings and [line for line in warnings if not re.search(advice, line)] == []
     assert output.count("--lean-steps omits the reference pass") == 1
-    assert output.count("Speculative decoding with n-gram drafts is on") == 1
+    assert output.count("Speculative decoding with n-gram drafts is on") == ("engine" in case)
+    summary = run_page(run)
+    assert f"- Versions: megatron-rollout {__version__}, {FRAMEWORK}" in summary
+    assert "| Audit | clean |" in summary and "4 of 5 rollouts were lean" in summary
     assert output.count(f"megatron-rollout view {run}\n") == 1

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import os
 import re
 import runpy
 import shutil
@@ -13,16 +14,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks import log, report
+from trainer_hooks import log, report, run_report
 from trainer_hooks.frameworks.launcher import run_facts
 from trainer_hooks.frameworks.rank import step_lines
 from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME
 
 DOCS = Path(__file__).parents[3] / "docs"
 #: Each free text of the written trial has all of these.
 SECRET, PROMPT, HOST, PATH = "sk-7f3a9c", "What is the airspeed", "gpu-node-17", "/mnt/private"
 PLANTED = f"{SECRET} {PROMPT} {HOST} {PATH}"
 NORMS = (0.5, 0.25, 0.125)
+LEAN_CHECK = "Lean steps have the same gradients"
 
 
 def write_output(path, norms=NORMS, differences=(0.03, 0.03, 0.03), cells=1, name="grad_norm"):
@@ -84,6 +87,14 @@ def write_events(run, kill=False, finished=True, trains_twice=False, cells=(0, 1
             say("run_finished", rollouts=3)
 
 
+def write_metrics(run, has_omitted=(0, 1, 1), **of_last):
+    rows = [
+        {"rollout_id": n, "rollout/reward": n / 4, HAS_OMITTED: lean, PLANTED: 1} for n, lean in enumerate(has_omitted)
+    ]
+    rows[-1] |= of_last
+    (run / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
 def skip_all_samples(run, rollout):
     """Make a rollout of a written run one whose samples were all skipped."""
     events = log.read_events(run / "events.jsonl")
@@ -130,7 +141,7 @@ def write_facts(run, hidden_size=2560, **options):
     model.mkdir(exist_ok=True)
     config = dict(model_type="qwen3", hidden_size=hidden_size, _name_or_path=PLANTED)
     (model / "config.json").write_text(json.dumps(config))
-    options |= dict(hf_checkpoint=str(model), scratch_dir=str(run), wandb_key=SECRET, master_addr=HOST)
+    options = dict(hf_checkpoint=str(model), scratch_dir=str(run), wandb_key=SECRET, master_addr=HOST) | options
     args = Namespace(**options, num_trainer_cells=2, rollout_backend="megatron", tensor_model_parallel_size=4)
     run_facts.write_run_facts(args, "slime 0.3.1")
 
@@ -146,13 +157,16 @@ warning NCCL          {PLANTED}
 def trial(tmp_path, monkeypatch):
     """Provide the directory of a trial in which everything has gone well."""
     trial = tmp_path / HOST
-    for directory in (trial / "record/rollout_data", trial / "cells", trial / "live"):
+    for directory in (trial / "record/rollout_data", trial / "lean", trial / "cells", trial / "live"):
         directory.mkdir(parents=True)
     (trial / "doctor.log").write_text(DOCTOR)
     for name in ("record.log", *(f"record/rollout_data/{number}.pt" for number in range(3))):
         (trial / name).write_text(PLANTED)
     write_comparison(trial)
     write_output(trial / "plain.log")
+    write_output(trial / "lean.log")
+    write_events(trial / "lean", cells=[0])
+    write_metrics(trial / "lean")
     for run in ("cells", "live"):
         write_output(trial / f"{run}.log", cells=2)
         write_events(trial / run, kill=run == "cells")
@@ -177,7 +191,7 @@ def test_a_good_trial_passes_every_check_and_the_command_starts_nothing(trial, m
     monkeypatch.setattr(subprocess, "Popen", lambda *_, **__: pytest.fail("a process was started"))
     assert report.main([str(trial)]) == 0
     page = capsys.readouterr().out
-    assert len(checks(trial)) == 8 and not_passed(trial) == {} and "All checks have passed" in page
+    assert len(checks(trial)) == 9 and not_passed(trial) == {} and "All checks have passed" in page
     for text in ("slime 0.3.1", "8 x NVIDIA H200", "model_type qwen3, hidden_size 2560", "TP 4, trainer cells 2"):
         assert text in page
     assert "| megatron | 40.0 s | 1.50 | 1.40 to 1.60 | 0.03 | 0.02 |" in page
@@ -232,8 +246,13 @@ def resume(trial):
 
 
 def write_zeros(trial, **values):
-    for run in ("plain", "cells", "live"):
+    for run in ("plain", "lean", "cells", "live"):
         write_output(trial / f"{run}.log", **values)
+
+
+def make_older(trial, *names):
+    for name in names:
+        os.utime(trial / name, (1e9, 1e9))
 
 
 def score_nothing(trial):
@@ -245,6 +264,9 @@ def score_nothing(trial):
 FAULTS = {
     "wrong gradient": (lambda t: write_output(t / "cells.log", (0.5, 0.24, 0.125)), ["Cells have"]),
     "wrong gradient before missing ones": (lambda t: write_output(t / "cells.log", [0.4]), ["Cells have"]),
+    "wrong lean gradient": (lambda t: write_output(t / "lean.log", (0.5, 0.24, 0.125)), ["Lean steps"]),
+    "wrong gradient in any cell": (lambda t: write_output(t / "plain.log", (0.5, 0.24, 0.125)), ["Cells have"]),
+    "dirty lean audit": (lambda t: write_events(t / "lean", cells=[0], trains_twice=True), ["Lean steps"]),
     "NaN gradient": (lambda t: write_output(t / "cells.log", (0.5, "nan", 0.125)), ["Cells have"]),
     "failed heal": (fail_heal, ["The run survives"]),
     "dirty audit": (lambda t: write_events(t / "live", trains_twice=True), ["Audit of the live"]),
@@ -270,11 +292,17 @@ FAULTS = {
 GAPS = {
     "interrupted doctor": (lambda t: (t / "doctor.log").write_text(DOCTOR.partition("warning")[0]), ["The install"]),
     "recording without logprobs": (score_nothing, ["The engine"]),
-    "plain run stopped early": (lambda t: write_output(t / "plain.log", NORMS[:1]), ["Cells have"]),
+    "plain run stopped early": (lambda t: write_output(t / "plain.log", NORMS[:1]), ["Lean steps", "Cells have"]),
+    "comparison of an earlier recording": (lambda t: make_older(t, "compare.json", "doctor.log"), ["The engine"]),
+    "lean run of an earlier recording": (lambda t: make_older(t, "lean.log", "live.log"), ["Lean steps"]),
+    "cells on an earlier recording": (lambda t: make_older(t, "cells.log"), ["Cells", "The run", "Audit of the run"]),
     "lost line with cells": (lambda t: drop_step(t / "cells.log", 1), ["Cells have"]),
-    "lost line in both runs": (lambda t: [drop_step(t / f"{run}.log", 2) for run in ("plain", "cells")], ["Cells"]),
-    "lost first line of SGLang": (lambda t: drop_step(t / "plain.log", 0), ["Cells have", "Logprobs"]),
-    "zero gradients": (lambda t: write_zeros(t, norms=[0.0] * 3), ["Cells have"]),
+    "lost line in both runs": (
+        lambda t: [drop_step(t / f"{run}.log", 2) for run in ("plain", "cells")],
+        ["Lean", "Cells"],
+    ),
+    "lost first line of SGLang": (lambda t: drop_step(t / "plain.log", 0), ["Lean steps", "Cells have", "Logprobs"]),
+    "zero gradients": (lambda t: write_zeros(t, norms=[0.0] * 3), ["Lean steps", "Cells have"]),
     "no kill": (lambda t: write_events(t / "cells"), ["The run survives"]),
     "replacement never joins": (lambda t: write_events(t / "cells", kill=True, heals_before=None), ["The run surv"]),
     "heal after the last step": (lambda t: write_events(t / "cells", kill=True, heals_before=3), ["The run surv"]),
@@ -355,7 +383,7 @@ def test_deaths_in_the_live_run_are_listed_by_their_fixed_names(trial):
 
 
 def test_the_page_knows_the_causes_of_a_servers_death_that_the_manual_explains():
-    assert set(report.SERVER_CAUSES) == set(runpy.run_path(str(DOCS / "death_causes.py"))["OF_SERVERS"])
+    assert set(run_report.SERVER_CAUSES) == set(runpy.run_path(str(DOCS / "death_causes.py"))["OF_SERVERS"])
 
 
 def test_a_trial_with_one_cell_passes_without_a_kill(trial):
@@ -374,8 +402,9 @@ def test_a_mismatch_of_zero_passes_where_the_run_asks_for_that(trial, option):
 def test_every_step_of_a_rollout_with_several_is_needed(trial):
     for run in ("cells", "live"):
         write_events(trial / run, kill=run == "cells", steps=2)
-    assert [status for status, _, _ in not_passed(trial).values()] == ["not run"] * 2
-    for run in ("plain", "cells", "live"):
+    write_events(trial / "lean", cells=[0], steps=2)
+    assert [status for status, _, _ in not_passed(trial).values()] == ["not run"] * 3
+    for run in ("plain", "lean", "cells", "live"):
         write_output(trial / f"{run}.log", NORMS * 2, [0.03] * 6)
     assert not_passed(trial) == {}
 
@@ -429,6 +458,58 @@ def test_the_critics_norms_are_compared_in_any_printed_form(trial, form):
     write_output(trial / "cells.log", [form.format(n) for n in ("1.001e-05", 4.0)], name="critic-grad_norm")
     page = report.page(trial)
     assert "| critic 0 | 1e-05 | 1.001e-05 | 1.0e-03 |" in page and "| critic 1 | 2 | 4 | 5.0e-01 |" in page
+
+
+def test_a_difference_is_blamed_on_lean_steps_only_if_cells_alone_have_none(trial):
+    write_output(trial / "lean.log", (0.5, 0.24, 0.125))
+    assert checks(trial)[LEAN_CHECK][2] == "Do not train with `--lean-steps`, and report it."
+    write_output(trial / "cells.log", (0.5, 0.24, 0.125))
+    assert checks(trial)[LEAN_CHECK][::2] == ("not run", "See the check of cells.")
+    (trial / "cells.log").unlink()
+    status, _, next_step = checks(trial)[LEAN_CHECK]
+    assert status == "**failed**" and next_step.startswith("Finish step 4")
+
+
+def test_lean_steps_pass_only_if_a_rollout_was_lean(trial):
+    assert checks(trial)[LEAN_CHECK][1].startswith("2 of 3 rollouts were lean")
+    write_metrics(trial / "lean", [0, 0, 0])
+    assert checks(trial)[LEAN_CHECK][:2] == ("does not apply", "no rollout was lean")
+
+
+def test_the_output_directory_of_any_run_gets_a_page_without_its_texts(trial, capsys):
+    run = trial / "live"
+    write_events(run, kill=True)
+    (run / run_facts.FACTS_FILE).unlink()
+    write_facts(run, scratch_dir=None, output_dir=str(run))
+    mismatch = f"train/train_rollout_logprob_abs_diff{OF_TRAINED}"
+    write_metrics(run, **{SAVED_TIME: 41.0, SAVED_RATIO: 0.2, mismatch: 0.03})
+    assert report.main([str(run)]) == 0
+    page = capsys.readouterr().out
+    for text in (
+        "8 x NVIDIA H200",
+        "| Progress | finished; launches: 1, rollouts: 3 |\n| Audit | clean |\n| Samples | 6, of which 0 were omitted |",
+        "| Deaths | 1 x trainer cell (exit) |",
+        "2 of 3 rollouts were lean; the launch of rollout 2 had saved about 41.0 s by then, and ran 1.20 times as fast",
+        "| Reward | 0 at first, 0.5 at last, and 0.25 on average |\n| Logprob difference | 0.03 at first",
+    ):
+        assert text in page
+    assert [text for text in (SECRET, PROMPT, HOST, PATH, str(trial.parent)) if text in page] == []
+    assert "- Lean steps in the run `live`: 2 of 3 rollouts were lean" in report.page(trial)
+
+
+def test_a_live_run_that_has_rolled_back_is_reported_as_it_stands(trial, capsys):
+    run = trial / "cells"
+    write_events(run, finished=False)
+    write_metrics(run)
+    with (run / "metrics.jsonl").open("a") as file:
+        file.write(json.dumps({"rollout_id": 1, HAS_OMITTED: 0}) + '\n{"rollout_id": 2, "torn')
+    assert report.main([str(run)]) == 0
+    page = capsys.readouterr().out
+    assert "not finished; launches: 1, rollouts: 2 |\n| Audit | clean" in page and "no rollout was lean" in page
+    write_events(run, trains_twice=True)
+    assert "| Audit | **problems: " in run_report.run_page(run)
+    damage(run / "events.jsonl")
+    assert report.main([str(run)]) == 2 and "cannot be read" in capsys.readouterr().err
 
 
 def test_a_directory_without_a_trial_is_rejected(tmp_path, capsys):

@@ -40,8 +40,8 @@ _PLACES = {
 
 
 async def reward(args, sample):
-    """The tiny model solves no task, and equal rewards would give no gradient."""
-    return zlib.crc32(bytes(sample.tokens)) / 2**32
+    """The tiny model solves no task. Every second group has equal rewards, and each of the others has a gradient."""
+    return 0.0 if (sample.group_index or 0) % 2 else zlib.crc32(bytes(sample.tokens)) / 2**32
 
 
 def _write_root(root):

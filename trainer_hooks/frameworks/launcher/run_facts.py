@@ -1,4 +1,4 @@
-"""Save the versions, GPUs, model sizes and layout of a run with --scratch-dir, which `megatron-rollout report` shows.
+"""Save the versions, GPUs, model sizes and layout of a run, which `megatron-rollout report` shows.
 
 The report is meant to be published, so nothing here may hold a path, a host name or a value of a free-text option.
 """
@@ -39,8 +39,11 @@ def gpus_here() -> list[str]:
 
 
 def write_run_facts(args: Namespace, framework_version: str) -> None:
-    """Write `FACTS_FILE` into the scratch directory. The run goes on if that fails."""
-    path = Path(args.scratch_dir, FACTS_FILE)
+    """Write `FACTS_FILE` into --scratch-dir, or into the --output-dir of cells. The run goes on if that fails."""
+    has_cells = option(args, "num_trainer_cells") is not None and not option(args, "debug_rollout_only")
+    if not (directory := args.scratch_dir or (has_cells and option(args, "output_dir"))):
+        return
+    path = Path(directory, FACTS_FILE)
     with optional_file(path):
         versions = [f"megatron-rollout {__version__}", framework_version, f"Python {platform.python_version()}"]
         for package in _PACKAGES:
