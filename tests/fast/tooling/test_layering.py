@@ -34,7 +34,7 @@ LAYERS = {
         "audit view control run_base",
         "trainer frameworks",
         "slime miles",
-        "chaos compare doctor report __main__",
+        "chaos compare doctor report run_report __main__",
     ],
 }
 LEVELS = {

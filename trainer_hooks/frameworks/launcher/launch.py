@@ -236,8 +236,7 @@ def install(framework: Framework) -> None:
         version = framework_version(framework)
         if not any(tested[:12] in version for tested in (framework.tested, *framework.also_tested)):
             logger.warning("this is %s; whole runs are tested with commit %s only", version, framework.tested)
-        if args.scratch_dir:
-            write_run_facts(args, version)
+        write_run_facts(args, version)
         return parsed
 
 
