@@ -23,6 +23,20 @@ class Finding(NamedTuple):
     remedy: str = ""
 
 
+#: The last finding in a framework's environment that cannot run our engine, if no --rollout-python is given.
+WITHOUT_ENGINE = Finding(
+    OK,
+    "SGLang only",
+    "trainer cells and --lean-steps need no second environment; our engine and the model were not checked",
+    f"For --rollout-backend megatron: {_INSTALL}",
+)
+
+
+def runs_engine(facts: Facts) -> bool:
+    """Return whether the probed environment can run our rollout servers."""
+    return "error" not in facts and not facts["unmet_pins"] and not facts["engine"]
+
+
 def _outcome(subject: str, failure: str, success: str, remedy: str, level: str = ERROR) -> Finding:
     return Finding(level, subject, failure, remedy) if failure else Finding(OK, subject, success)
 
@@ -59,7 +73,7 @@ def check_framework(facts: Facts) -> Iterator[Finding]:
     yield _outcome("cells", facts["cells"], "the patches for --num-trainer-cells apply", _VERSIONS)
     if (exact := facts.get("true_on_policy")) is not None:
         yield _outcome("on-policy", exact, "the patches for --true-on-policy apply", _VERSIONS, WARNING)
-    remedy = "For --control-port, run: pip install starlette uvicorn httptools orjson prometheus-client"
+    remedy = "For --control-port, run: pip install starlette uvicorn orjson prometheus-client"
     yield _outcome("dashboard", facts["dashboard"], "its dependencies are installed", remedy, WARNING)
     yield _check_driver("trainer GPUs", facts)
 

@@ -1,6 +1,6 @@
 """Check the trainer's and the servers' environments, NCCL, the driver and a model, and say what to change.
 
-Run it with the Python of the training job. It exits with 1 if it finds an error.
+Run it with the Python of the training job. It exits with 1 if it finds an error. A run on SGLang needs no --rollout-python.
 
 With --gpu, it instead starts a server for --hf-checkpoint, compares its logprobs with those of the plain forward pass, and
 checks its sampling on the CPU. Add the server flags of your run, with or without their prefix --sglang-, and
@@ -54,11 +54,16 @@ def run_probe(python: str | None, *arguments: str) -> checks.Facts:
 
 
 def examine(args: argparse.Namespace) -> Iterator[checks.Finding]:
-    """Probe both environments, and yield the result of every check."""
+    """Probe both environments, and yield the result of every check. A run on SGLang needs only the framework's."""
     server = run_probe(args.rollout_python, "server", args.hf_checkpoint, str(args.rollout_num_gpus_per_engine))
-    yield from checks.check_server(server)
     installed = (name for name in _FRAMEWORKS if (spec := importlib.util.find_spec(name)) and spec.origin)
-    if (framework := args.framework or next(installed, None)) is None:
+    framework = args.framework or next(installed, None)
+    if framework and not args.rollout_python and not checks.runs_engine(server):
+        yield from checks.check_framework(run_probe(None, "framework", framework))
+        yield checks.WITHOUT_ENGINE
+        return
+    yield from checks.check_server(server)
+    if framework is None:
         remedy = "The built-in trainer needs neither. Otherwise run doctor with the Python of your training job."
         yield checks.Finding(checks.WARNING, "framework", "neither slime nor Miles is installed here", remedy)
         return

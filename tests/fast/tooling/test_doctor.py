@@ -58,6 +58,15 @@ def test_the_trials_report_reads_the_servers_versions_and_needs_the_last_finding
     assert "of the servers: megatron-rollout 1, torch 2.11.0, megatron-core 0.20.1" in report.page(tmp_path)
 
 
+@pytest.mark.parametrize("server", [{"unmet_pins": {"megatron-core>=0.20.1": "0.16.0"}}, {"error": "no llguidance"}])
+def test_a_run_on_sglang_needs_no_second_environment(tmp_path, monkeypatch, capsys, server):
+    monkeypatch.setattr(cli, "run_probe", lambda _, name, *rest: HEALTHY[name] | (server if name == "server" else {}))
+    assert cli.main(["--framework", "slime"]) == 0
+    (tmp_path / "doctor.log").write_text(output := capsys.readouterr().out)
+    assert "ok      cells" in output and report.check_installation(tmp_path).status == "passed"
+    assert cli.main(["--framework", "slime", "--rollout-python", sys.executable]) == 1
+
+
 def test_a_missing_interpreter_is_an_error(tmp_path, capsys):
     assert cli.main(["--rollout-python", str(tmp_path / "python")]) == 1
     assert "No such file" in capsys.readouterr().out
