@@ -497,6 +497,12 @@ def test_the_output_directory_of_any_run_gets_a_page_without_its_texts(trial, ca
     assert "- Lean steps in the run `live`: 2 of 3 rollouts were lean" in report.page(trial)
 
 
+def test_the_setup_is_recorded_before_the_run_has_created_its_directory(tmp_path):
+    (tmp_path / "runs").mkdir()
+    write_facts(run := tmp_path / "runs/new", scratch_dir=None, output_dir=str(run))
+    assert run_report.facts_of(run)["layout"]["TP"] == 4
+
+
 def test_a_live_run_that_has_rolled_back_is_reported_as_it_stands(trial, capsys):
     run = trial / "cells"
     write_events(run, finished=False)

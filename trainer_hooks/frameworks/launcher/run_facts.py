@@ -50,6 +50,7 @@ def write_run_facts(args: Namespace, framework_version: str) -> None:
             with contextlib.suppress(importlib.metadata.PackageNotFoundError):
                 versions.append(f"{package} {importlib.metadata.version(package)}")
         facts = {"versions": versions, "gpus": gpus_here(), "model": _model(args), "layout": _layout(args)}
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(facts, indent=1) + "\n")
 
 
