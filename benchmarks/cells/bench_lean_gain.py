@@ -1,0 +1,118 @@
+"""Compare the saving that a run with --lean-steps reports with the one measured against the same run without it.
+
+    SLIME_ENVIRONMENT/bin/python -m benchmarks.cells.bench_lean_gain [--rollouts N] [--output FILE]
+
+Three runs of slime's `train.py`, each with one cell on the CPU, take turns on the same rollouts, in which half of the groups
+have equal rewards. Each saves a checkpoint and then pauses before every complete rollout, as after a slow save.
+
+    reported_over_measured: The reported seconds over the difference in the driver's `train` phases, from rollout 3 on.
+    idle_saved_share: The seconds that a run which omits nothing reports, as a fraction of its `train` phases.
+
+The other keys of --output are kept.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from benchmarks import ROOT
+from benchmarks.result_file import commit, machine, update_json
+from megatron_rollout.threads import wait_until
+from trainer_hooks.log import read_events
+from trainer_hooks.run_report import rollout_rows
+from trainer_hooks.zero_advantages import LEAN, SAVED_TIME
+
+SHAPE = dict(layers=4, hidden=256, heads=4, kv_heads=4, head_dim=64, ffn=1024)
+#: The further options of each run, in the order of their turns. An entropy loss needs every sample.
+RUNS = {"complete": "--use-kl-loss", "lean": f"--use-kl-loss {LEAN}", "idle": f"--entropy-coef 0.01 {LEAN}"}
+GROUPS, ANSWERS = 4, 4
+_SLOW_SAVE_S, _TURN_S = 3.0, 600.0
+
+
+def take_turn(args: argparse.Namespace, rollout_id: int, source: object, evaluation: bool = False) -> list[list[Any]]:
+    """The rollout function. It returns once the run before this one has trained, which then asks for its next rollout."""
+    from slime.utils.types import Sample
+
+    run, names = Path(args.output_dir), list(RUNS)
+    (run / f"asked-{rollout_id}").touch()
+    turn = names.index(run.name)
+    before, awaited = run.with_name(names[turn - 1]), rollout_id + (turn > 0)
+    if not wait_until(lambda: (before / f"asked-{awaited}").exists() or (before / "ended").exists(), _TURN_S, 0.05):
+        raise TimeoutError(f"the run {before.name} has not reached rollout {awaited} within {_TURN_S:g} s")
+    time.sleep(_SLOW_SAVE_S * (rollout_id % 10 == 0))
+    rng, groups = random.Random(rollout_id), []
+    for group in range(GROUPS):
+        groups.append([])
+        for answer in range(ANSWERS):
+            length = rng.randint(40, 120)
+            sample = Sample(index=(rollout_id * GROUPS + group) * ANSWERS + answer, group_index=group)
+            sample.tokens = [rng.randrange(3, 38) for _ in range(20 + length)]
+            sample.response_length, sample.rollout_log_probs = length, [-3.6] * length
+            sample.reward, sample.status = float(group % 2 or answer == 0), Sample.Status.COMPLETED
+            groups[-1].append(sample)
+    return groups
+
+
+def train(scratch: Path, rollouts: int) -> None:
+    """Run all `RUNS`, each in the folder of its name."""
+    sys.path.insert(0, str(ROOT / "tests/hosts/support"))
+    from environment import use_testbed
+
+    use_testbed()
+    from trainer_hooks.chaos.testbed.job import make_job  # isort: skip
+    from framework_runs import running
+
+    job = make_job(scratch / "job", rollouts=0, **SHAPE)
+    with ExitStack() as stack:
+        processes = {}
+        for name, more in RUNS.items():
+            options = f"""{more} --num-trainer-cells 1 --output-dir {scratch / name} --num-rollout {rollouts}
+                --global-batch-size {GROUPS * ANSWERS} --data-pad-size-multiplier 8 --ref-load {job}/hf --kl-loss-coef 0
+                --save {scratch / name}/saved --save-interval 10 --heartbeat-misses 120 --disable-rollout-global-dataset
+                --load-debug-rollout-data= --rollout-function-path benchmarks.cells.bench_lean_gain.take_turn"""
+            processes[name] = stack.enter_context(running(job, scratch / f"{name}.log", *options.split()))
+        for name, process in processes.items():
+            if status := process.wait(2 * _TURN_S):
+                raise RuntimeError(f"the run {name} has ended with status {status}")
+            (scratch / name / "ended").touch()
+
+
+def training_seconds(run: Path) -> float:
+    """Return the driver's own measurement of the training, without the three rollouts that the estimate leaves out."""
+    events = read_events(run / "events.jsonl")
+    return sum([event["seconds"] for event in events if event.kind == "phase" and event["phase"] == "train"][3:])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rollouts", type=int, default=41, help="at least 11 (default: 41)")
+    parser.add_argument("--output", type=Path, help="a JSON file to update")
+    given = parser.parse_args()
+    if given.rollouts < 11:
+        parser.error(f"--rollouts must be at least 11, got {given.rollouts}")
+    with tempfile.TemporaryDirectory() as directory:
+        train(Path(directory), given.rollouts)
+        trained_s = {name: training_seconds(Path(directory, name)) for name in RUNS}
+        reported_s = {name: rollout_rows(Path(directory, name))[-1][SAVED_TIME] for name in ("lean", "idle")}
+    figures = {
+        "reported_over_measured": round(reported_s["lean"] / (trained_s["complete"] - trained_s["lean"]), 3),
+        "idle_saved_share": round(reported_s["idle"] / trained_s["idle"], 3),
+        "rollouts": given.rollouts,
+        "trained_s": {name: round(seconds, 2) for name, seconds in trained_s.items()},
+        "reported_s": {name: round(seconds, 2) for name, seconds in reported_s.items()},
+    }
+    print(json.dumps(figures))
+    if given.output:
+        update_json(given.output, figures | {"machine": machine(), "commit": commit()})
+
+
+if __name__ == "__main__":
+    main()
