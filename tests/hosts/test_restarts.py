@@ -14,7 +14,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.nodes import local_nodes
 from trainer_hooks.chaos.testbed.ray_node import add_node
-from trainer_hooks.frameworks.launcher import failed_nodes
+from trainer_hooks.frameworks.restart import failed_nodes
 from trainer_hooks.log import read_events
 
 pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(LIMIT_S)]
@@ -58,7 +58,7 @@ def test_a_run_without_a_checkpoint_starts_over_although_its_first_spare_is_brok
         assert run.finish() == {spare.node_id}
     assert [event["nodes"] for event in run.events("nodes_suspected")] == [[broken_spare.node_id]]
     assert len(run.events("accepted", "events.jsonl.1")) == 2 and len(run.events("accepted")) == 3
-    assert "Starting over from the initial weights (restart 2 of 3)" in run.log.read_text()
+    assert "Starting over from the initial weights (restart 2 of 6)" in run.log.read_text()
 
 
 @pytest.mark.slow
