@@ -214,6 +214,7 @@ _IN_ROTATION = (
         )
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_host_cells --quick'
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_zero_advantages --rounds 3'
+        + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_lean_gain --rollouts 11'
         + '\n"$ENVS/slime/bin/python" -m benchmarks.cells.bench_logit_memory --quick',
     ),
     Step("benchmarks-failures", 40, _python(f"-m benchmarks.goodput.bench_failure_cost {_SLIME} {_TO_FILE}")),
