@@ -110,7 +110,7 @@ _SLIME_CELLS = (
 )
 _MILES_CELL_RANK = (
     *_CELL_RANK,
-    *_parts(_ACTOR, "get_rollout_data"),
+    *_parts(_ACTOR, "get_rollout_data", "log_rollout_data(rollout_id, args, rollout_data)"),
     *_parts("backends.training_utils.log_utils", "gather_log_data"),
 )
 _MANAGER_CELLS = (*_parts(_PLACEMENT, "allocate_train_group", "RolloutManager._get_rollout_data"), *_MILES_CELL_RANK)
