@@ -125,7 +125,7 @@ def without_cells(job, more, *, size=1, rollouts=range(ROLLOUTS), prepare=lambda
     with Harness(job, *options, add=add_launcher_arguments) as host:
         host.args.start_rollout_id = None  # As in a resume, the driver learns it from the ranks.
         prepare(host.args)
-        use_lean_steps(FRAMEWORK, host.args, is_tested=True)
+        use_lean_steps(FRAMEWORK, host.args)
         host.worlds = [World(Counting, host.args, size, host.log, "actor")]
         without_failures(answers(host.worlds))
         for rollout in rollouts:

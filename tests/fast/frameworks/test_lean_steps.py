@@ -98,7 +98,7 @@ def test_miles_own_check_decides_about_its_old_logprobs(miles):
 
 
 def test_the_launcher_says_what_it_omits_and_what_needs_the_rest(capsys):
-    use_lean_steps("slime", args := options(global_batch_size=4, keep_old_actor=True), is_tested=True)
+    use_lean_steps("slime", args := options(global_batch_size=4, keep_old_actor=True))
     assert capsys.readouterr().err == (
         "--lean-steps omits the reference pass and the samples whose advantage is zero in 9 of 10 rollouts. "
         "It keeps the old-logprob pass because of --global-batch-size and --keep-old-actor. "
@@ -109,13 +109,10 @@ def test_the_launcher_says_what_it_omits_and_what_needs_the_rest(capsys):
     assert needs_of("slime", args)[REFERENCE] == [], "our own init hook is no custom function"
 
 
-def test_nothing_changes_without_the_option_or_in_an_untested_version(capsys):
-    use_lean_steps("slime", without := options(lean_steps=False), is_tested=True)
-    assert capsys.readouterr().err == ""
-    use_lean_steps("slime", untested := Namespace(lean_steps=True), is_tested=False)
-    assert "omits nothing" in capsys.readouterr().err and not untested.lean_steps
-    assert Settings(without).init_hooks == Settings(untested).init_hooks == ()
-    assert Omissions(untested, "actor", list).omittable() == []
+def test_nothing_changes_without_the_option_and_an_unknown_step_gets_no_hint(capsys):
+    assert Omissions(args := options(lean_steps=False), "actor", list).omittable() == []
+    use_lean_steps("slime", args)
+    assert capsys.readouterr().err == "" and Settings(args).init_hooks == ()
 
 
 def marks(monkeypatch, rollouts, model_problems=(), role="actor", **given):
@@ -123,7 +120,7 @@ def marks(monkeypatch, rollouts, model_problems=(), role="actor", **given):
     monkeypatch.setattr(skipping, "without", lambda args, batch, steps, rows, timeout_s: batch | {"rows": rows})
     error = skipping._rounded_zeros(0.1, 8)[2]
     batch = dict(rollout_ids=range(16), raw_reward=[1.0] * 8 + [0.1] * 8, rewards=[0.0] * 8 + [error] * 8)
-    use_lean_steps("slime", args := options(**given), is_tested=True)
+    use_lean_steps("slime", args := options(**given))
     omissions = Omissions(args, role, lambda: list(model_problems))
     omissions.check_model()
     marked = {rollout: omissions.mark(rollout, batch, [range(16)], 1.0) for rollout in rollouts}

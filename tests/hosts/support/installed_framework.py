@@ -48,4 +48,4 @@ def start(argv):
 def use_omissions(args):
     """Apply --lean-steps and --skip-zero-advantages, if the launcher would in this tree."""
     if gate_omissions(installed(), args):
-        use_lean_steps(FRAMEWORK, args, is_tested=True)
+        use_lean_steps(FRAMEWORK, args)

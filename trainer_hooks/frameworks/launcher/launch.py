@@ -224,7 +224,7 @@ def install(framework: Framework) -> None:
         if installed.has(Feature.LOW_MEMORY):
             use_memory_hooks(framework.name, args)
         if gate_omissions(installed, args):
-            use_lean_steps(framework.name, args, is_tested=True)
+            use_lean_steps(framework.name, args)
         if args.true_on_policy:
             use_exact_training(framework.name, args)
         elif Feature.ROLLOUTS in features:

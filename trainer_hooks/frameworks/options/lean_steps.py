@@ -168,17 +168,10 @@ def _listed(names: list[str]) -> str:
     return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
 
 
-def use_lean_steps(framework: str, args: Namespace, is_tested: bool) -> None:
-    """With --lean-steps, say what the run omits, and add the train actors' hook."""
-    if is_tested:  # The hint of a run without the option reads this too.
-        Settings(args).supports_lean_steps = True
+def use_lean_steps(framework: str, args: Namespace) -> None:
+    """In a training step that may omit work, say what --lean-steps omits, and add the train actors' hook."""
+    Settings(args).supports_lean_steps = True  # The hint of a run without the option reads this too.
     if not args.lean_steps or option(args, "debug_rollout_only"):
-        return
-    if not is_tested:
-        args.lean_steps = False
-        print(
-            f"{LEAN} omits nothing, because it has not been tested with this version of {framework}.", file=sys.stderr
-        )
         return
     announcement = describe(needs_of(framework, options_by_role(args)["actor"]))
     if args.skip_zero_advantages:
