@@ -246,6 +246,7 @@ _BENCHMARKS = (
         _python(
             "-m benchmarks.cells.bench_host_cells --quick",
             "-m benchmarks.cells.bench_zero_advantages --rounds 3",
+            "-m benchmarks.cells.bench_lean_gain --rollouts 11",
             "-m benchmarks.cells.bench_logit_memory --quick",
             runner='"$ENVS/slime/bin/python"',
         ),
