@@ -17,15 +17,15 @@ from trainer_hooks.frameworks.launcher.launch import Framework, launch, submit_b
 from trainer_hooks.frameworks.miles.lora_options import warn_about_per_token_loss
 from trainer_hooks.frameworks.miles.lora_start import use_loaded_adapter
 from trainer_hooks.frameworks.miles.options import check_trainer_cells, problems, read, use_launch_command
-from trainer_hooks.frameworks.miles.version import (
+from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
+from trainer_hooks.frameworks.options.args import wants_megatron
+from trainer_hooks.frameworks.releases.miles_version import (
     has_command_backends,
     has_rollout_manager,
     is_package,
     is_v0_1_1,
     is_v0_2,
 )
-from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
-from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.releases.needs import Layout
 from trainer_hooks.frameworks.servers.drafts import log_acceptance
 from trainer_hooks.frameworks.servers.router import extend_retries

@@ -18,11 +18,11 @@ from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, la
 from trainer_hooks.frameworks.options.args import common_problems, group_problems
 from trainer_hooks.frameworks.options.rules import ROLLOUTS, rule_problems
 from trainer_hooks.frameworks.releases.needs import Layout
+from trainer_hooks.frameworks.releases.slime_version import is_v0_4
 from trainer_hooks.frameworks.servers.drafts import log_acceptance
 from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
-from trainer_hooks.frameworks.slime.version import is_v0_4
 
 #: THUDM/slime, 2026-08-21
 TESTED = "624b824a898ab0ec1fcb4d373004c7f3852bf515"

@@ -18,7 +18,7 @@ use_testbed()
 import pytest  # noqa: E402
 
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402
-from trainer_hooks.frameworks.miles.version import has_rollout_manager  # noqa: E402
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
 
 # The framework of this environment, as the `only` marker names it.
 HERE_IS = "miles-rl" if no_gpu.PACKAGED else no_gpu.FRAMEWORK

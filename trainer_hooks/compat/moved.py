@@ -51,6 +51,8 @@ MODULES = moved_modules(
     frameworks -> frameworks.rank: hooks offloading padding train_actor
     frameworks -> frameworks.rollouts: ahead episodes
     frameworks.critic_values -> frameworks.rank.train_actor
+    frameworks.miles.version -> frameworks.releases.miles_version
+    frameworks.slime.version -> frameworks.releases.slime_version
     frameworks.on_policy_rank -> frameworks.rank.on_policy
     frameworks.rank_process -> frameworks.rank.process
     frameworks.servers -> frameworks.driver: pool updates weight_update
@@ -85,7 +87,7 @@ MODULES = moved_modules(
     hosts.miles_spares -> frameworks.miles.worker_manager.spares
     hosts.miles_store -> frameworks.miles.store
     hosts.miles_trainer -> frameworks.miles.worker_manager.cells
-    hosts.miles_version -> frameworks.miles.version
+    hosts.miles_version -> frameworks.releases.miles_version
     hosts.miles_weights -> frameworks.miles.worker_manager.weights
     hosts.miles_workers -> frameworks.miles.worker_manager.workers
     hosts.rank -> frameworks.train_actor
@@ -147,7 +149,7 @@ NAMES = moved_names(
     frameworks.rollouts.ahead -> frameworks.launcher.ahead: use_rollouts_ahead
     frameworks.driver.cell_group -> frameworks.driver.cell_group: HostCells=FrameworkCells
     frameworks.launcher.launch -> frameworks.launcher.launch: Host=Framework
-    frameworks.miles.options -> frameworks.miles.version: is_typed=is_v0_2
+    frameworks.miles.options -> frameworks.releases.miles_version: is_typed=is_v0_2
     frameworks.miles.rollout_manager.pypi -> frameworks.miles.rollout_manager.pypi: MilesCells=PypiCells
     frameworks.miles.rollout_manager.pypi -> frameworks.miles.rollout_manager.pypi: MilesRank=PypiRank
     frameworks.miles.rollout_manager.servers -> frameworks.miles.rollout_manager.servers: MegatronEngine=MilesServerActor
@@ -173,7 +175,7 @@ NAMES = moved_names(
     log -> log_schema: DECISIONS Kind SAMPLES SIDES
     miles -> miles: HOST=FRAMEWORK
     slime -> slime: HOST=FRAMEWORK
-    slime -> frameworks.slime.version: keeps_engines=is_v0_4
+    slime -> frameworks.releases.slime_version: keeps_engines=is_v0_4
     trainer.checkpoint -> trainer.checkpoint_files: check_checkpoints first_day goes_on loaded_state
     trainer.data -> trainer.prompt_files: split_slice
     trainer.report -> trainer.profiling: Profile chrome_trace

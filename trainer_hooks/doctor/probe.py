@@ -153,7 +153,7 @@ def _check_names(name: str) -> None:
 
 
 def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:
-    from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_v0_1_1
+    from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_v0_1_1
 
     adapters.use_servers(args)
     if adapters.name == "slime":
@@ -165,8 +165,8 @@ def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:
 
 
 def _patch_for_cells(adapters: Framework, args: argparse.Namespace) -> None:
-    from trainer_hooks.frameworks.miles.version import is_package
     from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
+    from trainer_hooks.frameworks.releases.miles_version import is_package
 
     importlib.import_module(str(adapters.cells)).use_trainer_cells(args)
     adapter = (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from ray.actor import ActorHandle
@@ -82,3 +82,12 @@ class GeneratedSample(Protocol):
     response_length: int
     loss_mask: list[int] | None
     remove_sample: bool
+
+
+def flattened(samples: Iterable[object]) -> Iterator[GeneratedSample]:
+    """Yield the samples of nested groups."""
+    for sample in samples:
+        if isinstance(sample, list):
+            yield from flattened(sample)
+        elif hasattr(sample, "weight_versions"):
+            yield sample  # type: ignore[misc]

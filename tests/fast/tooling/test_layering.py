@@ -37,6 +37,8 @@ LAYERS = {
         "chaos compare doctor report run_report __main__",
     ],
 }
+#: The folders of `trainer_hooks.frameworks`, lowest first. The modules beside them come before all.
+FRAMEWORK_FOLDERS = "releases checkpoints options rollouts servers rank driver restart launcher slime miles"
 LEVELS = {
     f"{package}.{name}": (order, level)
     for order, (package, layers) in enumerate(LAYERS.items())
@@ -76,6 +78,18 @@ def test_every_module_has_a_layer(modules):
 def test_no_import_runs_upward(modules):
     pairs = [(name, path) for name, tree in modules.items() for _, path in imports(tree)]
     assert [(name, path) for name, path in pairs if level(name) and level(path) and level(path) > level(name)] == []
+
+
+def test_no_import_runs_upward_among_the_folders_of_the_framework_adapters(modules):
+    prefix, folders = "trainer_hooks.frameworks.", FRAMEWORK_FOLDERS.split()
+    assert {path.parent.name for path in ROOT.glob("trainer_hooks/frameworks/*/__init__.py")} == set(folders)
+
+    def position(path):
+        folder = path.removeprefix(prefix).partition(".")[0]
+        return folders.index(folder) if path.startswith(prefix) and folder in folders else -1
+
+    pairs = [(name, path) for name, tree in modules.items() if name.startswith(prefix) for _, path in imports(tree)]
+    assert [(name, path) for name, path in pairs if position(path) > position(name)] == []
 
 
 def test_no_imports_form_a_cycle(modules):

@@ -36,8 +36,8 @@ from scripts import alone  # noqa: E402
 from trainer_hooks.audit import audit  # noqa: E402
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options  # noqa: E402
 from trainer_hooks.chaos.testbed.train_host import live_options  # noqa: E402
-from trainer_hooks.frameworks.miles.version import has_rollout_manager  # noqa: E402
 from trainer_hooks.frameworks.options.args import add_launcher_arguments  # noqa: E402
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
 from trainer_hooks.log import read_events  # noqa: E402
 
 ROLLOUTS = 4

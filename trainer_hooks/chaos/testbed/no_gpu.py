@@ -21,7 +21,7 @@ from megatron_rollout.patches import patch, patched
 from megatron_rollout.placement import start_ray
 from trainer_hooks.chaos.testbed import timing  # noqa: F401  The import installs its hooks.
 from trainer_hooks.chaos.testbed.hosts import ADDRESS_VARIABLE
-from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_package
 
 _slime = importlib.util.find_spec("slime")
 #: The framework of this environment. slime's environment also contains the package miles.

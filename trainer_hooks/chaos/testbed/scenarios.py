@@ -30,7 +30,7 @@ from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes
 from trainer_hooks.chaos.testbed.train_host import live_options
-from trainer_hooks.frameworks.miles.version import has_rollout_manager
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager
 from trainer_hooks.log import Event, read_events
 
 _WAIT_S = 600.0

@@ -7,8 +7,8 @@ from typing import Any
 from megatron_rollout.config import ConfigError
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.miles.options import problems
-from trainer_hooks.frameworks.miles.version import has_rollout_manager
 from trainer_hooks.frameworks.options.args import add_launcher_arguments, raise_if, wants_megatron
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager
 
 STANDARD_ROLLOUT = "miles.rollout.inference_rollout.inference_rollout_common.InferenceRolloutFn"
 

@@ -24,7 +24,7 @@ from trainer_hooks.frameworks.checkpoints.directories import is_full, position_f
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples, has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.retention import taken_path
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
-from trainer_hooks.frameworks.rollouts.staleness import flattened
+from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.trainer_protocols import PromptManager
 

@@ -7,9 +7,9 @@ from argparse import Namespace
 from collections.abc import Iterator
 
 from trainer_hooks.arguments import ahead_problems
-from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.options.args import raise_if, script_is_asynchronous
 from trainer_hooks.frameworks.options.rules import AHEAD, rule_problems
+from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.rollouts import ahead
 from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings

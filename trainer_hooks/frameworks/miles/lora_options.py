@@ -11,8 +11,8 @@ from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracked, tracks_adapters
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.refusals import choices
-from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
 from trainer_hooks.frameworks.options.args import wants_megatron
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_package
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)

@@ -18,7 +18,6 @@ from megatron_rollout.patches import Original, patch, require, wrapper_of
 from megatron_rollout.serve.args import option_problems
 from trainer_hooks.frameworks.auth import uses_miles_router
 from trainer_hooks.frameworks.miles import lora_options
-from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
 from trainer_hooks.frameworks.options.args import (
     common_problems,
     group_problems,
@@ -29,6 +28,7 @@ from trainer_hooks.frameworks.options.args import (
     wants_megatron,
 )
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, rule_problems
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_package
 from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
 from trainer_hooks.frameworks.settings import Settings, option
 

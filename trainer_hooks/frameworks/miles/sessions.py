@@ -16,7 +16,7 @@ import httpx
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from megatron_rollout.patches import patch
-from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.releases.miles_version import is_package
 
 #: Seconds for which a turn is repeated while no server is left (503), and after other errors of a router or a server.
 _NO_SERVER_S, _ERROR_S = 3600.0, 60.0

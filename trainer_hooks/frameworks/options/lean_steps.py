@@ -15,10 +15,10 @@ from collections.abc import Mapping
 
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.options.delayed_scaling import uses_delayed_scaling
 from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.options.zero_advantages import skip_obstacles, trainer_functions
+from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.zero_advantages import LEAN, OF_TRAINED, SKIP
 

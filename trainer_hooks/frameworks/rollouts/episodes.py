@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.failures import optional_file
-from trainer_hooks.frameworks.rollouts.staleness import flattened
+from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.stored_samples import store_samples
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from trainer_hooks.audit.staleness import find_stale, is_allowed
-from trainer_hooks.frameworks.server_protocols import GeneratedSample
+from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings, option
 
 OWN_ROLLOUTS = (
@@ -87,12 +87,3 @@ class VersionCheck:
             flat[row].remove_sample = True
             flat[row].loss_mask = [0] * flat[row].response_length
         return fields | {"ahead": ahead_records.pop()} if ahead_records else fields
-
-
-def flattened(samples: Iterable[object]) -> Iterator[GeneratedSample]:
-    """Yield the samples of nested groups."""
-    for sample in samples:
-        if isinstance(sample, list):
-            yield from flattened(sample)
-        elif hasattr(sample, "weight_versions"):
-            yield sample  # type: ignore[misc]

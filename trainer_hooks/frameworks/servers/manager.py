@@ -10,10 +10,10 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from megatron_rollout.process import CellProcess
-from trainer_hooks.frameworks.generation_time import GenerationTimer
 from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.rollouts.eval_scores import keep_scores, take_scores
+from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link

@@ -18,9 +18,9 @@ from megatron_rollout.patches import Original, patch, wrapper_of
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.driver.pool import ServerPool
-from trainer_hooks.frameworks.generation_time import GenerationTimer
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.restart.last_save import save_live_state
+from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.actors import failures

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import require
-from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServerGroup
 from trainer_hooks.frameworks.servers.actors import GroupLayout

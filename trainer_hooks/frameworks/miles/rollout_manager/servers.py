@@ -15,7 +15,7 @@ from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
 from trainer_hooks.frameworks.launcher.launch import derive_actor
 from trainer_hooks.frameworks.miles.rollout_manager.manager import with_watch
-from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.server_protocols import RolloutManager
 from trainer_hooks.frameworks.servers.actors import probe_generation
 from trainer_hooks.frameworks.servers.process import (

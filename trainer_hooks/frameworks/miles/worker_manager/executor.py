@@ -8,9 +8,9 @@ from miles.ray.rollout import rollout_executor
 from miles.utils.data import RolloutDataPack
 
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
-from trainer_hooks.frameworks.generation_time import GenerationTimer
 from trainer_hooks.frameworks.miles.store import store_samples_separately
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
+from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 
 

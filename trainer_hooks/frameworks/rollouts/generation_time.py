@@ -6,7 +6,8 @@ import time
 from argparse import Namespace
 from collections.abc import Iterable
 
-from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS, flattened
+from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
+from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import option
 
 
