@@ -42,16 +42,17 @@ from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
 from trainer_hooks.frameworks.driver.live_groups import can_restart, live_groups
 from trainer_hooks.frameworks.driver.run import Run, run_of
+from trainer_hooks.frameworks.driver.sample_statistics import statistics_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, SKIPPED, Omissions, longest_trained, zero_share
-from trainer_hooks.frameworks.driver.step_advice import StepSavings
+from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
+from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import option, roles_in
 from trainer_hooks.frameworks.step_plan import plan_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
-from trainer_hooks.zero_advantages import SavingAdvice
 
 
 @renamed_method(old="start_host", new="start_actors")
@@ -90,8 +91,8 @@ class FrameworkCells:
         #: The last rollout that these cells have finished, and its last step.
         self.trained: int | None = None
         self._last_step: Position | None = None
-        self._omissions = Omissions(args, self.role, self._skip_problems)
-        self._advice = SavingAdvice(StepSavings(args, self._omissions.omittable, lambda: self._all("gpu_memory")))
+        self._omissions = Omissions(args, self.role, self._skip_obstacles)
+        self._feedback = StepFeedback(args, self._omissions, lambda: self._all("gpu_memory"))
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
         """Start all cells, and return the first rollout ID of each rank."""
@@ -113,6 +114,7 @@ class FrameworkCells:
         )
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.add_group(self.cells)
+        self.run.log.listeners.append(self._feedback.gain.see)
         self.saver = RoleSaver(args, self.cells, pruner=self.run.pruner, advisor=self.run.advisor)
         self.run.savers.append(self.saver)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
@@ -130,6 +132,7 @@ class FrameworkCells:
         if self.role == "critic" or not option(args, "use_critic"):  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
             self.run.request_gpus(args)
+            self.run.has_begun = bool(option(args, "debug_train_only"))  # No weight update ends that run's start.
         live_groups[self.role] = self
         return starts
 
@@ -138,10 +141,10 @@ class FrameworkCells:
         if self.args.num_trainer_cells > 1 and self.args.max_cell_restarts > 0:
             self._all("check_state")
 
-    def _skip_problems(self) -> list[str]:
+    def _skip_obstacles(self) -> list[Obstacle]:
         """Return why samples with zero advantage must be trained, as seen by the ranks with their role's options."""
         with self.run.trainers:
-            return list(dict.fromkeys(chain(*self._one("skip_problems"))))
+            return list({obstacle.option: obstacle for obstacle in chain(*self._one("skip_obstacles"))}.values())
 
     def _note_down(self, cell: Cell) -> None:
         """Handle a cell's death: note if its node may be unreachable, and stop replacing cells if none has the state."""
@@ -218,8 +221,7 @@ class FrameworkCells:
         args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
         args.save_retain_interval = None  # The driver prunes, because only it knows what the other role has saved.
         if option(args, "save_debug_train_data"):  # Each cell saves the data that it trained on.
-            path = Path(args.save_debug_train_data)
-            args.save_debug_train_data = str(path.with_stem(f"{path.stem}-cell{index}"))
+            args.save_debug_train_data = _dump_of_cell(args, index)
         return args
 
     def _place(self, index: int) -> Placement:
@@ -269,7 +271,8 @@ class FrameworkCells:
         self.trained = rollout_id
         self._last_step = self.run.arbiter.committed.get(self.role)
         self.cells.pace.end_batch(self.cells.members)
-        self.run.tracker.report(self.cells, rollout_id)
+        tracker = self.run.tracker
+        tracker.report(self.cells, rollout_id, lambda: self._feedback.lean_metrics(batch, steps, tracker.step_times()))
         self.next_rollout = rollout_id + 1
         if self._is_first_rollout:  # The optimizer's moments and FP8's scales exist only now.
             self._is_first_rollout = False
@@ -277,7 +280,7 @@ class FrameworkCells:
         self._give_gpus_back()
         if self.role == "actor":
             self.run.advisor.note_rollout(self.args, len(self.run.groups))
-            self._advice.note_rollout(self.run.tracker.step_times(), zero_share(self.args, batch, exactly=True))
+            self._feedback.comment(batch, tracker.step_times(), is_last=self.next_rollout == self.args.num_rollout)
         return publish_values(self.cells.results, *filler_rows(batch))
 
     def fetch(self, rollout_data_ref: Any) -> Batch:
@@ -325,6 +328,7 @@ class FrameworkCells:
         skipped_rows = skipped.rows if skipped else ()
         skip = frozenset(chain(*skipped_rows))
         planned, sizes = plan_of(self.args, batch)
+        statistics = statistics_of(self.args, batch, list(chain(*planned)))
         counted = _counted(batch)
         shards = split_train_data_by_dp(options, counted, dp_size=cells, weights=weights, skip=skip, steps=planned)
         filler = len(batch["tokens"])
@@ -339,7 +343,9 @@ class FrameworkCells:
             samples = [_ids(rollout_id, rows) for rows in steps]
             tokens = sum(len(batch["tokens"][row]) for row in shard[PARTITION])
             stop_points = count_stop_points(self.args, cell_data.counts)
-            cell_data = replace(cell_data, skipped=skipped, is_lean=IS_LEAN in batch)
+            cell_data = replace(
+                cell_data, skipped=skipped, is_lean=IS_LEAN in batch, padding_row=filler, statistics=statistics
+            )
             shares.append(Share(cell_data, samples, tokens, stop_points))
         shares[0] = replace(shares[0], skipped=[_ids(rollout_id, rows) for rows in skipped_rows])
         return _with_loss_weights(shares)
@@ -461,6 +467,15 @@ class FrameworkCells:
             if option(self.args, "use_wandb"):
                 finish_wandb_on_ranks(self.cells)
             self.cells.shutdown()
+
+
+def _dump_of_cell(args: Namespace, index: int) -> str:
+    """Return a cell's own template for --save-debug-train-data."""
+    path = Path(args.save_debug_train_data)
+    if option(args, "dump_details") and path.stem.endswith("_{rank}"):
+        # Miles' dashboard reads a number there, and waits for the file of rank 0. Rank 3 of cell 1 is 100003.
+        return str(path.with_stem(path.stem.replace("{rank}", f"{index}{{rank:05d}}")) if index else path)
+    return str(path.with_stem(f"{path.stem}-cell{index}"))
 
 
 def _remote_call(name: str, *arguments: object, **options: object) -> Callable[[ActorHandle], ObjectRef]:

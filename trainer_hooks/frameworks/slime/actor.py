@@ -29,6 +29,7 @@ from trainer_hooks.frameworks.rank.engine_guard import (
     rotating_once,
 )
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
+from trainer_hooks.frameworks.rank.rollout_metrics import RolloutMetrics
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.stored_batch import read_shards
 from trainer_hooks.frameworks.trainer_protocols import DataIterator
@@ -44,6 +45,7 @@ def install(rank: FrameworkRank) -> None:
     # v0.3.1 logs a rollout's metrics in `data`, and reduces them in `cp_utils`. Later commits do both in one module.
     train_metric_utils = home_of(getattr(actor, "train_metric_utils", actor).log_rollout_data)
     reductions = home_of(train_metric_utils.gather_and_reduce_log_dict)
+    rollout_metrics = RolloutMetrics(rank, getattr(actor, "train_metric_utils", actor))
 
     @wrapper_of(train_metric_utils, "rollout_log_metric_contribution", params=("dp_size",))
     def contribution_over_cells(original: Original, total: float, *, dp_size: int, **options: object) -> Any:
@@ -54,7 +56,7 @@ def install(rank: FrameworkRank) -> None:
     def reduce_log_over_cells(original: Original, log: dict[str, Any], **options: object) -> Any:
         """Reduce the rollout metrics across cells. Each is a (sum, count) pair or a value to average."""
         cells = rank.num_cells
-        log = rank.correct_log(log)
+        log = rollout_metrics.correct(log)
         pairs = torch.tensor([v if isinstance(v, tuple) else (v / cells, 1 / cells) for v in log.values()])
         rank.add_metrics([pairs])
         return original(dict(zip(log, map(tuple, pairs.tolist()), strict=True)), **options)
