@@ -247,6 +247,7 @@ _BENCHMARKS = (
             "-m benchmarks.cells.bench_host_cells --quick",
             "-m benchmarks.cells.bench_zero_advantages --rounds 3",
             "-m benchmarks.cells.bench_lean_gain --rollouts 11",
+            "-m benchmarks.cells.bench_lean_gain --rollouts 11",
             "-m benchmarks.cells.bench_logit_memory --quick",
             runner='"$ENVS/slime/bin/python"',
         ),
