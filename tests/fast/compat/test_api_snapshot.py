@@ -124,10 +124,16 @@ def test_a_record_only_grows(path):
     def git(*words):
         return subprocess.check_output(["git", *words], cwd=HERE, text=True, timeout=60)
 
-    record = json.loads(path.read_text())
-    commits = git("log", "--format=%h", "--", path.name).split()
-    versions = {commit: json.loads(git("show", f"{commit}:./{path.name}")) for commit in commits}
-    assert [commit for commit, version in versions.items() if merged(record, version) != merged(record, record)] == []
+    def includes(record, earlier):
+        return merged(record, earlier) == merged(record, record)
+
+    largest = {}
+    for commit in git("log", "--topo-order", "--reverse", "--format=%h", "--", path.name).split():
+        version = json.loads(git("show", f"{commit}:./{path.name}"))
+        if includes(version, largest):  # A commit that has lost entries is a mistake, which a later one may undo.
+            largest = version
+    has_every_entry = includes(json.loads(path.read_text()), largest)
+    assert has_every_entry, f"{path.name} has lost entries; restore them, and keep old names in compat/moved.py"
 
 
 def test_the_reference_lists_exactly_the_declared_names():
