@@ -60,6 +60,7 @@ def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
     for name, value in sglang_servers.job_variables().items():
         monkeypatch.setenv(name, value)
     servers = "--rollout-python", PYTHON, "--rollout-num-gpus", "1", "--no-rollout-drafts", *sglang_servers.OPTIONS
+    servers += ("--sglang-disable-piecewise-cuda-graph",) * PACKAGED
     line = run_without(
         tmp_path, ["ray.rollout", "ray.placement_group"], "RolloutManager", *servers, "--sglang-dtype", "auto"
     )
@@ -79,5 +80,7 @@ def test_another_engine_under_a_worker_manager(tmp_path):
 @pytest.mark.only("slime", "miles-0.1", "miles-rl")
 def test_the_frameworks_own_train_group_in_place_of_cells(tmp_path):
     name = "RayTrainGroup" if FRAMEWORK == "slime" else "allocate_train_group"
-    line = run_without(tmp_path, ["ray.placement_group"], name, "--num-trainer-cells", "1")
+    line = run_without(
+        tmp_path, ["ray.placement_group"], name, "--num-trainer-cells", "1", "--disable-rollout-global-dataset"
+    )
     assert "--num-trainer-cells cannot run this" in line and "its own RayTrainGroup instead of trainer cells" in line

@@ -99,7 +99,8 @@ def in_a_job(job, theirs, ours):
     """Return the gradient norms of a whole job."""
     directory = Path(tempfile.mkdtemp(dir=job))
     kill = f"--inject-fault {KILL}" * (cells_in(ours) > 1)
-    words = stock_options(job, f"{theirs} {ours} {kill} --rollout-num-gpus 1 --output-dir {directory}/run")
+    unused = "--rollout-num-gpus 1 --disable-rollout-global-dataset"  # Miles wants both also for recorded samples.
+    words = stock_options(job, f"{theirs} {ours} {kill} {unused} --output-dir {directory}/run")
     with running(job, directory / "log", *words) as run:
         assert run.wait(LIMIT_S) == 0, (directory / "log").read_text()[-3000:]
     steps = re.findall(r"step (\d+): \{.*'train/grad_norm': ([\d.e-]+)", (directory / "log").read_text())
