@@ -146,8 +146,9 @@ def take_the_nccl_branch(module: Any) -> None:
 
 @wrapt.when_imported("slime.utils.distributed_utils")
 def _push_slimes_weights_over_gloo(distributed_utils: Any) -> None:
-    """Use gloo for weight updates, for which slime's releases hard-code NCCL."""
+    """Use gloo and no CUDA IPC for weight updates, for which slime's releases hard-code NCCL and CUDA."""
     if not on_gpu():
+        _stand_in("torch.cuda", "ipc_collect", lambda: None)
         join = distributed_utils.init_process_group
         _stand_in(distributed_utils, "init_process_group", lambda backend=None, **more: join(backend="gloo", **more))
 
