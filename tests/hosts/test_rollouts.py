@@ -22,7 +22,17 @@ import psutil
 import pytest
 import torch
 import torch.distributed as dist
-from framework_runs import LIMIT_S, PYTHON, break_in_update, breakable, job_processes, running, versions, wait_until
+from framework_runs import (
+    LIMIT_S,
+    PYTHON,
+    break_in_update,
+    breakable,
+    job_processes,
+    running,
+    trained_samples,
+    versions,
+    wait_until,
+)
 from moe_job import make_moe_job
 
 from trainer_hooks.audit import audit
@@ -128,12 +138,12 @@ def test_other_weight_transports(way: str, tmp_path: Path, monkeypatch: pytest.M
     """
     saved, log, memory = tmp_path / "trained", tmp_path / "log", tmp_path / "memory"
     options = f"""{way.format(tmp_path / "weights")} --num-rollout 2 --rollout-python {PYTHON} --check-weight-update-equal
-        --save-debug-train-data {saved}/{{rollout_id}}.pt --distributed-backend nccl"""
+        --save-debug-train-data {saved}/{{rollout_id}}.pt"""
     if on_gpu():  # The second rollout's weights change the logprobs far more than bfloat16 rounding does.
         monkeypatch.setenv("GPU_MEMORY_LOG", str(memory))
         shape, small = dict(layers=4, hidden=1024, heads=16, kv_heads=8, head_dim=64, ffn=4096), 0.05
         options += " --lr 3e-4 --rollout-kv-cache-gb 4 --rollout-attention-backend triton"
-        options += " --update-weight-buffer-size 50000000"
+        options += " --update-weight-buffer-size 50000000 --distributed-backend nccl"
     else:
         shape, small = {}, 1e-5
         options += " --no-offload-train"
@@ -141,7 +151,7 @@ def test_other_weight_transports(way: str, tmp_path: Path, monkeypatch: pytest.M
     with running(tmp_path / "job", log, *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
     for rollout in range(2):
-        samples = torch.load(saved / f"{rollout}.pt", weights_only=False)["samples"]
+        samples = trained_samples(saved / f"{rollout}.pt")
         apart = torch.cat([sample["log_probs"] - sample["rollout_log_probs"] for sample in samples]).abs()
         print(
             f"rollout {rollout}: logprobs of {len(apart)} tokens apart by {apart.mean():.2g}, at most {apart.max():.2g}"
@@ -223,9 +233,9 @@ def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None
     # The first rollout's logprobs are grouped by whether the experts were changed.
     apart: list[list[torch.Tensor]] = [[], []]
     for cell in range(2):
-        for sample in torch.load(tmp_path / "trained" / f"0-cell{cell}.pt", weights_only=False)["samples"]:
+        for sample in trained_samples(tmp_path / "trained" / f"0-cell{cell}.pt"):
             difference = (sample["log_probs"] - sample["rollout_log_probs"]).abs()
-            apart[sample["rollout_position"] % 2].append(difference)
+            apart[sample["sample_index"] % 2].append(difference)
     same = torch.cat(apart[0])
     print(f"logprobs of {len(same)} tokens apart by {same.mean():.2g}, at most {same.max():.2g}")
     assert same.mean() <= 1e-6

@@ -1,8 +1,7 @@
 """slime's colocated `train.py` with real servers, when either side dies in a weight update."""
 
 import pytest
-import torch
-from framework_runs import LIMIT_S, PYTHON, running
+from framework_runs import LIMIT_S, PYTHON, running, trained_samples
 
 from trainer_hooks.audit import audit
 from trainer_hooks.log import read_events
@@ -24,5 +23,5 @@ def test_engines_serve_the_trainers_weights_after_a_cell_and_an_engine_die(tmp_p
     adopted = [e["version"] for e in events if e.kind == "refit" and e["ok"] and e["rollout_cell"] > e["trainer_cell"]]
     assert adopted == [2, 3]
     for rollout in range(4):
-        for sample in torch.load(tmp_path / "trained" / f"{rollout}-cell0.pt", weights_only=False)["samples"]:
+        for sample in trained_samples(tmp_path / "trained" / f"{rollout}-cell0.pt"):
             assert (sample["log_probs"] - sample["rollout_log_probs"]).abs().mean() < 1e-5

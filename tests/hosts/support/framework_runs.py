@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import torch
 
 from trainer_hooks.chaos.random_trials import _SERVER_MODULES
 from trainer_hooks.chaos.testbed.fork_servers import ForkServers, fork_servers
@@ -93,6 +94,16 @@ def versions(sample: dict[str, Any]) -> set[str]:
     if FRAMEWORK == "slime":
         return set(sample["weight_versions"])
     return {span["version"] for call in sample["weight_versions"] for span in call}
+
+
+def trained_samples(dump: Path) -> list[dict[str, Any]]:
+    """Return the samples in a file of --save-debug-train-data. The frameworks' releases save columns instead."""
+    saved = torch.load(dump, weights_only=False)
+    if "samples" in saved:
+        return saved["samples"]
+    columns = {"log_probs": "log_probs", "rollout_log_probs": "rollout_log_probs", "sample_index": "sample_indices"}
+    rows = zip(*(saved["rollout_data"][column] for column in columns.values()), strict=True)
+    return [dict(zip(columns, row, strict=True)) for row in rows]
 
 
 def breakable(directory: Path) -> Path:
