@@ -19,15 +19,14 @@ UNDOING = """
 import importlib, runpy
 from {framework}.utils import arguments
 
-owners = [importlib.import_module("{framework}." + module) for module in {modules}]
-originals = [vars(owner).get("{name}") for owner in owners]
+targets = [(importlib.import_module("{framework}." + module), name) for module, name in {targets}]
+originals = [(owner, name, getattr(owner, name)) for owner, name in targets if hasattr(owner, name)]
 parse_args = arguments.parse_args
 
 def parse_and_undo(*given, **named):
     args = parse_args(*given, **named)
-    for owner, original in zip(owners, originals):
-        if original is not None:
-            setattr(owner, "{name}", original)
+    for owner, name, original in originals:
+        setattr(owner, name, original)
     return args
 
 arguments.parse_args = parse_and_undo
@@ -41,10 +40,10 @@ orjson.dumps = lambda *given, **named: dumps(*given, **named).replace(b'"backend
 """
 
 
-def run_without(directory, modules, name, *options):
-    """Return the last line of a job in which our replacement of `name` has no effect."""
+def run_without(directory, targets, *options):
+    """Return the last line of a job in which our replacements of these (module, name) pairs have no effect."""
     script = directory / "fork.py"
-    script.write_text(UNDOING.format(framework=FRAMEWORK, modules=modules, name=name, script=SCRIPT))
+    script.write_text(UNDOING.format(framework=FRAMEWORK, targets=targets, script=SCRIPT))
     options = "--script", str(script), "--num-rollout", "1", "--output-dir", f"{directory}/run", *options
     dumps = "--save-debug-train-data", f"{directory}/trained/{{rollout_id}}.pt"
     with running(directory / "job", directory / "log", *options, *dumps) as run:
@@ -62,7 +61,11 @@ def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
     servers = "--rollout-python", PYTHON, "--rollout-num-gpus", "1", "--no-rollout-drafts", *sglang_servers.OPTIONS
     servers += ("--sglang-disable-piecewise-cuda-graph",) * PACKAGED
     line = run_without(
-        tmp_path, ["ray.rollout", "ray.placement_group"], "RolloutManager", *servers, "--sglang-dtype", "auto"
+        tmp_path,
+        [("ray.rollout", "RolloutManager"), ("ray.placement_group", "RolloutManager")],
+        *servers,
+        "--sglang-dtype",
+        "auto",
     )
     assert "--rollout-backend megatron cannot run this" in line and "SGLang or another engine at http://" in line
 
@@ -73,14 +76,14 @@ def test_another_engine_under_a_worker_manager(tmp_path):
     (python := tmp_path / "python").write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path} exec {PLAIN_PYTHON} "$@"\n')
     os.chmod(python, 0o755)
     servers = "--rollout-python", str(python), "--rollout-num-gpus", "1"
-    line = run_without(tmp_path, ["ray.specs.inference"], "INFERENCE_CONTROLLER_WORKER_CLASS", *servers)
+    line = run_without(tmp_path, [("ray.specs.inference", "INFERENCE_CONTROLLER_WORKER_CLASS")], *servers)
     assert "SGLang or another engine at http://" in line
 
 
 @pytest.mark.only("slime", "miles-0.1", "miles-rl")
 def test_the_frameworks_own_train_group_in_place_of_cells(tmp_path):
-    name = "RayTrainGroup" if FRAMEWORK == "slime" else "allocate_train_group"
-    line = run_without(
-        tmp_path, ["ray.placement_group"], name, "--num-trainer-cells", "1", "--disable-rollout-global-dataset"
-    )
+    targets = [("ray.placement_group", "RayTrainGroup" if FRAMEWORK == "slime" else "allocate_train_group")]
+    if FRAMEWORK == "miles" and not PACKAGED:  # With only one of the two patches, its actors fail in their `init`.
+        targets.append(("ray.train.actor_factory", "ray"))
+    line = run_without(tmp_path, targets, "--num-trainer-cells", "1", "--disable-rollout-global-dataset")
     assert "--num-trainer-cells cannot run this" in line and "its own RayTrainGroup instead of trainer cells" in line

@@ -65,6 +65,12 @@ def test_a_missing_part_is_named(modules, named, tmp_path):
     assert tree(tmp_path, **modules).lacks(Part("a.b", ("Actor.train",), ("rollout_id",))) == named
 
 
+def test_a_flag_is_looked_up_past_a_dead_link(tmp_path):
+    source = tree(tmp_path, a__b="add('--given')")
+    (source.package / ".#loss.py").symlink_to("nowhere")
+    assert [source.lacks(Part("", (flag,))) for flag in ("--given", "--other")] == ["", "the option --other"]
+
+
 def test_every_layout_says_what_each_feature_needs():
     assert {layout: set(needs) for layout, needs in NEEDS.items()} == dict.fromkeys(Layout, set(Feature))
 

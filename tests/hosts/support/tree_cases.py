@@ -37,6 +37,7 @@ from trainer_hooks.audit import audit  # noqa: E402
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options  # noqa: E402
 from trainer_hooks.chaos.testbed.train_host import live_options  # noqa: E402
 from trainer_hooks.frameworks.options.args import add_launcher_arguments  # noqa: E402
+from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER  # noqa: E402
 from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
 from trainer_hooks.log import read_events  # noqa: E402
 
@@ -100,10 +101,11 @@ def in_a_job(job, theirs, ours):
     directory = Path(tempfile.mkdtemp(dir=job))
     kill = f"--inject-fault {KILL}" * (cells_in(ours) > 1)
     unused = "--rollout-num-gpus 1 --disable-rollout-global-dataset"  # Miles wants both also for recorded samples.
-    words = stock_options(job, f"{theirs} {ours} {kill} {unused} --output-dir {directory}/run")
+    words = stock_options(job, f"{theirs} {ours} {kill} {unused} --scratch-dir {directory}/run")
     with running(job, directory / "log", *words) as run:
         assert run.wait(LIMIT_S) == 0, (directory / "log").read_text()[-3000:]
-    steps = re.findall(r"step (\d+): \{.*'train/grad_norm': ([\d.e-]+)", (directory / "log").read_text())
+    logged = "".join(file.read_text() for file in directory.glob(f"run/{STEPS_FOLDER}/*"))
+    steps = re.findall(r"step (\d+): \{.*'train/grad_norm': ([\d.e-]+)", logged)
     assert len(dict(steps)) == ROLLOUTS, steps
     return [float(norm) for _, norm in sorted(dict(steps).items())]
 

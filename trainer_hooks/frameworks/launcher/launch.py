@@ -232,14 +232,15 @@ def install(framework: Framework) -> None:
         _check_start(framework.name, installed, args, features)
         if Feature.CELLS in features:
             use_trainer_cells(framework, args)
-        elif args.recovery_save_interval:
-            logger.warning("--recovery-save-interval has no effect, because this run has no trainer cells.")
+        else:
+            write_run_facts(args, installed.version)
+            if args.recovery_save_interval:
+                logger.warning("--recovery-save-interval has no effect, because this run has no trainer cells.")
         if installed.has(Feature.OPEN_SAMPLES):
             keep_open_samples(args)
         if not framework.is_tested(installed.version):
             tested = " and ".join(filter(None, (framework.tested_release, f"commit {framework.tested}")))
             logger.warning("this is %s; whole runs are tested with %s only", installed.version, tested)
-        write_run_facts(args, installed.version)
         return parsed
 
 
@@ -311,6 +312,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     with _explained(framework, Feature.CELLS):
         if not framework.keeps_gpus():
             choose_gpus(framework.name, args, resumes=resumes, is_command=_is_command(framework))
+        write_run_facts(args, framework_version(framework))
         importlib.import_module(str(framework.cells)).use_trainer_cells(args)
     print(f"To open the dashboard of this run: megatron-rollout view {run_directory}", file=sys.stderr)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 import importlib.util
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -65,7 +66,10 @@ class Source:
         return ast.parse(file.read_bytes(), str(file))
 
     def _mentions(self, flag: str) -> bool:
-        return any(flag.encode() in file.read_bytes() for file in self.package.rglob("*.py"))
+        files = (
+            file for file in self.package.rglob("*.py") if os.access(file, os.R_OK)
+        )  # An editor's lock is a dead link.
+        return any(flag.encode() in file.read_bytes() for file in files)
 
     def _find(self, module: str, path: Sequence[str], followed: frozenset[str] = frozenset()) -> Iterator[ast.AST]:
         """Yield the definitions of the dotted name `path` in `module`. `followed` holds the names that led here."""
