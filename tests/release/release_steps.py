@@ -233,6 +233,7 @@ _BENCHMARKS = (
             f"-m benchmarks.trainer.bench_learning --runs grpo/101 {_TO_FILE}",
             '-m benchmarks.cells.bench_save_intervals --output "$OUT/intervals.json"',
             "-m benchmarks.bench_sharding --quick",
+            '-m benchmarks.bench_start_checks "$SLIME_ROOT"/slime',
             "-m benchmarks.trainer.bench_training --quick",
             '-m benchmarks.trainer.bench_job --output "$OUT/job" -- --profile',
             "-m benchmarks.trainer.bench_refit --quick --only transfers --mib 96",
