@@ -99,6 +99,7 @@ def records(events):
 
 
 @pytest.mark.only("slime", "miles-0.1", "miles")
+@pytest.mark.every_release
 def test_batches_follow_the_rule_with_routing_replay(tmp_path):
     make_moe_job(tmp_path / "job", rollouts=0)
     options = "--num-rollout 3 --num-trainer-cells 1 --max-cell-restarts 0 --rollout-num-gpus 1"

@@ -117,6 +117,7 @@ def step_in_cells(job, output, options, actor=StepActor, **layout):
         pytest.param("--advantage-estimator ppo", "", id="critic", marks=pytest.mark.only("slime")),
     ],
 )
+@pytest.mark.every_release
 def test_the_step_of_two_cells_is_that_of_the_framework_alone(jobs, tmp_path, tolerance, options, in_cells):
     options += " --rollout-temperature 0.8"
     expected = step_alone(jobs["plain"], options)

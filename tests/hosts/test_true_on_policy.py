@@ -125,6 +125,7 @@ def test_slime_trains_on_the_bits_of_its_rollouts(tmp_path, interpreted_servers,
 
 
 @pytest.mark.only("slime")
+@pytest.mark.every_release
 def test_cells_of_tp1_stay_exact_for_a_server_of_tp2_when_one_is_killed(tmp_path, interpreted_servers):
     cells = "--num-trainer-cells 2 --on-cell-failure wait --inject-fault before_vote:SIGKILL:trainer:1@1"
     assert_exact(*launch(tmp_path, f"--true-on-policy {cells} --micro-batch-size 2 --rollout-num-gpus-per-engine 2"))
