@@ -1,7 +1,7 @@
 """The launcher's steps around the training script. `compare_recovery.py` also runs them on the last release."""
 
 from trainer_hooks.frameworks.checkpoints import resume
-from trainer_hooks.frameworks.driver import run
+from trainer_hooks.frameworks.driver import cell_group, run
 
 try:
     from trainer_hooks.frameworks import restart_state
@@ -15,7 +15,7 @@ except ImportError:  # These are the modules of 50edc53b.
     from trainer_hooks.frameworks.launcher.failed_nodes import note_failed_start
 
     ENVIRONMENT_READERS = relaunch, start_over
-    _PROCESS_STATE = resume._resumed, start_over._initial_weights
+    _PROCESS_STATE = [start_over._initial_weights]
 else:
     from trainer_hooks.frameworks.driver.growth import MoreGpus
     from trainer_hooks.frameworks.restart import failed_nodes, relaunch
@@ -25,7 +25,7 @@ else:
     from trainer_hooks.frameworks.server_losses import NoLiveEngines
 
     ENVIRONMENT_READERS = (restart_state,)
-    _PROCESS_STATE = (resume._resumed,)
+    _PROCESS_STATE = []
 
 __all__ = ["MoreGpus", "NoLiveEngines", "fatal_loss", "note_failed_start", "relaunch", "save_live_state"]
 
@@ -34,6 +34,8 @@ def forget_process():
     """Drop the state that the launcher keeps in its modules, as a new process does."""
     run.run_of.cache_clear()
     run.Run.current = None
+    resume._resumed.clear()
+    cell_group.live_groups.clear()
     for state in _PROCESS_STATE:
         state.clear()
 
