@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
+from typing import Literal
 from urllib.parse import urlsplit
 
 import uvicorn
@@ -20,7 +21,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from megatron_rollout.compat.http import admit_token_holder
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, is_loopback
@@ -146,7 +146,7 @@ class ServerHandle(threading.Thread):
         super().__init__(name=f"http-{self.port}", daemon=True)
         self._sock = sock
         config = uvicorn.Config(
-            _guarded(app, loopback=is_loopback(self.host)), http=_Protocol, ws="none", lifespan="off", log_level="error",
+            _guarded(app, loopback=is_loopback(self.host)), http=_protocol(), ws="none", lifespan="off", log_level="error",
             access_log=False, server_header=False, date_header=False, timeout_keep_alive=KEEP_ALIVE_S,
         )  # fmt: skip
         self._server = uvicorn.Server(config)
@@ -168,35 +168,44 @@ class ServerHandle(threading.Thread):
         self._sock.close()  # In case the server never started.
 
 
-class _Protocol(HttpToolsProtocol):
-    """uvicorn's HTTP protocol, with timeouts for a connection's first request and for headers, and a limit on their size."""
+def _protocol() -> type[asyncio.Protocol] | Literal["h11"]:
+    """Return the HTTP protocol. A framework's environment, which serves only the dashboard, may lack httptools."""
+    try:
+        from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+    except ImportError:
+        return "h11"
 
-    #: The bytes received since the last piece of a body, or since the end of the headers. Trailers count like headers.
-    _header_bytes = 0
+    class Protocol(HttpToolsProtocol):
+        """uvicorn's HTTP protocol, with timeouts for the first request and for headers, and a limit on their size."""
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        self._due = self.loop.call_later(KEEP_ALIVE_S, transport.close)
+        #: The bytes received since the last piece of a body, or since the end of the headers. Trailers count like headers.
+        _header_bytes = 0
 
-    def on_message_begin(self) -> None:
-        super().on_message_begin()
-        self._due.cancel()
-        self._due = self.loop.call_later(HEADERS_S, self.transport.close)
+        def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+            super().connection_made(transport)
+            self._due = self.loop.call_later(KEEP_ALIVE_S, transport.close)
 
-    def on_headers_complete(self) -> None:
-        self._due.cancel()
-        self._header_bytes = 0
-        super().on_headers_complete()
+        def on_message_begin(self) -> None:
+            super().on_message_begin()
+            self._due.cancel()
+            self._due = self.loop.call_later(HEADERS_S, self.transport.close)
 
-    def on_body(self, body: bytes) -> None:
-        self._header_bytes = 0
-        super().on_body(body)
+        def on_headers_complete(self) -> None:
+            self._due.cancel()
+            self._header_bytes = 0
+            super().on_headers_complete()
 
-    def data_received(self, data: bytes) -> None:
-        self._header_bytes += len(data)
-        super().data_received(data)
-        if self._header_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
-            self.send_400_response(f"the headers have more than the {MAX_HEADER_BYTES} bytes accepted")
+        def on_body(self, body: bytes) -> None:
+            self._header_bytes = 0
+            super().on_body(body)
+
+        def data_received(self, data: bytes) -> None:
+            self._header_bytes += len(data)
+            super().data_received(data)
+            if self._header_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
+                self.send_400_response(f"the headers have more than the {MAX_HEADER_BYTES} bytes accepted")
+
+    return Protocol
 
 
 def _guarded(app: Starlette, *, loopback: bool) -> ASGIApp:

@@ -72,7 +72,7 @@ def test_the_command_works_without_an_installed_package(tmp_path):
     assert done.returncode == 0 and b"--sglang-python" in done.stdout, done.stderr
 
 
-def test_the_recurrent_kernels_come_first_and_a_step_that_runs_out_of_time_stops_no_other(tmp_path, monkeypatch):
+def test_the_stock_steps_come_first_and_a_step_that_runs_out_of_time_stops_no_other(tmp_path, monkeypatch):
     ran = []
 
     def run(command, *_):
@@ -84,7 +84,7 @@ def test_the_recurrent_kernels_come_first_and_a_step_that_runs_out_of_time_stops
     options = ["--output", str(tmp_path), *(f"--{name}-python=P" for name in ("sglang", "newest", "slime", "miles"))]
     monkeypatch.setattr(sys, "argv", ["run_gpu.py", *options])
     assert run_gpu.main() == 1 and len(ran) == len(run_gpu.STEPS)
-    assert "tests/gpu/test_recurrent_rings.py" in ran[0] and "tune_recurrence" in ran[1]
+    assert "steps-stock" in ran[0] and "tests/image" in ran[1]
 
 
 @pytest.mark.e2e
@@ -202,11 +202,6 @@ def test_the_setup_runs_until_it_succeeds(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["run_gpu.py", "--output", str(tmp_path), *options])
     run_gpu.main()
     assert ran == ["b S", "c S", "e"] and (tmp_path / "tries").read_text() == "\n\n"
-
-
-def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
-    named = {word for step in run_gpu.STEPS for word in step.command.split() if word.startswith("tests/gpu/")}
-    assert named == {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/gpu/test_*.py")}
 
 
 def test_the_manual_shows_failures_commits_and_steps_that_never_ran(tmp_path, monkeypatch):

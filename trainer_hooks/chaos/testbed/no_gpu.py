@@ -21,7 +21,7 @@ from megatron_rollout.patches import patch, patched
 from megatron_rollout.placement import start_ray
 from trainer_hooks.chaos.testbed import timing  # noqa: F401  The import installs its hooks.
 from trainer_hooks.chaos.testbed.hosts import ADDRESS_VARIABLE
-from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_package
 
 _slime = importlib.util.find_spec("slime")
 #: The framework of this environment. slime's environment also contains the package miles.
@@ -146,8 +146,9 @@ def take_the_nccl_branch(module: Any) -> None:
 
 @wrapt.when_imported("slime.utils.distributed_utils")
 def _push_slimes_weights_over_gloo(distributed_utils: Any) -> None:
-    """Use gloo for weight updates, for which slime's releases hard-code NCCL."""
+    """Use gloo and no CUDA IPC for weight updates, for which slime's releases hard-code NCCL and CUDA."""
     if not on_gpu():
+        _stand_in("torch.cuda", "ipc_collect", lambda: None)
         join = distributed_utils.init_process_group
         _stand_in(distributed_utils, "init_process_group", lambda backend=None, **more: join(backend="gloo", **more))
 

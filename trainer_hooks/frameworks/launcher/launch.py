@@ -224,7 +224,7 @@ def install(framework: Framework) -> None:
         if installed.has(Feature.LOW_MEMORY):
             use_memory_hooks(framework.name, args)
         if gate_omissions(installed, args):
-            use_lean_steps(framework.name, args, is_tested=True)
+            use_lean_steps(framework.name, args)
         if args.true_on_policy:
             use_exact_training(framework.name, args)
         elif Feature.ROLLOUTS in features:
@@ -239,8 +239,7 @@ def install(framework: Framework) -> None:
         if not framework.is_tested(installed.version):
             tested = " and ".join(filter(None, (framework.tested_release, f"commit {framework.tested}")))
             logger.warning("this is %s; whole runs are tested with %s only", installed.version, tested)
-        if args.scratch_dir:
-            write_run_facts(args, installed.version)
+        write_run_facts(args, installed.version)
         return parsed
 
 
