@@ -58,14 +58,27 @@ def test_a_violation_fails_whatever_the_baseline_does(baseline):
     assert compare_recovery.has_failed(compare_recovery.summarize(results(6, violations=(0,)), {"v1": old}))
 
 
-@pytest.mark.slow
-def test_a_checkout_that_never_replaces_a_cell_trains_fewer_rollouts(tmp_path):
+def compare_with_a_bug(tmp_path, module, line, options):
+    """Return the summary for a copy of this checkout in which `line` ends a module. The command must fail."""
     broken = tmp_path / "broken"
     for source in compare_recovery.SOURCES:
         shutil.copytree(ROOT / source, broken / source, ignore=shutil.ignore_patterns("__pycache__"))
-    with (broken / "trainer_hooks/cells/supervision/fleet.py").open("a") as fleet:
-        fleet.write("Fleet.launch_due = lambda self: None\n")
-    options = f"--baseline {ROOT} --candidate {broken} --schedules 6 --output {tmp_path}/result.json"
+    with (broken / "trainer_hooks" / module).open("a") as file:
+        file.write(f"{line}\n")
+    options += f" --baseline {ROOT} --candidate {broken} --output {tmp_path}/result.json"
     done = subprocess.run([sys.executable, compare_recovery.__file__, *options.split()], capture_output=True, text=True)
-    summary = json.loads((tmp_path / "result.json").read_text())
-    assert done.returncode == 1 and summary[f"regressions_from_{ROOT.name}"], done.stderr
+    assert done.returncode == 1 and (tmp_path / "result.json").exists(), done.stderr
+    return json.loads((tmp_path / "result.json").read_text())
+
+
+@pytest.mark.slow
+def test_a_checkout_that_never_replaces_a_cell_trains_fewer_rollouts(tmp_path):
+    bug = "cells/supervision/fleet.py", "Fleet.launch_due = lambda self: None"
+    assert compare_with_a_bug(tmp_path, *bug, "--schedules 6")[f"regressions_from_{ROOT.name}"]
+
+
+@pytest.mark.slow
+def test_a_crash_in_every_start_over_fails_the_comparison(tmp_path):
+    bug = "frameworks/checkpoints/resume.py", "set_aside = lambda: None"
+    failing = compare_with_a_bug(tmp_path, *bug, "--schedules 20")["failing_seeds"]
+    assert failing and all("TypeError" in violation for violation in failing.values())
