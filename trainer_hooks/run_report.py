@@ -119,7 +119,7 @@ def describe_lean_steps(rows: Sequence[_Row]) -> str:
     text = f"{lean} of {len(rows)} rollouts were lean"
     if not (latest := next((row for row in reversed(rows) if SAVED_TIME in row), None)):
         return f"{text}; the saving is known after 11 rollouts of one launch"
-    text += f"; the launch of rollout {latest['rollout_id']:.0f} had saved about {latest[SAVED_TIME]:.1f} s by then"
+    text += f"; the launch of rollout {latest['rollout_id']:.0f} had saved about {latest[SAVED_TIME]:z.1f} s by then"
     return text + (f", and ran {1 + latest[SAVED_RATIO]:.2f} times as fast" if SAVED_RATIO in latest else "")
 
 

@@ -24,17 +24,24 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import ROOT
+
+sys.path.insert(0, str(ROOT / "tests/hosts/support"))
+
+from environment import use_testbed
+
+use_testbed()
+
 from benchmarks.result_file import commit, machine, update_json
 from megatron_rollout.threads import wait_until
 from trainer_hooks.log import read_events
 from trainer_hooks.run_report import rollout_rows
 from trainer_hooks.zero_advantages import LEAN, SAVED_TIME
 
-SHAPE = dict(layers=4, hidden=256, heads=4, kv_heads=4, head_dim=64, ffn=1024)
+SHAPE = dict(layers=2, hidden=256, heads=4, kv_heads=4, head_dim=64, ffn=1024)
 #: The further options of each run, in the order of their turns. An entropy loss needs every sample.
 RUNS = {"complete": "--use-kl-loss", "lean": f"--use-kl-loss {LEAN}", "idle": f"--entropy-coef 0.01 {LEAN}"}
 GROUPS, ANSWERS = 4, 4
-_SLOW_SAVE_S, _TURN_S = 3.0, 600.0
+_SLOW_SAVE_S, _TURN_S = 2.0, 600.0
 
 
 def take_turn(args: argparse.Namespace, rollout_id: int, source: object, evaluation: bool = False) -> list[list[Any]]:
@@ -63,12 +70,9 @@ def take_turn(args: argparse.Namespace, rollout_id: int, source: object, evaluat
 
 def train(scratch: Path, rollouts: int) -> None:
     """Run all `RUNS`, each in the folder of its name."""
-    sys.path.insert(0, str(ROOT / "tests/hosts/support"))
-    from environment import use_testbed
-
-    use_testbed()
-    from trainer_hooks.chaos.testbed.job import make_job  # isort: skip
     from framework_runs import running
+
+    from trainer_hooks.chaos.testbed.job import make_job
 
     job = make_job(scratch / "job", rollouts=0, **SHAPE)
     with ExitStack() as stack:
@@ -79,10 +83,15 @@ def train(scratch: Path, rollouts: int) -> None:
                 --save {scratch / name}/saved --save-interval 10 --heartbeat-misses 120 --disable-rollout-global-dataset
                 --load-debug-rollout-data= --rollout-function-path benchmarks.cells.bench_lean_gain.take_turn"""
             processes[name] = stack.enter_context(running(job, scratch / f"{name}.log", *options.split()))
-        for name, process in processes.items():
-            if status := process.wait(2 * _TURN_S):
-                raise RuntimeError(f"the run {name} has ended with status {status}")
-            (scratch / name / "ended").touch()
+        deadline = time.monotonic() + _TURN_S + 20 * rollouts
+        while None in (statuses := {name: process.poll() for name, process in processes.items()}).values():
+            if any(statuses.values()) or time.monotonic() > deadline:
+                break
+            for name in (name for name, status in statuses.items() if status == 0):
+                (scratch / name / "ended").touch()
+            time.sleep(0.2)
+        if set(statuses.values()) != {0}:  # `running` adds the end of each log.
+            raise RuntimeError(f"the runs have failed or timed out; their statuses are {statuses}")
 
 
 def training_seconds(run: Path) -> float:
@@ -93,7 +102,7 @@ def training_seconds(run: Path) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rollouts", type=int, default=41, help="at least 11 (default: 41)")
+    parser.add_argument("--rollouts", type=int, default=31, help="at least 11 (default: 31)")
     parser.add_argument("--output", type=Path, help="a JSON file to update")
     given = parser.parse_args()
     if given.rollouts < 11:

@@ -77,7 +77,7 @@ class LeanGain:
         if not (metrics := self.metrics()):
             return ""
         rollouts = sum(totals.rollouts for totals in self._comparable())
-        saving = f"{LEAN} has saved about {metrics[SAVED_TIME]:.1f} s of the trainer's time in {rollouts} rollouts."
+        saving = f"{LEAN} has saved about {metrics[SAVED_TIME]:z.1f} s of the trainer's time in {rollouts} rollouts."
         if self._overlaps:
             return f"{saving} Generation runs meanwhile, so the run may have gained less."
         return f"{saving} They ran {1 + metrics[SAVED_RATIO]:.2f} times as fast as they would have without it."

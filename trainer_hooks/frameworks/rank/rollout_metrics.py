@@ -31,11 +31,13 @@ class RolloutMetrics:
         self._columns: Batch = {}
 
         @wrapper_of(module, "log_rollout_data", params=("rollout_id", "args", "rollout_data"))
-        def log_with_columns(original: Original, rollout_id: int, args: Namespace, rollout_data: Batch) -> Any:
+        def log_with_columns(
+            original: Original, rollout_id: int, args: Namespace, rollout_data: Batch, *rest: object, **options: object
+        ) -> Any:
             """Keep the padding sample out of the rollout metrics."""
             self._columns = rollout_data
             try:
-                return original(rollout_id, args, rollout_data)
+                return original(rollout_id, args, rollout_data, *rest, **options)
             finally:
                 self._columns = {}  # They are on the GPU.
 
