@@ -5,7 +5,7 @@
 The file maps each case's name to the framework's options and to ours. With two cells, one is killed in the second of four
 rollouts. With the engine, a whole job checks its logprobs against the trainer's. The last output line has each case's
 result: {"refused": the launcher's message}, {"failed": the error}, or {"difference": ..., "omits": ...}. The difference
-is the largest of any weight. In a Miles with a worker manager, it is the largest relative one of a step's gradient norm.
+is the largest of any weight. In a Miles without cells or with a worker manager, it is the largest relative one of a step's gradient norm.
 """
 
 import contextlib
@@ -27,7 +27,6 @@ import torch  # noqa: E402
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402  # isort: skip
 
-import forked  # noqa: E402
 import launched  # noqa: E402
 from framework_runs import LIMIT_S, running  # noqa: E402
 from installed_framework import installed, start, use_omissions  # noqa: E402
@@ -39,12 +38,13 @@ from trainer_hooks.chaos.testbed.train_host import live_options  # noqa: E402
 from trainer_hooks.frameworks.options.args import add_launcher_arguments  # noqa: E402
 from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER  # noqa: E402
 from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
+from trainer_hooks.frameworks.releases.needs import Feature  # noqa: E402
 from trainer_hooks.log import read_events  # noqa: E402
 
 ROLLOUTS = 4
 KILL = "before_vote:SIGKILL:trainer:1@1"
 #: Only these trees' train actors can run outside Ray.
-HAS_HARNESS = FRAMEWORK == "slime" or has_rollout_manager()
+HAS_HARNESS = FRAMEWORK == "slime" or (has_rollout_manager() and installed().has(Feature.CELLS))
 
 
 def write_job(job):
@@ -147,6 +147,8 @@ def result_of(job, theirs, ours):
 
 def main(cases):
     if HAS_HARNESS:
+        import forked
+
         from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
         FrameworkRank.preload()

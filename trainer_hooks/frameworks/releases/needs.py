@@ -121,6 +121,7 @@ _MILES_0_1_CELLS = (
     *_parts("backends.training_utils.data", "process_rollout_data(args, rollout_data_ref, dp_rank)"),
     *_parts("backends.training_utils.log_utils", "MultiPGUtil"),
     *_parts("utils.distributed_utils", "GeneralPGUtil"),
+    *_parts("utils.lora", "lora_rollout_enabled"),
     *_parts("utils.object_store", "RayObjectStore.put(value, value_spec)"),
     *_parts("utils.tracking_utils.tracking", "log"),
 )
@@ -144,7 +145,15 @@ _OPEN_SAMPLES = _flags("--data-source-path")
 _AHEAD = (
     *_OPEN_SAMPLES,
     *_flags("--update-weights-interval"),
-    *_parts("rollout.sglang_rollout", "generate", "generate_and_rm_group", "generate_rollout", "GenerateState", "run"),
+    *_parts(
+        "rollout.sglang_rollout",
+        "generate",
+        "generate_and_rm_group",
+        "generate_rollout",
+        "GenerateState",
+        "post",
+        "run",
+    ),
     *_parts("rollout.sglang_rollout", "call_dynamic_filter", "load_function", "MetricGatherer", "RolloutFnTrainOutput"),
 )
 

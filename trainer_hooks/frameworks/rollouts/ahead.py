@@ -18,6 +18,7 @@ import torch
 
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.rollouts.staleness import ahead_records
+from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
 from trainer_hooks.frameworks.settings import Settings, load_function, option
 from trainer_hooks.response_end import ResponseEnd
 
@@ -80,6 +81,7 @@ class _Step:
         self.source = source
         self.rollouts = source.rollouts
         self.module = importlib.import_module(f"{Settings(args).framework}.rollout.sglang_rollout")
+        apply_budgets(self.module)
         self.state = self.module.GenerateState(args)
         self.response_end = ResponseEnd(args, self.state.tokenizer)
         #: The statuses that the framework does not see until it calls `finish_sample`, by the sample's `id`.
@@ -219,7 +221,8 @@ class _Step:
             length = before + 1 if ending.tail(_response(sample)).endswith(beginnings) else end
             if before:  # Miles would take an empty text for no response.
                 sample.response = " "
-            await self.module.generate(self.args, sample, params | {"max_new_tokens": length})
+            with one_budget(len(sample.tokens) - before + length if before else None):
+                await self.module.generate(self.args, sample, params | {"max_new_tokens": length})
             if before:  # A character may span two parts.
                 options = dict(skip_special_tokens=params["skip_special_tokens"], clean_up_tokenization_spaces=False)
                 sample.response = self.state.tokenizer.decode(_response(sample), **options)

@@ -29,6 +29,7 @@ import httpx
 
 from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
 from trainer_hooks.frameworks.servers.partial_response import PartialResponse, known, updated
 from trainer_hooks.frameworks.settings import option
 
@@ -105,6 +106,7 @@ class RequestMigration:
         from slime.rollout import sglang_rollout
 
         current: ContextVar[_Request | None] = ContextVar("request", default=None)
+        apply_budgets(sglang_rollout)
 
         @wrapper_of(sglang_rollout, "post")
         async def post_with_id(
@@ -132,16 +134,17 @@ class RequestMigration:
             text = sample.response
             length = sample.response_length
             migrated = False
-            while True:  # Each repetition takes another death or replacement, and the restart budgets bound those.
-                token = current.set(request := _Request())
-                try:
-                    sample = await generate(args, sample, dict(params) if migrated else sampling_params)
-                finally:
-                    current.reset(token)
-                interrupted = request.migrating and sample.status == sample.Status.ABORTED
-                migrated |= interrupted
-                if state.aborted or not interrupted:
-                    break
+            with one_budget():
+                while True:  # Each repetition takes another death or replacement, and the restart budgets bound those.
+                    token = current.set(request := _Request())
+                    try:
+                        sample = await generate(args, sample, dict(params) if migrated else sampling_params)
+                    finally:
+                        current.reset(token)
+                    interrupted = request.migrating and sample.status == sample.Status.ABORTED
+                    migrated |= interrupted
+                    if state.aborted or not interrupted:
+                        break
             if migrated:  # A saved response has no text, and a character may span two parts.
                 sample.response = text + state.tokenizer.decode(
                     sample.tokens[len(sample.tokens) - sample.response_length + length :],
