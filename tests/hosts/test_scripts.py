@@ -20,7 +20,7 @@ STARTER = {
 }[FRAMEWORK]
 
 
-@pytest.mark.only("slime", "miles")
+@pytest.mark.only("slime", "miles", "miles-0.1")
 def test_launch_script_submits_our_launcher_and_options(tmp_path: Path) -> None:
     path, *words = STARTER
     ours = ["--rollout-backend", "megatron", "--num-trainer-cells", "2"]

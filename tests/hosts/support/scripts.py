@@ -45,6 +45,7 @@ from trainer_hooks.frameworks.options.args import trainer_cell_problems  # noqa:
 from trainer_hooks.frameworks.options.lean_steps import needs_of  # noqa: E402
 from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems  # noqa: E402
 from trainer_hooks.frameworks.options.zero_advantages import skip_problems  # noqa: E402
+from trainer_hooks.frameworks.releases.miles_version import has_command_backends
 
 LIMIT_S = 60
 LAUNCHER = importlib.import_module(f"trainer_hooks.{FRAMEWORK}")
@@ -168,7 +169,9 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
         "WANDB_API_KEY": "key",
         "MILES_DATASET_TRANSFORM_ID": "1",
     }
-    if FRAMEWORK == "miles":
+    if FRAMEWORK == "miles" and not has_command_backends():
+        framework_module("utils.external_utils.command_utils").exec_command_multi_node = lambda *_, **__: []
+    elif FRAMEWORK == "miles":
         backend = framework_module("utils.external_utils.command_utils.ray_backend.backend")
         backend.exec_command_all_ray_nodes = lambda *_, **__: []
     exists, there = os.path.exists, (str(directory), str(checkout))

@@ -5,7 +5,8 @@
 The file maps each case's name to the framework's options and to ours. With two cells, one is killed in the second of four
 rollouts. With the engine, a whole job checks its logprobs against the trainer's. The last output line has each case's
 result: {"refused": the launcher's message}, {"failed": the error}, or {"difference": ..., "omits": ...}. The difference
-is the largest of any weight. In a Miles without cells or with a worker manager, it is the largest relative one of a step's gradient norm.
+is the largest of any weight. In a Miles without cells or with a worker manager, it is the largest relative one of a
+step's gradient norm.
 """
 
 import contextlib

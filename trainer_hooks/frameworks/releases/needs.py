@@ -147,14 +147,9 @@ _AHEAD = (
     *_flags("--update-weights-interval"),
     *_parts(
         "rollout.sglang_rollout",
-        "generate",
-        "generate_and_rm_group",
-        "generate_rollout",
-        "GenerateState",
-        "post",
-        "run",
+        *("generate", "generate_and_rm_group", "generate_rollout", "GenerateState", "post", "run"),
+        *("call_dynamic_filter", "load_function", "MetricGatherer", "RolloutFnTrainOutput"),
     ),
-    *_parts("rollout.sglang_rollout", "call_dynamic_filter", "load_function", "MetricGatherer", "RolloutFnTrainOutput"),
 )
 
 #: The features that need the same of slime and Miles.
