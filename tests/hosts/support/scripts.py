@@ -45,7 +45,7 @@ from trainer_hooks.frameworks.options.args import trainer_cell_problems  # noqa:
 from trainer_hooks.frameworks.options.lean_steps import needs_of  # noqa: E402
 from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems  # noqa: E402
 from trainer_hooks.frameworks.options.zero_advantages import skip_problems  # noqa: E402
-from trainer_hooks.frameworks.releases.miles_version import has_command_backends
+from trainer_hooks.frameworks.releases.miles_version import has_command_backends  # noqa: E402
 
 LIMIT_S = 60
 LAUNCHER = importlib.import_module(f"trainer_hooks.{FRAMEWORK}")
