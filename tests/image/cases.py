@@ -75,7 +75,8 @@ CASES = (
     Case("live-separate-tp2", servers=f"{_OURS} {_TWO_GPUS}", server_gpus=2),
     Case(
         "live-true-on-policy-qwen3.5",
-        _TP2,  # Each TP rank then tunes its own kernels of fla.
+        # Each TP rank tunes its own kernels of fla. Less padding saves a rehearsal minutes in Triton's interpreter.
+        f"{_TP2} --data-pad-size-multiplier 16",
         f"{_OURS} {_TWO_GPUS} --colocate --true-on-policy",
         model="qwen3_5",
         cell_gpus=2,
