@@ -31,6 +31,10 @@ def replace_by_delta(folder, family, **sizes):
                 tensor.add_(torch.randn_like(tensor), alpha=0.2)
             elif name.endswith(("A_log", "dt_bias")):  # The states fade slowly.
                 tensor.normal_(-1.0, 0.5)
+        # The padding token's row starts as zeros. If that token is sampled, the norms magnify the gradient a thousandfold.
+        embedding = model.get_input_embeddings()
+        if embedding.padding_idx is not None:
+            embedding.weight[embedding.padding_idx].normal_(0, text["initializer_range"])
     # As published, Qwen3.5 has one tensor for all experts of a layer, and Qwen3-Next one for each.
     model.bfloat16().save_pretrained(folder, save_original_format=family != "qwen3_5_moe")
     saved = json.loads((folder / "config.json").read_text())
