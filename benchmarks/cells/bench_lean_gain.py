@@ -8,7 +8,7 @@ have equal rewards. Each saves a checkpoint and then pauses before every complet
     reported_over_measured: The reported seconds over the difference in the driver's `train` phases, from rollout 3 on.
     idle_saved_share: The seconds that a run which omits nothing reports, as a fraction of its `train` phases.
 
-The other keys of --output are kept.
+The estimate rests on three complete rollouts, so leave a core free. The other keys of --output are kept.
 """
 
 from __future__ import annotations
@@ -94,10 +94,10 @@ def train(scratch: Path, rollouts: int) -> None:
             raise RuntimeError(f"the runs have failed or timed out; their statuses are {statuses}")
 
 
-def training_seconds(run: Path) -> float:
-    """Return the driver's own measurement of the training, without the three rollouts that the estimate leaves out."""
+def training_seconds(run: Path) -> list[float]:
+    """Return the driver's own measurement of each rollout's training."""
     events = read_events(run / "events.jsonl")
-    return sum([event["seconds"] for event in events if event.kind == "phase" and event["phase"] == "train"][3:])
+    return [round(event["seconds"], 3) for event in events if event.kind == "phase" and event["phase"] == "train"]
 
 
 def main() -> None:
@@ -109,18 +109,19 @@ def main() -> None:
         parser.error(f"--rollouts must be at least 11, got {given.rollouts}")
     with tempfile.TemporaryDirectory() as directory:
         train(Path(directory), given.rollouts)
-        trained_s = {name: training_seconds(Path(directory, name)) for name in RUNS}
+        seconds = {name: training_seconds(Path(directory, name)) for name in RUNS}
         reported_s = {name: rollout_rows(Path(directory, name))[-1][SAVED_TIME] for name in ("lean", "idle")}
+    trained_s = {name: sum(of_run[3:]) for name, of_run in seconds.items()}  # The estimate leaves out those three too.
     figures = {
         "reported_over_measured": round(reported_s["lean"] / (trained_s["complete"] - trained_s["lean"]), 3),
         "idle_saved_share": round(reported_s["idle"] / trained_s["idle"], 3),
         "rollouts": given.rollouts,
-        "trained_s": {name: round(seconds, 2) for name, seconds in trained_s.items()},
-        "reported_s": {name: round(seconds, 2) for name, seconds in reported_s.items()},
+        "trained_s": {name: round(total, 2) for name, total in trained_s.items()},
+        "reported_s": {name: round(total, 2) for name, total in reported_s.items()},
     }
     print(json.dumps(figures))
     if given.output:
-        update_json(given.output, figures | {"machine": machine(), "commit": commit()})
+        update_json(given.output, figures | {"machine": machine(), "commit": commit(), "seconds": seconds})
 
 
 if __name__ == "__main__":
