@@ -5,15 +5,17 @@
 Three runs of slime's `train.py`, each with one cell on the CPU, take turns on the same rollouts, in which half of the groups
 have equal rewards. Each saves a checkpoint and then pauses before every complete rollout, as after a slow save.
 
-    reported_over_measured: The reported seconds over the difference in the driver's `train` phases, from rollout 3 on.
-    idle_saved_share: The seconds that a run which omits nothing reports, as a fraction of its `train` phases.
+    reported_over_measured: The reported seconds over the difference between the runs' `perf/train_time`, from rollout 3 on.
+    idle_saved_share: The seconds that a run which omits nothing reports, as a fraction of its `perf/train_time`.
 
-The estimate rests on three complete rollouts, so leave a core free. The other keys of --output are kept.
+Here, that timer counts the actor's CPU time. With the wall clock on shared cores, where similar rollouts took 0.9 to 3.8 s,
+two runs gave 1.35 and 0.61 for the first figure, and -0.06 and -0.09 for the second. The other keys of --output are kept.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
 import json
 import random
 import sys
@@ -32,8 +34,8 @@ from environment import use_testbed
 use_testbed()
 
 from benchmarks.result_file import commit, machine, update_json
+from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.threads import wait_until
-from trainer_hooks.log import read_events
 from trainer_hooks.run_report import rollout_rows
 from trainer_hooks.zero_advantages import LEAN, SAVED_TIME
 
@@ -42,6 +44,7 @@ SHAPE = dict(layers=2, hidden=256, heads=4, kv_heads=4, head_dim=64, ffn=1024)
 RUNS = {"complete": "--use-kl-loss", "lean": f"--use-kl-loss {LEAN}", "idle": f"--entropy-coef 0.01 {LEAN}"}
 GROUPS, ANSWERS = 4, 4
 _SLOW_SAVE_S, _TURN_S = 2.0, 600.0
+_TIMES = "train_times.txt"
 
 
 def take_turn(args: argparse.Namespace, rollout_id: int, source: object, evaluation: bool = False) -> list[list[Any]]:
@@ -68,6 +71,37 @@ def take_turn(args: argparse.Namespace, rollout_id: int, source: object, evaluat
     return groups
 
 
+def spec(args: argparse.Namespace, *rest: Any) -> Any:
+    """Return the testbed's layers. This runs in the train actor, where an init hook would keep every pass."""
+    from trainer_hooks.chaos.testbed import layers
+
+    _count_cpu_time(Path(args.output_dir, _TIMES))
+    return layers.spec(args, *rest)
+
+
+@functools.cache
+def _count_cpu_time(path: Path) -> None:
+    """Make slime's timer `train` count CPU time, and append its values to `path`."""
+    from slime.backends.megatron_utils.actor import Timer
+
+    began: dict[str, float] = {}
+
+    @wrapper_of(Timer, "start")
+    def start(original: Original, timer: object, name: str) -> None:
+        """Other processes on the cores must not change the time."""
+        began[name] = time.process_time()
+        original(timer, name)
+
+    @wrapper_of(Timer, "add")
+    def add(original: Original, timer: object, name: str, seconds: float) -> None:
+        """Other processes on the cores must not change the time."""
+        if name == "train":
+            seconds = time.process_time() - began[name]
+            with path.open("a") as file:
+                print(seconds, file=file)
+        original(timer, name, seconds)
+
+
 def train(scratch: Path, rollouts: int) -> None:
     """Run all `RUNS`, each in the folder of its name."""
     from framework_runs import running
@@ -81,7 +115,8 @@ def train(scratch: Path, rollouts: int) -> None:
             options = f"""{more} --num-trainer-cells 1 --output-dir {scratch / name} --num-rollout {rollouts}
                 --global-batch-size {GROUPS * ANSWERS} --data-pad-size-multiplier 8 --ref-load {job}/hf --kl-loss-coef 0
                 --save {scratch / name}/saved --save-interval 10 --heartbeat-misses 120 --disable-rollout-global-dataset
-                --load-debug-rollout-data= --rollout-function-path benchmarks.cells.bench_lean_gain.take_turn"""
+                --load-debug-rollout-data= --rollout-function-path benchmarks.cells.bench_lean_gain.take_turn
+                --spec benchmarks.cells.bench_lean_gain spec"""
             processes[name] = stack.enter_context(running(job, scratch / f"{name}.log", *options.split()))
         deadline = time.monotonic() + _TURN_S + 20 * rollouts
         while None in (statuses := {name: process.poll() for name, process in processes.items()}).values():
@@ -95,9 +130,8 @@ def train(scratch: Path, rollouts: int) -> None:
 
 
 def training_seconds(run: Path) -> list[float]:
-    """Return the driver's own measurement of each rollout's training."""
-    events = read_events(run / "events.jsonl")
-    return [round(event["seconds"], 3) for event in events if event.kind == "phase" and event["phase"] == "train"]
+    """Return each rollout's `perf/train_time`."""
+    return [round(float(line), 3) for line in (run / _TIMES).read_text().splitlines()]
 
 
 def main() -> None:
