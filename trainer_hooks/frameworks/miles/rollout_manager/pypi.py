@@ -44,6 +44,8 @@ from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
 
 #: The `rollout/` metrics that miles-rl averages over the unmasked tokens of each sample.
 _MEANS_OF_TOKENS = ("log_probs", "ref_log_probs", "rollout_log_probs", "returns", "advantages", "values", "entropy")
+#: Miles' own split. `use_trainer_cells` replaces its class by a subclass, whose method calls this one.
+_MILES_SPLIT = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
 
 
 def install(rank: FrameworkRank) -> None:
@@ -211,9 +213,8 @@ def _store(args: Namespace, batch: Batch) -> Batch:
 
 
 def _split(batch: Batch, ranks: int, put: Put, *, balances: bool) -> None:
-    split = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
     with redirected_puts(rollout, put):
-        split(SimpleNamespace(args=SimpleNamespace(balance_data=balances)), batch, ranks)
+        _MILES_SPLIT(SimpleNamespace(args=SimpleNamespace(balance_data=balances)), batch, ranks)
 
 
 def _with_whole_batches(manager: type) -> type:
