@@ -5,7 +5,8 @@
 The file maps each case's name to the framework's options and to ours. With two cells, one is killed in the second of four
 rollouts. With the engine, a whole job checks its logprobs against the trainer's. The last output line has each case's
 result: {"refused": the launcher's message}, {"failed": the error}, or {"difference": ..., "omits": ...}. The difference
-is the largest of any weight. In a Miles with a worker manager, it is the largest relative one of a step's gradient norm.
+is the largest of any weight. In a Miles without cells or with a worker manager, it is the largest relative one of a
+step's gradient norm.
 """
 
 import contextlib
@@ -27,7 +28,6 @@ import torch  # noqa: E402
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402  # isort: skip
 
-import forked  # noqa: E402
 import launched  # noqa: E402
 from framework_runs import LIMIT_S, running  # noqa: E402
 from installed_framework import installed, start, use_omissions  # noqa: E402
@@ -37,13 +37,15 @@ from trainer_hooks.audit import audit  # noqa: E402
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options  # noqa: E402
 from trainer_hooks.chaos.testbed.train_host import live_options  # noqa: E402
 from trainer_hooks.frameworks.options.args import add_launcher_arguments  # noqa: E402
+from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER  # noqa: E402
 from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
+from trainer_hooks.frameworks.releases.needs import Feature  # noqa: E402
 from trainer_hooks.log import read_events  # noqa: E402
 
 ROLLOUTS = 4
 KILL = "before_vote:SIGKILL:trainer:1@1"
 #: Only these trees' train actors can run outside Ray.
-HAS_HARNESS = FRAMEWORK == "slime" or has_rollout_manager()
+HAS_HARNESS = FRAMEWORK == "slime" or (has_rollout_manager() and installed().has(Feature.CELLS))
 
 
 def write_job(job):
@@ -100,10 +102,11 @@ def in_a_job(job, theirs, ours):
     directory = Path(tempfile.mkdtemp(dir=job))
     kill = f"--inject-fault {KILL}" * (cells_in(ours) > 1)
     unused = "--rollout-num-gpus 1 --disable-rollout-global-dataset"  # Miles wants both also for recorded samples.
-    words = stock_options(job, f"{theirs} {ours} {kill} {unused} --output-dir {directory}/run")
+    words = stock_options(job, f"{theirs} {ours} {kill} {unused} --scratch-dir {directory}/run")
     with running(job, directory / "log", *words) as run:
         assert run.wait(LIMIT_S) == 0, (directory / "log").read_text()[-3000:]
-    steps = re.findall(r"step (\d+): \{.*'train/grad_norm': ([\d.e-]+)", (directory / "log").read_text())
+    logged = "".join(file.read_text() for file in directory.glob(f"run/{STEPS_FOLDER}/*"))
+    steps = re.findall(r"step (\d+): \{.*'train/grad_norm': ([\d.e-]+)", logged)
     assert len(dict(steps)) == ROLLOUTS, steps
     return [float(norm) for _, norm in sorted(dict(steps).items())]
 
@@ -145,6 +148,8 @@ def result_of(job, theirs, ours):
 
 def main(cases):
     if HAS_HARNESS:
+        import forked
+
         from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 
         FrameworkRank.preload()
