@@ -290,6 +290,7 @@ def test_an_evaluation_is_no_resume_and_has_its_own_log(tmp_path, monkeypatch):
     script.run_in_cells(6)
     before = files(tmp_path)
     monkeypatch.setattr(launch, "trainer_cell_problems", lambda args: [])
+    monkeypatch.setattr(launch, "framework_version", lambda framework: "slime")
     monkeypatch.setattr("trainer_hooks.frameworks.restart.launches._cell_runs", [])
     script.options["num_rollout"] = 0
     args = script.parse("--ckpt-step 3")

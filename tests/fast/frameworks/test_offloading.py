@@ -1,6 +1,7 @@
 """When a rank with --offload-train moves its model. Each move of a large model takes seconds."""
 
 import contextlib
+from argparse import Namespace
 from unittest.mock import Mock
 
 import pytest
@@ -79,7 +80,7 @@ def test_a_replacement_ends_its_heal_like_its_source(start, source_is_awake, mon
     source, replacement, sent = start(replacement=False), start(replacement=True), {}
     for rank in (source, replacement):
         rank.model, rank.role, rank.weights_backuper = [], "critic", Mock(backup_tags=[])
-        rank.optimizer, rank.opt_param_scheduler = Mock(), Mock()
+        rank.optimizer, rank.opt_param_scheduler, rank.args = Mock(), Mock(), Namespace()
     if source_is_awake:
         source.wake_up()
     source.heal("", 1, 0, lambda: sent.update(source.state()))

@@ -42,6 +42,7 @@ def test_a_whole_run_leaves_the_frameworks_files(tmp_path, options, recovery, as
 @pytest.mark.parametrize(("given_rollouts", "saved"), [(None, [3, 6, 7, 11, 13]), (14, [3, 7, 11, 13])])
 def test_an_epoch_ends_with_a_save_only_if_the_framework_counts_epochs(tmp_path, monkeypatch, given_rollouts, saved):
     monkeypatch.setattr(launch, "trainer_cell_problems", lambda args: [])
+    monkeypatch.setattr(launch, "framework_version", lambda framework: "slime")
     monkeypatch.setattr(launches, "_cell_runs", [])
     monkeypatch.setattr(launch.importlib, "import_module", mock.Mock())
     args = Script(tmp_path, save_interval=4, num_epoch=2, num_rollout=given_rollouts).parse()

@@ -63,7 +63,8 @@ def test_a_rule_for_one_framework_names_an_option_of_that_framework():
 
 
 def test_the_launcher_applies_every_part_of_the_table():
-    keys = {tuple(eval(ast.unparse(one), vars(rules)) for one in call.args[1:]) for call in calls("rule_problems")}
+    applications = calls(("rule_problems", "broken_rules"))
+    keys = {tuple(eval(ast.unparse(one), vars(rules)) for one in call.args[1:]) for call in applications}
     assert {(*key, rules.BOTH)[:2] for key in keys} == RULES.keys()
 
 

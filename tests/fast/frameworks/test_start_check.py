@@ -23,7 +23,6 @@ def placement_group(monkeypatch):
     modules = {name: ModuleType(name) for name in ("fake", "fake.ray", "fake.ray.placement_group", "fake.script")}
     for name, module in modules.items():
         monkeypatch.setitem(sys.modules, name, module)
-    modules["fake"].ray, modules["fake.ray"].placement_group = modules["fake.ray"], modules["fake.ray.placement_group"]
 
     async def update_weights():
         return "updated"

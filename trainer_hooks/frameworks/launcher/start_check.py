@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import importlib
 import inspect
 import logging
 import time
@@ -20,7 +21,6 @@ import httpx
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.distributed.ports import base_url
-from megatron_rollout.patches import require
 from megatron_rollout.ray_utils import ray
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.imported_names import replace_everywhere
@@ -50,7 +50,7 @@ class StartCheck:
 
         With a worker manager, that is the first weight update, before which a colocated server does not listen.
         """
-        module = require(f"{framework}.ray", "placement_group", reason="Check what the framework has started.")
+        module = importlib.import_module(f"{framework}.ray.placement_group")
         name = "update_weights" if hasattr(module, "update_weights") else "create_training_models"
         original = getattr(module, name)
 

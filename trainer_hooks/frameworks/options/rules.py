@@ -233,6 +233,11 @@ RULES: dict[tuple[str, str], list[Rule]] = {
 }
 
 
+def broken_rules(args: Namespace, feature: str, framework: str = BOTH) -> list[Rule]:
+    """Return the rules of `RULES[feature, framework]` that the options break."""
+    return [rule for rule in RULES[feature, framework] if rule.problem(args)]
+
+
 def rule_problems(args: Namespace, feature: str, framework: str = BOTH) -> list[str]:
     """Return one message for each rule of `RULES[feature, framework]` that the options break."""
     return [problem for rule in RULES[feature, framework] if (problem := rule.problem(args))]

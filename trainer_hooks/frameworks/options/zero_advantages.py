@@ -11,7 +11,7 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from trainer_hooks.frameworks.options.rules import BOTH, CELLS, RULES, SKIP
+from trainer_hooks.frameworks.options.rules import CELLS, SKIP, broken_rules
 from trainer_hooks.frameworks.settings import Settings, option
 
 _HOOK = re.compile(r"custom_\w+_path|rollout_data_postprocess_path")
@@ -93,10 +93,9 @@ def trainer_functions(args: Namespace) -> dict[str, str]:
 
 
 def _rule_obstacles(args: Namespace) -> Iterator[Obstacle]:
-    for rule in (*RULES[SKIP, BOTH], *RULES[SKIP, "slime"]):
-        if rule.problem(args):
-            value = option(args, rule.name) if rule.allowed else ""
-            yield Obstacle(rule.flag, rule.remedy, getattr(value, "value", value))  # Miles has enums.
+    for rule in broken_rules(args, SKIP) + broken_rules(args, SKIP, "slime"):
+        value = option(args, rule.name) if rule.allowed else ""
+        yield Obstacle(rule.flag, rule.remedy, getattr(value, "value", value))  # Miles has enums.
 
 
 def _hook_obstacles(args: Namespace) -> Iterator[Obstacle]:
