@@ -291,6 +291,7 @@ def test_an_evaluation_is_no_resume_and_has_its_own_log(tmp_path, monkeypatch):
     before = files(tmp_path)
     monkeypatch.setattr(launch, "trainer_cell_problems", lambda args: [])
     monkeypatch.setattr(launch, "framework_version", lambda framework: "slime")
+    monkeypatch.setattr(launch, "write_run_facts", lambda args, version: None)
     monkeypatch.setattr("trainer_hooks.frameworks.restart.launches._cell_runs", [])
     script.options["num_rollout"] = 0
     args = script.parse("--ckpt-step 3")

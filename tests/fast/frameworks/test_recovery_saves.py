@@ -43,6 +43,7 @@ def test_a_whole_run_leaves_the_frameworks_files(tmp_path, options, recovery, as
 def test_an_epoch_ends_with_a_save_only_if_the_framework_counts_epochs(tmp_path, monkeypatch, given_rollouts, saved):
     monkeypatch.setattr(launch, "trainer_cell_problems", lambda args: [])
     monkeypatch.setattr(launch, "framework_version", lambda framework: "slime")
+    monkeypatch.setattr(launch, "write_run_facts", lambda args, version: None)
     monkeypatch.setattr(launches, "_cell_runs", [])
     monkeypatch.setattr(launch.importlib, "import_module", mock.Mock())
     args = Script(tmp_path, save_interval=4, num_epoch=2, num_rollout=given_rollouts).parse()
