@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-import slime
+from framework_modules import framework_module
 from slime_forks import CHANGES, copy_of, insert, make_fork
 from survey_trees import run_cases
 
@@ -12,7 +12,7 @@ from trainer_hooks.frameworks.releases.training_step import differing_files
 
 pytestmark = [pytest.mark.only("slime"), pytest.mark.timeout(1600)]
 
-PACKAGE = Path(next(iter(slime.__path__)))
+PACKAGE = Path(framework_module("utils").__path__[0]).parent
 LEAN, ONE_CELL, TWO_CELLS = "--lean-steps", "--lean-steps --num-trainer-cells 1", "--num-trainer-cells 2"
 #: The fork's options and ours, for which omitted work would change the weights.
 OMISSIONS = {
