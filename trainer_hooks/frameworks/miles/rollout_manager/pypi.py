@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -44,8 +44,6 @@ from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
 
 #: The `rollout/` metrics that miles-rl averages over the unmasked tokens of each sample.
 _MEANS_OF_TOKENS = ("log_probs", "ref_log_probs", "rollout_log_probs", "returns", "advantages", "values", "entropy")
-#: Miles' own split. `use_trainer_cells` replaces its class by a subclass, whose method calls this one.
-_MILES_SPLIT = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
 
 
 def install(rank: FrameworkRank) -> None:
@@ -198,6 +196,12 @@ class _PypiGroup(AsyncGroup):
         return self._values
 
 
+def _miles_split() -> Callable[..., object]:
+    """Return Miles' own split. `use_trainer_cells` replaces its class by a subclass, whose method calls this one."""
+    bases = rollout.RolloutManager.__ray_actor_class__.__mro__[::-1]
+    return next(base._split_train_data_by_dp for base in bases if hasattr(base, "_split_train_data_by_dp"))
+
+
 def _store(args: Namespace, batch: Batch) -> Batch:
     """Store the samples of `batch` and plan its steps, both with Miles' own split."""
 
@@ -214,7 +218,7 @@ def _store(args: Namespace, batch: Batch) -> Batch:
 
 def _split(batch: Batch, ranks: int, put: Put, *, balances: bool) -> None:
     with redirected_puts(rollout, put):
-        _MILES_SPLIT(SimpleNamespace(args=SimpleNamespace(balance_data=balances)), batch, ranks)
+        _miles_split()(SimpleNamespace(args=SimpleNamespace(balance_data=balances)), batch, ranks)
 
 
 def _with_whole_batches(manager: type) -> type:
