@@ -8,8 +8,8 @@ have equal rewards. Each saves a checkpoint and then pauses before every complet
     reported_over_measured: The reported seconds over the difference between the runs' `perf/train_time`, from rollout 3 on.
     idle_saved_share: The seconds that a run which omits nothing reports, as a fraction of its `perf/train_time`.
 
-Here, that timer counts the actor's CPU time. With the wall clock on shared cores, where similar rollouts took 0.9 to 3.8 s,
-two runs gave 1.35 and 0.61 for the first figure, and -0.06 and -0.09 for the second. The other keys of --output are kept.
+Here, that timer counts the actor's CPU time, because other load on the machine can move the wall clock's first figure
+by more than a third. The other keys of --output are kept.
 """
 
 from __future__ import annotations
