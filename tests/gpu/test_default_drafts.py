@@ -1,12 +1,9 @@
 """An engine starts only with sampling kernels that agree with torch, and keeps default drafts only if they fit."""
 
-import importlib.util
-import sys
-from pathlib import Path
-
 import pytest
 import torch
 from engine_support import add_all, finish, prompts
+from mutated_kernels import plant_in_source
 
 from megatron_rollout.engine import start_check
 from megatron_rollout.engine.start_check import DROPPED, LACKS_MEMORY, samples_like_torch
@@ -47,16 +44,6 @@ def samples(engine):
         engine, prompts(3, 8000), lambda i: SamplingParams(max_new_tokens=12, ignore_eos=True, temperature=i, seed=i)
     )
     return {name: (output.output_ids, output.logprobs) for name, output in finish(engine).items()}
-
-
-def plant(monkeypatch, directory, module, old, new):
-    name = f"megatron_rollout.kernels.{module}"
-    source = Path(importlib.import_module(name).__file__).read_text()
-    assert source.count(old) == 1
-    (path := directory / f"{module}.py").write_text(source.replace(old, new))
-    spec = importlib.util.spec_from_file_location(name, path)
-    monkeypatch.setitem(sys.modules, name, importlib.util.module_from_spec(spec))
-    spec.loader.exec_module(sys.modules[name])
 
 
 @pytest.mark.parametrize(
@@ -100,7 +87,7 @@ def test_a_kernel_fault_ends_the_start_and_its_remedy_gives_sound_tokens(
     with monkeypatch.context() as environment:  # With uniform noise, torch's rounding can select other tokens.
         environment.setenv(variable, "0")
         expected = samples(make_rank("small-cpu", **settings).engine)
-    plant(monkeypatch, tmp_path, *FAULTS[kernel])
+    plant_in_source(monkeypatch, tmp_path, *FAULTS[kernel])
     with pytest.raises(RuntimeError, match=f"kernels differ from torch on this GPU.*set {variable}=0"):
         make_rank("small-cpu", **settings)
     monkeypatch.setenv(variable, "0")
@@ -108,7 +95,7 @@ def test_a_kernel_fault_ends_the_start_and_its_remedy_gives_sound_tokens(
 
 
 def test_the_engine_that_replaces_default_drafts_is_checked(make_rank, monkeypatch, tmp_path):
-    plant(monkeypatch, tmp_path, *FAULTS["chunk"])  # Only the plain engine inverts the CDF.
+    plant_in_source(monkeypatch, tmp_path, *FAULTS["chunk"])  # Only the plain engine inverts the CDF.
     monkeypatch.setattr(start_check, "sampling_bytes", lambda *_: 2**60)
     with pytest.raises(RuntimeError, match="MEGATRON_ROLLOUT_SAMPLING_KERNELS=0"):
         make_rank("small-cpu", **SMALL | DEFAULT)

@@ -3,11 +3,10 @@
 import functools
 import importlib.util
 import math
-import sys
-from pathlib import Path
 
 import pytest
 import torch
+from mutated_kernels import plant_in_source
 from recurrent_layers import LAYERS
 
 from benchmarks.shapes import write_config
@@ -38,17 +37,6 @@ def lose_the_ring(arguments):
 
 def round_differently(arguments):
     arguments["SCALARS"] = arguments["SCALARS"] * (1 + 2**-23)
-
-
-def plant_in_source(monkeypatch, directory, module, old, new):
-    """Replace a module of kernels by a copy in which the text `old` has become `new`."""
-    name = f"megatron_rollout.kernels.{module}"
-    source = Path(importlib.import_module(name).__file__).read_text()
-    assert source.count(old) == 1
-    (path := directory / f"{module}.py").write_text(source.replace(old, new))
-    spec = importlib.util.spec_from_file_location(name, path)
-    monkeypatch.setitem(sys.modules, name, importlib.util.module_from_spec(spec))
-    spec.loader.exec_module(sys.modules[name])
 
 
 def measure(sizes, directory, **settings):

@@ -66,7 +66,7 @@ class RunOnBrokenGpus:
     def requeue_onto_a_busy_port(self):
         """Kill the driver and run its command again, as a scheduler does. The next server fails in its start."""
         self.driver.kill()
-        self.driver.wait()
+        self.driver.wait(60)
         for name in ("port", "no node"):  # The second file lets rollout 1 go on.
             (self._broken / name).touch()
         self._launch()
