@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
-from collections.abc import Sequence
+import os
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -71,6 +73,21 @@ def _safe_open(path: Path) -> Any:
         raise SafetensorError(f"{path}: {error}") from error
 
 
+@contextlib.contextmanager
+def _same_directory(directory: Path) -> Iterator[os.stat_result]:
+    """Provide a directory's status, and raise FileNotFoundError if another directory takes its path meanwhile.
+
+    The directory is held open, because a file system may otherwise give its inode number to a later version.
+    """
+    descriptor = os.open(directory, getattr(os, "O_PATH", os.O_RDONLY))
+    try:
+        yield os.fstat(descriptor)
+        if not os.path.samestat(os.fstat(descriptor), directory.stat()):
+            raise FileNotFoundError(f"{directory}: the checkpoint was replaced by another version while it was opened")
+    finally:
+        os.close(descriptor)
+
+
 def stored_files(directory: Path) -> dict[str, str] | None:
     """Return the file of each tensor of a checkpoint, or None if the directory has only a configuration."""
     if (path := directory / INDEX).is_file():
@@ -99,14 +116,16 @@ class HFReader:
 
     def __init__(self, directory: str | Path) -> None:
         self.directory = Path(directory)
-        before = self.directory.stat()
-        if (listing := stored_files(self.directory)) is None:
-            raise FileNotFoundError(
-                f"{self.directory}: neither {SINGLE} nor {INDEX} is there, so it has no weights to load"
-            )
-        self._stored = listing
-        self._open = {file: _safe_open(self.directory / file) for file in sorted(set(self._stored.values()))}
-        self._check_quantization()
+        with _same_directory(self.directory) as status:
+            if (listing := stored_files(self.directory)) is None:
+                raise FileNotFoundError(
+                    f"{self.directory}: neither {SINGLE} nor {INDEX} is there, so it has no weights to load"
+                )
+            self._stored = listing
+            self._open = {file: _safe_open(self.directory / file) for file in sorted(set(self._stored.values()))}
+            self._check_quantization()
+        #: Identifies this version of the directory on every host that shares it.
+        self.identity = status.st_ino, status.st_mtime_ns
         self.files = {name: self._stored[stored] for name, stored in weights_among(self._stored)}
         # Maps a weight's name to its fused tensor and its index in that tensor.
         self._fused: dict[str, tuple[str, tuple[int, slice]]] = {}
@@ -115,13 +134,6 @@ class HFReader:
             file = self.files.pop(stored)
             for name, index in fused_experts(stored, self._untransposed_shape(stored)).items():
                 self.files[name], self._fused[name] = file, (stored, index)
-        after = self.directory.stat()
-        if (before.st_dev, before.st_ino) != (after.st_dev, after.st_ino):
-            raise FileNotFoundError(
-                f"{self.directory}: the checkpoint was replaced by another version while it was opened"
-            )
-        #: Identifies this version of the directory on every host that shares it.
-        self.identity = after.st_ino, after.st_mtime_ns
 
     def _find_transposed(self) -> set[str]:
         """Return the fused tensors that are stored as [experts, inputs, outputs], as in Qwen3-VL checkpoints."""

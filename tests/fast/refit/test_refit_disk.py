@@ -17,6 +17,7 @@ import torch
 from safetensors.torch import save_file
 
 from megatron_rollout.directories import directory_of, remove_old, versions
+from megatron_rollout.model import checkpoint
 from megatron_rollout.model.checkpoint import INDEX, HFReader
 from megatron_rollout.refit.transports import DiskTransfer, VersionGone, open_version
 
@@ -53,6 +54,27 @@ def test_a_slow_reader_finishes_with_its_version(tmp_path: Path) -> None:
     assert _values(slow) == {1}
     with pytest.raises(VersionGone, match=r"version 0*1 cannot be read .*the newest one there is version 4"):
         open_version(directory_of(tmp_path, 1))
+
+
+def test_a_later_version_with_the_same_inode_number_is_noticed(tmp_path: Path, monkeypatch) -> None:
+    """File systems such as ext4 give a new directory the inode number of a removed one."""
+    path, open_file = tmp_path / "weights", checkpoint._safe_open
+    _write(path, 1)
+    inode = path.stat().st_ino
+
+    def replace_and_open(file: Path) -> Any:
+        if file.name == "part-0.safetensors":  # Once a file is open, its directory keeps its inode.
+            _write(path, 2)
+        if file.name == "part-1.safetensors":
+            for version in range(3, 20):
+                _write(path, version)
+                if path.stat().st_ino == inode:
+                    break
+        return open_file(file)
+
+    monkeypatch.setattr(checkpoint, "_safe_open", replace_and_open)
+    with pytest.raises(VersionGone, match="replaced by another version while it was opened"):
+        open_version(path)
 
 
 @pytest.mark.parametrize("in_place", [False, True], ids=["a directory a version", "one directory, replaced"])
