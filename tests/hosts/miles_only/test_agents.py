@@ -122,7 +122,7 @@ def session_server(args: Any, engines: Sequence[str], monkeypatch: pytest.Monkey
     for name in ("shlex", "compute_engine_launch_cmd", "INFERENCE_CONTROLLER_WORKER_CLASS"):
         monkeypatch.setattr(inference, name, getattr(inference, name))
     monkeypatch.setattr(train, "_TRAINER_ACTOR_CLASSES", dict(train._TRAINER_ACTOR_CLASSES))
-    _use_servers_as_workers([])
+    _use_servers_as_workers(args)
     with serving(inference.specs_router(args)[0], "router") as url, bind_socket("127.0.0.1") as dead:
         for engine in [f"http://127.0.0.1:{dead.getsockname()[1]}", *engines]:
             httpx.post(f"{url}/add_worker", params={"url": engine}).raise_for_status()
