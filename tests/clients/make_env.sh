@@ -17,7 +17,7 @@ if [[ $1 == sglang ]]; then
   install blake3 gguf ipython meteorjson msgspec nvidia-ml-py openai==2.8.0 partial-json-parser psutil pybase64 \
     sentencepiece xxhash zstandard
 elif [[ $1 == agents ]]; then
-  install litellm==1.115.1 langchain-openai==1.8.11 verifiers==0.4.0
+  install litellm==1.115.1 langchain-openai==1.8.11 verifiers==0.4.0 renderers==0.4.1 # verifiers fails to import with 0.5.0.
 elif [[ $1 == nemo-rl ]]; then
   install --no-deps absl-py==2.5.1 antlr4-python3-runtime==4.9.3 cffi cloudpickle datasets==4.8.5 dill hydra-core==1.3.8 \
     importlib-metadata multiprocess nvidia-ml-py omegaconf==2.3.0 psutil pycparser pyvers scipy soundfile \
