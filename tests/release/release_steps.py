@@ -248,7 +248,6 @@ _BENCHMARKS = (
             "-m benchmarks.cells.bench_host_cells --quick",
             "-m benchmarks.cells.bench_zero_advantages --rounds 3",
             "-m benchmarks.cells.bench_lean_gain --rollouts 11",
-            "-m benchmarks.cells.bench_lean_gain --rollouts 11",
             "-m benchmarks.cells.bench_logit_memory --quick",
             runner='"$ENVS/slime/bin/python"',
         ),
@@ -286,7 +285,8 @@ _BENCHMARKS = (
 _IN_ROTATION = (
     Step("slime-0.20", 40, _hosts("slime-0.20", f"tests/hosts/test_cells.py {_NEWER_WRITER} {_ALSO_SLOW}")),
     Step("slime-0.20-te", 30, _hosts("slime-0.20", f"{_DIFFERENTIAL} {_NEWER_WRITER} {_TRANSFORMER_ENGINE}")),
-    *_in_parts("miles-dev", "miles-dev", _ALSO_SLOW, "a-l", "m-z"),
+    # This is one step, because two jobs of that commit on one machine choose the same ports.
+    Step("miles-dev", 60, _hosts("miles-dev", f"tests/hosts {_ALSO_SLOW}")),
     Step("miles-dev-te", 30, _if_any(_hosts("miles-dev", f"tests/hosts {_TRANSFORMER_ENGINE}"))),
     Step(
         "clients",
