@@ -36,9 +36,9 @@ KINDS: dict[str, Kind] = {
         "A driver started or resumed. trainer_cells, rollout_cells: configured counts. checksums: whether cells report "
         "`weights` after each committed version and each weight update (default true). colocated: trainer cell i is "
         "rollout cell i, and they die together. generates: whether samples come from rollout cells of this run "
-        "(default true). model: its name, for display. options: a digest of the command line of slime or Miles.",
+        "(default true). model: its name, for display.",
         {"run": str, "trainer_cells": int, "rollout_cells": int},
-        {"resumed": bool, "checksums": bool, "colocated": bool, "generates": bool, "model": str, "options": str},
+        {"resumed": bool, "checksums": bool, "colocated": bool, "generates": bool, "model": str},
         durable=True,
     ),
     "generated": Kind("A rollout cell finished samples.", {"rollout_id": int, "cell": int, "samples": SAMPLES}),
@@ -174,9 +174,9 @@ KINDS: dict[str, Kind] = {
         'none). identity: the one that it carries ("": none; null: unreadable). saves_as: the identity that this driver '
         "gives its own checkpoints. load_options: those that the user has given for this role. save: the "
         "directory of its checkpoints. positions: that of the dataset positions. retains: in release 1898d3d, its "
-        "[--save-retain-interval, --save-interval].",
+        "[--save-retain-interval, --save-interval]. options: a digest of the launcher's command line.",
         {"role": str, "rollout_id": (int, None), "identity": (str, None), "saves_as": str},
-        {"load_options": dict, "save": str, "positions": str, "retains": list},
+        {"load_options": dict, "save": str, "positions": str, "retains": list, "options": str},
         durable=True,
     ),
     "checkpoint_began": Kind(

@@ -24,6 +24,8 @@ class RestartState:
 
     # `prepare_resume` sets the next fields when a launch begins.
     output_dir: str = ""
+    #: The launch's `Settings.checkpoint_identity`, by which the event log names it.
+    driver: str = ""
     #: A digest of the weights that the launch began with, or "" if it resumed from a checkpoint.
     initial_weights: str = ""
     #: The rollout of the newest checkpoint that the launch has found, until that launch has come up. A user's launch may

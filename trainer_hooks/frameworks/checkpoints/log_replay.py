@@ -67,11 +67,11 @@ class LogReplay:
 
     def _on_run_started(self, event: Event) -> None:
         self._driver = ""
-        self._options = event.get("options")
 
     def _on_loaded(self, event: Event) -> None:
         role = event["role"]
         self._driver = event["saves_as"]
+        self._options = event.get("options")
         self.drivers.add(self._driver)
         self._load_options[self._driver, role] = event.get("load_options")
         self._position_directories[self._driver] = event.get("positions")

@@ -8,6 +8,7 @@ import os
 import uuid
 from argparse import Namespace
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from megatron_rollout.config import ConfigError
@@ -20,6 +21,7 @@ from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_sou
 from trainer_hooks.frameworks.checkpoints.refusals import choices, explain_loss, explain_undone_rollback, remedy_for
 from trainer_hooks.frameworks.checkpoints.restart_checks import note_checkpoint, note_initial_weights, note_missing_log
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
+from trainer_hooks.frameworks.restart_state import RestartState, options_digest
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.log import EventLog, LogCorrupt, LogInUse
 
@@ -44,7 +46,9 @@ def prepare_resume(args: Namespace) -> bool:
             launcher has restarted the run, and its log, its latest checkpoint or its initial weights are not as before.
     """
     path = Path(args.output_dir) / "events.jsonl"
-    Settings(args).checkpoint_identity = uuid.uuid4().hex[:12]
+    Settings(args).checkpoint_identity = driver = uuid.uuid4().hex[:12]
+    Settings(args).options_digest = options_digest()
+    replace(RestartState.current(), driver=driver).make_current()
     roles = options_by_role(args)
     saving_roles = [role_args for role_args in roles.values() if option(role_args, "save")]
     Settings(args).save_directories = tuple(os.path.abspath(role_args.save) for role_args in saving_roles)

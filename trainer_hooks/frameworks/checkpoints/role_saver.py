@@ -90,6 +90,8 @@ class RoleSaver:
         fields: dict[str, object] = {name: os.path.abspath(path) for name, path in directories.items() if path}
         if (load_options := (settings.load_options or {}).get(cells.role)) is not None:
             fields["load_options"] = load_options
+        if settings.options_digest:
+            fields["options"] = settings.options_digest
         cells.log.append(
             "loaded", role=cells.role, rollout_id=rollout, identity=loaded, saves_as=self._identity, **fields
         )

@@ -27,7 +27,6 @@ from trainer_hooks.frameworks.driver.growth import GpuRequest, MoreGpus
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.phases import timed
-from trainer_hooks.frameworks.restart_state import options_digest
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.ledger import Ledger
 from trainer_hooks.log import EventLog
@@ -42,7 +41,7 @@ class Run(RunBase[TrainGroup]):
     An existing event log is continued.
     """
 
-    #: The run of this process, once its script has created a train group.
+    #: The run of this process, once it has created a train group. With Miles' worker manager, an actor does that.
     current: ClassVar[Run | None] = None
 
     def __init__(self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str]) -> None:
@@ -54,7 +53,7 @@ class Run(RunBase[TrainGroup]):
         self.tracker = RunTracker(log)
         started = dict(trainer_cells=trainer_cells, rollout_cells=0, checksums=checksums, generates=False)
         resumed = self.history.first is not None
-        super().__init__(log, self.history.ledger, faults, resumed=resumed, options=options_digest(), **started)
+        super().__init__(log, self.history.ledger, faults, resumed=resumed, **started)
         self.pruner = Pruner()
         self.savers: list[RoleSaver] = []
         #: The rollouts after which all roles save synchronously, to make up for a failed background save. The value is
