@@ -12,7 +12,6 @@ import functools
 import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from itertools import chain
 from math import isfinite
 from numbers import Real
@@ -25,10 +24,8 @@ from ray import ObjectRef
 from ray.actor import ActorHandle
 
 from megatron_rollout.compat._adapters import renamed_method
-from megatron_rollout.sharding import PARTITION, STEP_ROWS, split_train_data_by_dp
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Position, Step
-from trainer_hooks.cells.ranks.early_stop import count_stop_points
 from trainer_hooks.cells.supervision.fleet import Cell, RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, Hung
@@ -42,15 +39,15 @@ from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import is_recovery_due, script_saves_after
 from trainer_hooks.frameworks.driver.live_groups import can_restart, live_groups
 from trainer_hooks.frameworks.driver.run import Run, run_of
-from trainer_hooks.frameworks.driver.sample_statistics import statistics_of
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
-from trainer_hooks.frameworks.driver.skipping import IS_LEAN, SKIPPED, Omissions, longest_trained, zero_share
+from trainer_hooks.frameworks.driver.shares import sample_ids, split_batch
+from trainer_hooks.frameworks.driver.skipping import Omissions, longest_trained, zero_share
 from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import option, roles_in
 from trainer_hooks.frameworks.step_plan import plan_of
-from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values, with_filler
+from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
@@ -309,10 +306,14 @@ class FrameworkCells:
         numbers = {name: [x for x in column if isinstance(x, Real) and isfinite(x)] for name, column in columns.items()}
         means = {name: fmean(column) for name, column in numbers.items() if column}
         means["zero_advantage_share"] = zero_share(self.args, batch)
-        self.run.log.append("accepted", rollout_id=rollout_id, samples=_ids(rollout_id, rows), roles=roles, **means)
+        self.run.log.append(
+            "accepted", rollout_id=rollout_id, samples=sample_ids(rollout_id, rows), roles=roles, **means
+        )
         if dropped := sorted(set(range(len(batch["tokens"]))) - set(rows)):
             cause = "the framework drops rollouts that fill no step"
-            self.run.log.append("abandoned", rollout_id=rollout_id, samples=_ids(rollout_id, dropped), cause=cause)
+            self.run.log.append(
+                "abandoned", rollout_id=rollout_id, samples=sample_ids(rollout_id, dropped), cause=cause
+            )
         self.run.accepted.update((rollout_id, role) for role in roles)
 
     def split(self, data: tuple[int, Batch], cells: int, weights: Sequence[float] | None = None) -> list[Share]:
@@ -322,33 +323,8 @@ class FrameworkCells:
         if self._suspects_a_node and STORED in batch:
             self._suspects_a_node = False
             batch[STORED] = batch[STORED].copied(self.timeouts.progress_s)
-        options = copy.copy(self.args)
-        options.balance_data = True
-        skipped = batch.get(SKIPPED)
-        skipped_rows = skipped.rows if skipped else ()
-        skip = frozenset(chain(*skipped_rows))
-        planned, sizes = plan_of(self.args, batch)
-        statistics = statistics_of(self.args, batch, list(chain(*planned)))
-        counted = _counted(batch)
-        shards = split_train_data_by_dp(options, counted, dp_size=cells, weights=weights, skip=skip, steps=planned)
-        filler = len(batch["tokens"])
-        if STORED not in batch:
-            batch, filler = with_filler(batch)
         min_rows = self._config["dp_size"] * (self._config.get("microbatch_group_size_per_vp_stage") or 1)
-        shares = []
-        for shard in shards:
-            steps = [[shard[PARTITION][row] for row in rows] for rows in shard[STEP_ROWS]]
-            padded_steps = [rows + [filler] * (min_rows - len(rows)) for rows in steps]
-            cell_data = self.build_micro_batches(batch, padded_steps, sizes, filler)
-            samples = [_ids(rollout_id, rows) for rows in steps]
-            tokens = sum(len(batch["tokens"][row]) for row in shard[PARTITION])
-            stop_points = count_stop_points(self.args, cell_data.counts)
-            cell_data = replace(
-                cell_data, skipped=skipped, is_lean=IS_LEAN in batch, padding_row=filler, statistics=statistics
-            )
-            shares.append(Share(cell_data, samples, tokens, stop_points))
-        shares[0] = replace(shares[0], skipped=[_ids(rollout_id, rows) for rows in skipped_rows])
-        return _with_loss_weights(shares)
+        return split_batch(self.args, rollout_id, batch, self.build_micro_batches, cells, weights, min_rows)
 
     def build_micro_batches(
         self, batch: Batch, steps: Sequence[Sequence[int]], global_batch_sizes: Sequence[int], filler: int
@@ -480,26 +456,3 @@ def _dump_of_cell(args: Namespace, index: int) -> str:
 
 def _remote_call(name: str, *arguments: object, **options: object) -> Callable[[ActorHandle], ObjectRef]:
     return lambda actor: getattr(actor, name).remote(*arguments, **options)
-
-
-def _with_loss_weights(shares: Sequence[Share]) -> list[Share]:
-    """Set each cell's loss weights (`CellData.parts`) from its micro-batch count relative to all cells' non-padding ones."""
-    totals = [
-        sum(share.data.counts[step] - fmean(share.data.fillers[step]) for share in shares) or 1.0
-        for step in range(len(shares[0].data.counts))
-    ]
-    weighted = []
-    for share in shares:
-        parts = [count * len(shares) / total for count, total in zip(share.data.counts, totals, strict=True)]
-        weighted.append(replace(share, data=replace(share.data, parts=parts)))
-    return weighted
-
-
-def _counted(batch: Batch) -> Batch:
-    """Return the columns that determine how a batch is split."""
-    return {"rollout_ids": batch["rollout_ids"], "total_lengths": [len(tokens) for tokens in batch["tokens"]]}
-
-
-def _ids(rollout_id: int, rows: Sequence[int]) -> list[str]:
-    """Return sample IDs for the event log. The framework's own indices repeat for multi-segment rollouts."""
-    return [f"{rollout_id}.{row}" for row in rows]
