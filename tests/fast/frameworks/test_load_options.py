@@ -127,7 +127,7 @@ def test_a_run_of_an_earlier_release_is_not_rolled_back_by_an_option_that_it_may
     run = Experiment(tmp_path, "a", in_place=True)
     with monkeypatch.context() as patched:
         real = role_saver.Settings
-        unlogged = dict(load_options=None, position_directory="")
+        unlogged = dict(load_options=None, position_directory="", options_digest="")
         old = lambda args: SimpleNamespace(checkpoint_identity=real(args).checkpoint_identity, **unlogged)  # noqa: E731
         patched.setattr(role_saver, "Settings", old)
         run.launch(4)
