@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -64,6 +65,22 @@ def host_keyword[T](current: Callable[..., T], *args: object, **kwargs: object) 
         warn(f"{current.__name__}(host=...) (now framework)")
         kwargs["framework"] = kwargs.pop("host")
     return current(*args, **kwargs)
+
+
+def with_is_tested(current: Callable[[str, Any], None]) -> Callable[..., None]:
+    """Add the parameter `is_tested`, with which callers of `use_rollouts_ahead` refused other versions of the framework."""
+
+    @functools.wraps(current)
+    def call(framework: str, args: Any, is_tested: bool = True) -> None:
+        from trainer_hooks.frameworks.options.args import raise_if
+
+        if not is_tested:
+            problem = f"this version of {framework} is not supported; see docs/compatibility.md"
+            raise_if([problem], f"--max-rollouts-ahead {args.max_rollouts_ahead}")
+        current(framework, args)
+
+    del call.__wrapped__  # `inspect.signature` then shows the released parameters.
+    return call
 
 
 def experts_keyword(current: Callable[..., Path], *args: object, experts: int = 0, **kwargs: object) -> Path:

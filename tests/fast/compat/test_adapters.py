@@ -200,3 +200,10 @@ def test_a_refit_with_the_old_calls_on_both_sides(transport, one_rank, tmp_path)
         generation.resume_after_refit()
         assert [generation.call_all("checksum")[0]] == sent.result(WAIT_S)
         generation.shutdown()
+
+
+def test_use_rollouts_ahead_still_refuses_a_version_that_its_caller_calls_untested():
+    from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
+
+    with pytest.raises(ConfigError, match="this version of slime is not supported"):
+        use_rollouts_ahead("slime", argparse.Namespace(max_rollouts_ahead=1), False)

@@ -7,6 +7,7 @@ from argparse import Namespace
 from collections.abc import Iterator
 
 from trainer_hooks.arguments import ahead_problems
+from trainer_hooks.compat._adapters import with_is_tested
 from trainer_hooks.frameworks.options.args import raise_if, script_is_asynchronous
 from trainer_hooks.frameworks.options.rules import AHEAD, rule_problems
 from trainer_hooks.frameworks.releases.miles_version import is_package
@@ -28,13 +29,10 @@ def _problems(args: Namespace) -> Iterator[str]:
         yield "it needs a weight update after each rollout; use train.py"
 
 
-def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool = True) -> None:
+@with_is_tested
+def use_rollouts_ahead(framework: str, args: Namespace) -> None:
     """Make the framework use the rollout function of `--max-rollouts-ahead`. Raise ConfigError for unsupported options."""
-    if is_tested:
-        problems = list(_problems(args))
-    else:  # Only earlier releases' callers pass this. The launcher asks `releases/needs.py`.
-        problems = [f"this version of {framework} is not supported; see docs/compatibility.md"]
-    raise_if(problems, f"--max-rollouts-ahead {args.max_rollouts_ahead}")
+    raise_if(list(_problems(args)), f"--max-rollouts-ahead {args.max_rollouts_ahead}")
     if args.custom_generate_function_path or args.multimodal_keys:
         warnings.warn(ahead.CANNOT_CONTINUE, stacklevel=1)
         args.max_rollouts_ahead = 0

@@ -22,7 +22,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -341,10 +341,19 @@ def framework_version(framework: Framework) -> str:
             if distribution == framework.name or os.path.exists(str(installed.locate_file(framework.name))):
                 words.append(installed.version)
     for package in list(getattr(sys.modules.get(framework.name), "__path__", ()))[:1]:
-        git = ["git", "--git-dir", f"{package}/../.git", "rev-parse", "--short=12", "HEAD"]
-        with contextlib.suppress(OSError, subprocess.SubprocessError):
-            words += ["at", subprocess.run(git, capture_output=True, text=True, check=True, timeout=10).stdout.strip()]
+        if commit := _commit_of(package):
+            words += ["at", commit]
     return " ".join(words)
+
+
+@cache
+def _commit_of(package: str) -> str:
+    """Return the commit of the checkout that holds a package's folder, or "" if there is none."""
+    git = ["git", "--git-dir", f"{package}/../.git", "rev-parse", "--short=12", "HEAD"]
+    try:
+        return subprocess.run(git, capture_output=True, text=True, check=True, timeout=10).stdout.strip()
+    except (OSError, subprocess.SubprocessError):
+        return ""
 
 
 def submit_by_shell(command_utils: ModuleType, name: str, framework: str, options: str) -> None:
