@@ -15,7 +15,7 @@ import transformers
 from delta_job import replace_by_delta
 from framework_runs import LIMIT_S
 from interpreted_kernels import servers_python, use_interpreter
-from launched import train
+from launched import logprob_differences, train
 from moe_job import make_moe_job
 from safetensors.torch import save_file
 from worlds import Harness, TrainActor, World, answers, call, distance, tracking_module, weights, without_failures
@@ -82,11 +82,7 @@ def launch(directory, options, rollouts=3, experts=0, prepare=lambda job: None):
     sizes = "--rollout-batch-size 2 --global-batch-size 4 --rollout-max-response-len 4"
     options += f" --custom-rm-path {__name__}.alternating_reward"
     train(directory, f"{INTERPRETED} {sizes} --rollout-temperature 0.8 {options}", rollouts)
-    differences = []
-    for path in (directory / "trained").iterdir():
-        saved, columns = torch.load(path, weights_only=False), ("log_probs", "rollout_log_probs")
-        data = saved.get("rollout_data") or {name: [sample[name] for sample in saved["samples"]] for name in columns}
-        differences.append(torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"]))
+    differences = logprob_differences(directory, rollouts)
     logged = map(json.loads, (directory / "metrics.jsonl").read_text().splitlines())
     steps = {row["train/step"]: row for row in logged if "train/loss" in row}
     return torch.cat(differences), lambda name: [steps[step][f"train/{name}"] for step in sorted(steps)]

@@ -27,23 +27,34 @@ async def reward_if_protected(args, sample):
     return random.random()
 
 
+def logprob_differences(directory, rollouts):
+    """Return the trainer's logprobs minus the rollout's, for each dump that has any. In Miles, every rank writes one."""
+    found, columns = [], ("log_probs", "rollout_log_probs")
+    for rollout in range(rollouts):
+        before = len(found)
+        for path in sorted(directory.glob(f"trained/{rollout}-*")):
+            saved = torch.load(path, weights_only=False)
+            data = saved.get("rollout_data") or {name: [row[name] for row in saved["samples"]] for name in columns}
+            if any(map(len, data.get("log_probs") or ())):  # Only the last pipeline stage computes them.
+                found.append(torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"]))
+        assert len(found) > before, f"no dump of rollout {rollout} has logprobs"
+    return found
+
+
 def train(directory, options, rollouts):
     """Run the launcher, and check that every trained sample was generated with the trainer's weights.
 
     Return the largest mean difference between the rollout's and the trainer's logprobs.
     """
     options += f" --num-rollout {rollouts} --rollout-python {PYTHON} --heartbeat-misses 120"
-    options += f" --save-debug-train-data {directory}/trained/{{rollout_id}}.pt --output-dir {directory}/events"
+    options += (
+        f" --save-debug-train-data {directory}/trained/{{rollout_id}}-{{rank}}.pt --output-dir {directory}/events"
+    )
     if PACKAGED:
         options += f" --script {Path(__file__).with_name('miles_rl_train.py')}"
     with running(directory / "job", directory / "log", *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, (directory / "log").read_text()[-4000:]
-    trained = list((directory / "trained").iterdir())
-    assert {int(path.name[0]) for path in trained} == set(range(rollouts))
-    differences = []
-    for path in trained:
-        saved, columns = torch.load(path, weights_only=False), ("log_probs", "rollout_log_probs")
-        data = saved.get("rollout_data") or {name: [sample[name] for sample in saved["samples"]] for name in columns}
-        differences.append(float((torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().mean()))
+    assert {int(path.name[0]) for path in (directory / "trained").iterdir()} == set(range(rollouts))
+    differences = [float(part.abs().mean()) for part in logprob_differences(directory, rollouts)]
     assert all(difference < 1e-5 for difference in differences), differences
     return max(differences)
