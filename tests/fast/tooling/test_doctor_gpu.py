@@ -39,7 +39,7 @@ FAULTS = {
         "No check fails with --rollout-attention-backend torch.",
     ),
     "a Python value is baked into a graph": (
-        ("engine/speculation/runner.py", "self._lagging.fill_(lagging)", "self._lagging = int(lagging)"),
+        ("engine/speculation/runner.py", "=self._lagging,", "=torch.full_like(self._lagging, self._described[1]),"),
         "--rollout-drafts",
         "drafts",
         "No check fails with --speculative-num-draft-tokens 1.",
@@ -94,7 +94,7 @@ NO_MEMORY = "engine/start_check.py", "torch.cuda.mem_get_info()[0]", "0"
     ("fault", "flags", "failing"),
     [
         pytest.param(CI_FAULTS["one random number"].change, "", "start", id="counter"),
-        pytest.param(NO_MEMORY, "", "default drafts", id="memory"),
+        pytest.param(NO_MEMORY, "--speculative-by-default", "default drafts", id="memory"),
         pytest.param(CI_FAULTS["top-p without the temperature"].change, "", "start", id="nucleus"),
         pytest.param(OTHER_SEED, "", "draws", id="seed"),
         # This batch merges two parts at a time. In a larger one, the long request would hardly get a third part.
