@@ -63,7 +63,7 @@ def model(tmp_path_factory) -> Path:
     return make_checkpoint(tmp_path_factory.mktemp("model"), characters="abcdefghij", kind="llama", tied=False)
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_training_on_external_servers_and_their_shutdown(model, tmp_path):
     """`--rollout-backend sglang`, with two of our own servers in the place of SGLang's, one of them with TP 2."""
     prompts = tmp_path / "prompts.jsonl"

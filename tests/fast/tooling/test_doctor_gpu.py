@@ -65,9 +65,8 @@ def doctor(checkpoint, flags, tmp_path, fault=None):
     return done.returncode, levels, done.stdout.splitlines()[-2]
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.slow if i else pytest.mark.e2e) for i, name in enumerate(FAULTS)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAULTS)
 def test_a_planted_fault_is_rejected_and_the_flag_that_avoids_it_is_found(tmp_path, name):
     fault, flags, failing, remedy = FAULTS[name]
     status, levels, verdict = doctor(make_model("qwen3", tmp_path / "model"), flags, tmp_path, fault)

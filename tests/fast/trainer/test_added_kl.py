@@ -9,7 +9,7 @@ import pytest
 from trainer_hooks.trainer.options import parse_args
 from trainer_hooks.trainer.setup import prepare, train_spec
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(2 * job_support.DEADLINE_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * job_support.DEADLINE_S)]
 #: The policy moves only in the warm-up, so its KL to the right reference is 0.
 SMALL = "--colocate --num-trainer-cells 1 --warmup-steps 20 --rollout-batch-size 4 --lr 0"
 KL = "--kl-loss-coef 0.1"

@@ -76,7 +76,7 @@ def test_without_rollouts_it_only_evaluates(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_run_fails_when_all_generations_fail(tmp_path: Path) -> None:
     options = "--warmup-steps 1 --num-rollout 1 --enable-fault-injection --inject-fault generate:exception:rollout:0@0"
     text, status = run_to_end(tmp_path / "run", *ONE_CELL, *options.split())
