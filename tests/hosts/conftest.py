@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shutil
 import sys
 from collections.abc import Generator
@@ -65,6 +66,19 @@ def pytest_runtest_makereport() -> Generator[None, Any, None]:
     report = (yield).get_result()
     if report.skipped:
         report.outcome = "failed"
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> pytest.LogCaptureFixture:
+    """Keep capturing in the first test that makes the framework configure logging, which removes all handlers."""
+    configure = logging.basicConfig
+
+    def configure_and_capture(**options: Any) -> None:
+        configure(**options)
+        logging.getLogger().addHandler(caplog.handler)
+
+    monkeypatch.setattr(logging, "basicConfig", configure_and_capture)
+    return caplog
 
 
 @pytest.fixture(scope="session")
