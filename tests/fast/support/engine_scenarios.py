@@ -7,12 +7,15 @@ from dataclasses import replace
 from unittest import mock
 
 import numpy as np
+import torch
 from megatron_ranks import build_rank, drain
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 BLOCK = EngineConfig().block_size_tokens
+#: The size of a batch moves a float32 score of the sparse-attention indexer by a few 1e-7 of the query's best score.
+_NEAR_TIE = 1e-5
 _DRAFT_SIZES = {"speculative_algorithm", "speculative_num_steps", "max_requests", "max_tokens"}
 
 
@@ -54,10 +57,29 @@ def run_alone(engine, request):
     return drain(engine)[request.request_id]
 
 
+def _only_answer(reference, request):
+    """Run a request alone. Return None if rounding could make this rank's indexers select other keys in another batch."""
+    from megatron_rollout.engine.attention import sparse
+
+    select_keys, near_ties = sparse.select_keys, []
+
+    def watched(queries, weights, keys, positions, top_k):
+        by_head = torch.einsum("sqhw,skw->sqhk", queries.double(), keys.double()).relu()
+        scores = (weights[..., None] * by_head).sum(2)
+        is_later = torch.arange(keys.shape[1], device=keys.device) > positions[..., None]
+        best = scores.masked_fill(is_later, -torch.inf).topk(top_k + 1).values
+        near_ties.append((best[..., -2] - best[..., -1] < _NEAR_TIE * best[..., 0].abs()).any())
+        return select_keys(queries, weights, keys, positions, top_k)
+
+    with mock.patch.object(sparse, "select_keys", watched):
+        output = run_alone(reference, request)
+    return None if any(near_ties) else output
+
+
 def _requests(rng, reference, count):
     """Return (request, expected output) pairs whose prompts, ends and stops lie on and beside block boundaries."""
     pairs = []
-    for number in range(count):
+    for number in range(4 * count):
         prompt = ()
         if pairs and rng.random() < 0.6:  # Add another sample of a group, or the next turn of a conversation.
             earlier = rng.choice(pairs[-4:])[1]
@@ -71,11 +93,14 @@ def _requests(rng, reference, count):
         extra = extra | {"top_logprobs": 2} if number % 5 == 0 else extra
         sampling = SamplingParams(max_new_tokens=max(1, boundary + rng.choice((-1, 0, 1, 8, 16))), seed=number, **extra)
         request = GenerationRequest(str(number), prompt, sampling)
-        expected = run_alone(reference, request)
+        if (expected := _only_answer(reference, request)) is None:
+            continue
         if len(expected.output_ids) > boundary and rng.random() < 0.4:
             request = replace(request, sampling=replace(sampling, stop_token_ids=(expected.output_ids[boundary - 1],)))
         pairs.append((request, expected))
-    return pairs
+        if len(pairs) == count:
+            return pairs
+    raise AssertionError(f"only {len(pairs)} of {4 * count} requests are free of near ties in the indexer's scores")
 
 
 def _expert_sets(engine, record):
