@@ -226,7 +226,7 @@ def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None
     assert audit(events).problems == []
     deaths, restarts = ([e for e in events if e.kind == kind] for kind in ("cell_dead", "cell_restarted"))
     assert [event["side"] for event in deaths] == ["trainer", "rollout"]
-    assert restarts[1].time - deaths[1].time > 1, "a death is in the log before the replacement has started"
+    assert all(death.seq < restart.seq for death, restart in zip(deaths, restarts, strict=True))
     for rollout in range(ROLLOUTS):
         samples = torch.load(tmp_path / "generated" / f"{rollout}.pt", weights_only=False)["samples"]
         assert set.union(*map(versions, samples)) == {str(max(rollout, 1))}, "weights from before the last rollout"

@@ -213,6 +213,27 @@ def test_a_request_that_failed_in_an_outage_restarts_the_run_although_the_outage
     assert loss_after(lambda _: None) == "", "the outage was that of an earlier generation"
 
 
+def test_a_death_is_in_the_event_log_while_the_replacement_still_starts(start, monkeypatch):
+    manager, kinds = start(), []
+    launch, launched = manager.world.start, threading.Event()
+
+    def start_forever(number, slots):
+        launched.set()
+        return launch(number, slots)[0], Future()
+
+    monkeypatch.setattr(manager.world, "start", start_forever)
+    log = SimpleNamespace(append=lambda kind, **_: kinds.append(kind))
+    pool = ServerPool(Namespace(colocate=True, rollout_manager_timeout=600.0), mock.Mock(), None, log)
+    pool.control = manager._service
+    pool.watch(rescue=print)
+    try:
+        manager.world.processes[0].alive = False
+        wait_for(lambda: launched.is_set() and kinds)
+    finally:
+        pool.finish()
+    assert kinds == ["cell_dead"]
+
+
 def test_two_threads_of_the_driver_lose_no_entry_of_the_log():
     """The supervisor deletes what a request acknowledges, so an older request must not arrive after a newer one."""
     acknowledged = []
