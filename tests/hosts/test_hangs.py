@@ -71,16 +71,26 @@ def test_the_frameworks_own_health_check_does_no_harm(tmp_path):
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):
-    """Before each rollout but the first, wait for the test's fault. After it, note how many servers the router has."""
+    """Before each rollout but the first, wait for the test's fault. After it, note how many servers the router has.
+
+    The router drops a dead server about a second after its death, and so small a rollout can end sooner.
+    """
     marks = Path(os.environ["MARKS"])
     if rollout_id:
         (marks / f"waits-{rollout_id}").touch()
         while (marks / f"waits-{rollout_id}").exists():
             time.sleep(0.1)
     output = framework_module("rollout.sglang_rollout").generate_rollout(args, rollout_id, data_source, evaluation)
-    workers = httpx.get(f"http://{args.sglang_router_ip}:{args.sglang_router_port}/workers", trust_env=False)
-    (marks / f"listed-{rollout_id}").write_text(str(len(workers.json()["workers"])))
+    deadline = time.monotonic() + 30
+    while (listed := listed_servers(args)) > 1 and rollout_id and time.monotonic() < deadline:
+        time.sleep(0.1)
+    (marks / f"listed-{rollout_id}").write_text(str(listed))
     return output
+
+
+def listed_servers(args):
+    workers = httpx.get(f"http://{args.sglang_router_ip}:{args.sglang_router_port}/workers", trust_env=False)
+    return len(workers.json()["workers"])
 
 
 def run_without_cells(directory, monkeypatch, faults, options=""):
