@@ -423,6 +423,13 @@ class World:
         if broken and self.kernel.error is None:
             self.kernel.error = AssertionError(text)
 
+    def _waits_after_restarts_s(self):
+        """With --on-cell-failure wait, each restart waits anew for a cell that cannot start, as `StallRules` allows."""
+        if self.plan.options["on_cell_failure"] != "wait":
+            return 0.0
+        args = self.plan.args(self.storage)
+        return min(self.counts["restarts"], args.max_run_restarts) * args.cell_start_timeout
+
     def run(self):
         """Return the first violation, or ""."""
         self.launch()
@@ -433,6 +440,7 @@ class World:
         while not self.finished and self.kernel.error is None:
             is_watched = self.plan.cause and not self._calm_rollouts
             due_s = self.calm_at + max(recovery_s, self.recovery.retry_ends_s if is_watched else 0.0)
+            due_s += self._waits_after_restarts_s()
             if limit_s >= due_s:
                 break
             limit_s = due_s
