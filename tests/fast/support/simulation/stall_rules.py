@@ -57,10 +57,25 @@ class StallRules:
         self._stall = _Stall(began=0.0, drivers=0)
         self._driver_has_saved = False
         self._attempt_began = 0.0
+        self._driver_has_given_up_a_cell = False
+        self._restarts_after_waits = 0
 
     def note_driver(self):
         self._stall.drivers += 1
-        self._driver_has_saved = self._stall.has_hung_save = False
+        self._driver_has_saved = self._driver_has_given_up_a_cell = self._stall.has_hung_save = False
+
+    def note_restart(self):
+        self._restarts_after_waits += self._driver_has_given_up_a_cell
+
+    def repeated_waits_s(self):
+        """Return the time that is added to the schedule's deadline with --on-cell-failure wait.
+
+        Each driver that has given up a trainer cell waits for it anew, before it restarts the run.
+        """
+        if self._plan.options["on_cell_failure"] != "wait":
+            return 0.0
+        args = self._plan.args(self._world.storage)
+        return min(self._restarts_after_waits, args.max_run_restarts) * args.cell_start_timeout
 
     def note_failed_start(self):
         """A replacement cell or server has not come up."""
@@ -84,6 +99,8 @@ class StallRules:
                 stall.fewer_cells_s = self._plan.step_s * (self._plan.cells / len(event["cells"]) - 1)
         elif event.kind == "checkpoint":
             self._driver_has_saved = True
+        elif event.kind == "cell_given_up" and event["side"] == "trainer":
+            self._driver_has_given_up_a_cell = True
         elif event.kind != "cell_dead":
             return
         elif "no progress in phase 'train'" in event.get("detail", ""):

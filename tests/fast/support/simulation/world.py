@@ -176,6 +176,7 @@ class World:
         except Restart as restart:
             (pause_s,) = restart.args
             self.counts["restarts"] += 1
+            self.stalls.note_restart()
             self.counts["pauses before a restart"] += pause_s > 0
             if pause_s:
                 self.calm_at = max(self.calm_at, kernel.now() + pause_s)
@@ -423,13 +424,6 @@ class World:
         if broken and self.kernel.error is None:
             self.kernel.error = AssertionError(text)
 
-    def _waits_after_restarts_s(self):
-        """With --on-cell-failure wait, each restart waits anew for a cell that cannot start, as `StallRules` allows."""
-        if self.plan.options["on_cell_failure"] != "wait":
-            return 0.0
-        args = self.plan.args(self.storage)
-        return min(self.counts["restarts"], args.max_run_restarts) * args.cell_start_timeout
-
     def run(self):
         """Return the first violation, or ""."""
         self.launch()
@@ -440,7 +434,7 @@ class World:
         while not self.finished and self.kernel.error is None:
             is_watched = self.plan.cause and not self._calm_rollouts
             due_s = self.calm_at + max(recovery_s, self.recovery.retry_ends_s if is_watched else 0.0)
-            due_s += self._waits_after_restarts_s()
+            due_s += self.stalls.repeated_waits_s()
             if limit_s >= due_s:
                 break
             limit_s = due_s
