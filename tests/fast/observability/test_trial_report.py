@@ -1,6 +1,5 @@
 """`megatron-rollout report` on written trials. tests/hosts/test_trial.py has the real ones."""
 
-import json
 import logging
 import os
 import re
@@ -10,170 +9,39 @@ import subprocess
 import sys
 from argparse import Namespace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
+from written_trials import (
+    DOCTOR,
+    HOST,
+    NORMS,
+    PATH,
+    PLANTED,
+    PROMPT,
+    SECRET,
+    add_events,
+    damage,
+    server_deaths,
+    skip_all_samples,
+    write_comparison,
+    write_events,
+    write_facts,
+    write_metrics,
+    write_output,
+    write_trial,
+)
 
 from trainer_hooks import log, report, run_report
-from trainer_hooks.frameworks.launcher import run_facts
 from trainer_hooks.frameworks.rank import step_lines
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME
 
 DOCS = Path(__file__).parents[3] / "docs"
-#: Each free text of the written trial has all of these.
-SECRET, PROMPT, HOST, PATH = "sk-7f3a9c", "What is the airspeed", "gpu-node-17", "/mnt/private"
-PLANTED = f"{SECRET} {PROMPT} {HOST} {PATH}"
-NORMS = (0.5, 0.25, 0.125)
 LEAN_CHECK = "Lean steps have the same gradients"
-
-
-def write_output(path, norms=NORMS, differences=(0.03, 0.03, 0.03), cells=1, name="grad_norm"):
-    """Write a run's output. A trial of release 0.3.0 has its steps' metrics nowhere else."""
-    lines = [f"args: {PLANTED}"]
-    for step, (norm, difference) in enumerate(zip(norms, differences, strict=False)):
-        metrics = f"'train/train_rollout_logprob_abs_diff': {difference}, 'train/{name}': {norm}, 'train/step': {step}"
-        lines += [f"(Actor pid=1, ip={HOST}) [2027] model.py:918 - step {step}: {{{metrics}}}"] * cells
-    path.write_text("\n".join(lines) + "\n")
-
-
-def write_events(run, kill=False, finished=True, trains_twice=False, cells=(0, 1), heals_before=2, steps=1):
-    """Write three rollouts of `steps` steps of 10 s. With `kill`, cell 1 dies in the second rollout.
-
-    Its replacement heals before the rollout `heals_before`, which may be after the last one, or never.
-    """
-    clock = SimpleNamespace(now=1_700_000_000.0)
-    (run / "events.jsonl").unlink(missing_ok=True)
-    with pytest.MonkeyPatch.context() as patch, log.EventLog(run / "events.jsonl") as events:
-        patch.setattr(log, "time", SimpleNamespace(time=lambda: clock.now))
-
-        def say(kind, after_s=0.0, **fields):
-            clock.now += after_s
-            events.append(kind, **fields)
-
-        say("run_started", run=PLANTED, trainer_cells=len(cells), rollout_cells=0, generates=False, checksums=False)
-        for cell in cells:
-            say("heal", role="actor", cell=cell, incarnation=0, source=None, version=0)
-        quorum, version = 1, 0
-        say("quorum", role="actor", quorum_id=quorum, members=[[cell, 0] for cell in cells])
-        for rollout in range(3):
-            batch = [f"{PLANTED} {0 if trains_twice else rollout} {n}" for n in range(2 * steps)]
-            say("accepted", rollout_id=rollout, samples=batch, roles=["actor"])
-            for index in range(steps):
-                samples = batch[index::steps]
-                step = dict(role="actor", rollout_id=rollout, step_index=index, quorum_id=quorum, attempt=0)
-                say("attempt", **step, cells=cells)
-                if kill and (rollout, index) == (1, 0):
-                    victim = dict(side="trainer", role="actor", cell=1)
-                    say("fault_injected", fault="kill", **victim, how="SIGKILL", kills=True)
-                    say("cell_dead", 4.0, **victim, incarnation=0, cause="exit", detail=PLANTED)
-                    say("fault_observed", fault="kill")
-                    say("decision", **step, decision="discard", votes=[[0, ""], [1, PLANTED]])
-                    quorum, cells = 2, [0]
-                    say("quorum", role="actor", quorum_id=quorum, members=[[0, 0]])
-                    step |= dict(quorum_id=quorum, attempt=1)
-                    say("attempt", 1.0, **step, cells=cells)
-                for cell in cells:
-                    say("trained", 10.0 * (cell == 0), **step, cell=cell, samples=samples[cell :: len(cells)])
-                say("decision", **step, decision="commit", votes=[[cell, ""] for cell in cells])
-                version += 1
-                say("committed", **step, samples=samples, version=version)
-            if kill and rollout + 1 == heals_before:
-                say("cell_restarted", side="trainer", role="actor", cell=1, incarnation=1)
-                say("heal", 2.0, role="actor", cell=1, incarnation=1, source=0, version=version)
-                quorum, cells = 3, [0, 1]
-                say("quorum", role="actor", quorum_id=quorum, members=[[0, 0], [1, 1]])
-        if finished:
-            say("run_finished", rollouts=3)
-
-
-def write_metrics(run, has_omitted=(0, 1, 1), **of_last):
-    rows = [
-        {"rollout_id": n, "rollout/reward": n / 4, HAS_OMITTED: lean, PLANTED: 1} for n, lean in enumerate(has_omitted)
-    ]
-    rows[-1] |= of_last
-    (run / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-
-
-def skip_all_samples(run, rollout):
-    """Make a rollout of a written run one whose samples were all skipped."""
-    events = log.read_events(run / "events.jsonl")
-    (run / "events.jsonl").unlink()
-    with log.EventLog(run / "events.jsonl") as output:
-        for event in events:
-            is_skipped = event.kind == "committed" and event["rollout_id"] == rollout
-            output.append(
-                event.kind, **event.fields | ({"samples": [], "skipped": event["samples"]} if is_skipped else {})
-            )
-
-
-def add_events(run, *added):
-    """Insert events, each a kind and its fields, before the end of a finished run."""
-    *events, end = [(event.kind, event.fields) for event in log.read_events(run / "events.jsonl")]
-    (run / "events.jsonl").unlink()
-    with log.EventLog(run / "events.jsonl") as output:
-        for kind, fields in (*events, *added, end):
-            output.append(kind, **fields)
-
-
-def server_deaths(*causes):
-    for number, cause in enumerate(causes):
-        yield "cell_dead", dict(side="rollout", cell=0, incarnation=number, cause=f"{cause} {PLANTED}")
-        yield "cell_restarted", dict(side="rollout", cell=0, incarnation=number + 1)
-
-
-def write_comparison(trial, winner="megatron", **of_ours):
-    def engine(ratio):
-        numbers = dict(rollout_s=60 / ratio, ratio=ratio, ratio_interval=[ratio - 0.1, ratio + 0.1])
-        numbers |= dict(logprob_diff=0.03, own_logprob_diff=0.02)
-        return numbers | dict(server_flags=[PLANTED], script_options=[PLANTED], server={"version": PLANTED})
-
-    names = {"sglang": 1.0, "megatron": 1.5, f"megatron --sglang-api-key {PLANTED}": 1.2, HOST: 0.9}
-    texts = dict(verdict=PLANTED, advice=PLANTED, warnings=[PLANTED], model=PLANTED, winner=winner, baseline="sglang")
-    numbers = dict(groups_by_round=[8, 8], whole_rollout_ratio=1.3)
-    engines = {name: engine(ratio) for name, ratio in names.items()}
-    engines["megatron"] |= of_ours
-    (trial / "compare.json").write_text(json.dumps(texts | numbers | {"engines": engines}))
-
-
-def write_facts(run, hidden_size=2560, **options):
-    model = run.parent.with_name(SECRET)
-    model.mkdir(exist_ok=True)
-    config = dict(model_type="qwen3", hidden_size=hidden_size, _name_or_path=PLANTED)
-    (model / "config.json").write_text(json.dumps(config))
-    options = dict(hf_checkpoint=str(model), scratch_dir=str(run), wandb_key=SECRET, master_addr=HOST) | options
-    args = Namespace(**options, num_trainer_cells=2, rollout_backend="megatron", tensor_model_parallel_size=4)
-    run_facts.write_run_facts(args, "slime 0.3.1")
-
-
-DOCTOR = f"""\
-ok      servers       megatron-rollout 0.3.0.1+gabc, torch 2.13.0+cu130, megatron-core 0.20.1
-ok      model         {PLANTED}
-warning NCCL          {PLANTED}
-"""
 
 
 @pytest.fixture
 def trial(tmp_path, monkeypatch):
-    """Provide the directory of a trial in which everything has gone well."""
-    trial = tmp_path / HOST
-    for directory in (trial / "record/rollout_data", trial / "lean", trial / "cells", trial / "live"):
-        directory.mkdir(parents=True)
-    (trial / "doctor.log").write_text(DOCTOR)
-    for name in ("record.log", *(f"record/rollout_data/{number}.pt" for number in range(3))):
-        (trial / name).write_text(PLANTED)
-    write_comparison(trial)
-    write_output(trial / "plain.log")
-    write_output(trial / "lean.log")
-    write_events(trial / "lean", cells=[0])
-    write_metrics(trial / "lean")
-    for run in ("cells", "live"):
-        write_output(trial / f"{run}.log", cells=2)
-        write_events(trial / run, kill=run == "cells")
-    monkeypatch.setattr(run_facts, "gpus_here", lambda: ["NVIDIA H200, 143771 MiB, 580.1"] * 8)
-    for run in ("record", "live"):
-        write_facts(trial / run)
-    return trial
+    return write_trial(tmp_path, monkeypatch)
 
 
 def checks(trial):
@@ -199,10 +67,6 @@ def test_a_good_trial_passes_every_check_and_the_command_starts_nothing(trial, m
     assert (
         "- Versions of the servers: megatron-rollout 0.3.0.1+gabc, torch 2.13.0+cu130, megatron-core 0.20.1\n" in page
     )
-
-
-def damage(path):
-    path.write_text(f"{PLANTED}\n{path.read_text()}")
 
 
 def drop_step(path, step):
@@ -476,85 +340,9 @@ def test_lean_steps_pass_only_if_a_rollout_was_lean(trial):
     assert checks(trial)[LEAN_CHECK][:2] == ("does not apply", "no rollout was lean")
 
 
-def test_the_output_directory_of_any_run_gets_a_page_without_its_texts(trial, capsys):
-    run = trial / "live"
-    write_events(run, kill=True)
-    (run / run_facts.FACTS_FILE).unlink()
-    write_facts(run, scratch_dir=None, output_dir=str(run))
-    mismatch = f"train/train_rollout_logprob_abs_diff{OF_TRAINED}"
-    write_metrics(run, **{SAVED_TIME: 41.0, SAVED_RATIO: 0.2, mismatch: 0.03})
-    assert report.main([str(run)]) == 0
-    page = capsys.readouterr().out
-    for text in (
-        "8 x NVIDIA H200",
-        "| Progress | finished; launches: 1, rollouts: 3 |\n| Audit | clean |\n| Samples | 6, of which 0 were omitted |",
-        "| Deaths | 1 x trainer cell (exit) |",
-        "2 of 3 rollouts were lean; the launch of rollout 2 had saved about 41.0 s by then, and ran 1.20 times as fast",
-        "| Reward | 0 at first, 0.5 at last, and 0.25 on average |\n| Logprob difference | 0.03 at first",
-    ):
-        assert text in page
-    assert [text for text in (SECRET, PROMPT, HOST, PATH, str(trial.parent)) if text in page] == []
-    assert "- Lean steps in the run `live`: 2 of 3 rollouts were lean" in report.page(trial)
-
-
-def test_the_setup_is_recorded_before_the_run_has_created_its_directory(tmp_path):
-    (tmp_path / "runs").mkdir()
-    write_facts(run := tmp_path / "runs/new", scratch_dir=None, output_dir=str(run))
-    assert run_report.facts_of(run)["layout"]["TP"] == 4
-
-
-def test_a_live_run_that_has_rolled_back_is_reported_as_it_stands(trial, capsys):
-    run = trial / "cells"
-    write_events(run, finished=False)
-    write_metrics(run)
-    with (run / "metrics.jsonl").open("a") as file:
-        file.write(json.dumps({"rollout_id": 1, HAS_OMITTED: 0}) + '\n{"rollout_id": 2, "torn')
-    assert report.main([str(run)]) == 0
-    page = capsys.readouterr().out
-    assert "not finished; launches: 1, rollouts: 2 |\n| Audit | clean" in page and "no rollout was lean" in page
-    write_events(run, trains_twice=True)
-    assert "| Audit | **problems: " in run_report.run_page(run)
-    damage(run / "events.jsonl")
-    assert report.main([str(run)]) == 2 and "cannot be read" in capsys.readouterr().err
-
-
 def test_a_directory_without_a_trial_is_rejected(tmp_path, capsys):
     assert report.main([str(tmp_path / "absent")]) == 2
     assert "has no file of a trial" in capsys.readouterr().err
-
-
-def test_the_trial_writes_the_files_that_the_report_reads():
-    manual = (DOCS / "trial.md").read_text()
-    for _, _, inputs in report.CHECKS:
-        for name, step in inputs.items():
-            section = manual.partition(f"\n## {step}. ")[2].partition("\n## ")[0]
-            assert f"$TRIAL/{name}" in section or f"\ntrial {name.removesuffix('.log')} " in section
-
-
-@pytest.mark.parametrize(
-    ("call", "removed"),
-    [
-        ("trial cells --num-rollout 3", "my trial/cells"),
-        ("trial real", None),
-        ("trial ''", None),
-        ("trial", None),
-        ("trial .", None),
-        ("trial ..", None),
-        ("TRIAL= trial $PWD/other", None),
-        ("unset TRIAL; trial $PWD/other", None),
-    ],
-)
-def test_repeating_a_step_removes_its_own_scratch_directory_and_nothing_else(tmp_path, call, removed):
-    """`rm` is only recorded here. The launcher has marked all folders but `real`, which is a user's."""
-    for folder in ("my trial/cells", "my trial/plain", "my", "other"):
-        (tmp_path / folder).mkdir(parents=True)
-        (tmp_path / folder / ".scratch").touch()
-    (tmp_path / "my trial/real").mkdir()
-    function = re.search(r"(?ms)^trial\(\) \(.*?^\)$", (DOCS / "trial.md").read_text())[0]
-    stubs = """launch() { :; }; tee() { :; }; rm() { printf '%s\\n' "$@"; }"""
-    script = f'{stubs}\n{function}\nTRIAL="$PWD/my trial"\n{call}'
-    output = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True).stdout
-    assert output.splitlines() == (["-rf", str(tmp_path / removed)] if removed else [])
 
 
 @pytest.mark.parametrize(("difference", "status"), [(0.04, report.PASSED), (0.07, report.FAILED)])

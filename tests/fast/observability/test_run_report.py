@@ -1,0 +1,67 @@
+"""`megatron-rollout report` on the output directory of a single run."""
+
+import json
+
+import pytest
+from written_trials import (
+    HOST,
+    PATH,
+    PROMPT,
+    SECRET,
+    damage,
+    write_events,
+    write_facts,
+    write_metrics,
+    write_trial,
+)
+
+from trainer_hooks import report, run_report
+from trainer_hooks.frameworks.launcher import run_facts
+from trainer_hooks.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME
+
+
+@pytest.fixture
+def trial(tmp_path, monkeypatch):
+    return write_trial(tmp_path, monkeypatch)
+
+
+def test_the_output_directory_of_any_run_gets_a_page_without_its_texts(trial, capsys):
+    run = trial / "live"
+    write_events(run, kill=True)
+    (run / run_facts.FACTS_FILE).unlink()
+    write_facts(run, scratch_dir=None, output_dir=str(run))
+    mismatch = f"train/train_rollout_logprob_abs_diff{OF_TRAINED}"
+    write_metrics(run, **{SAVED_TIME: 41.0, SAVED_RATIO: 0.2, mismatch: 0.03})
+    assert report.main([str(run)]) == 0
+    page = capsys.readouterr().out
+    for text in (
+        "8 x NVIDIA H200",
+        "| Progress | finished; launches: 1, rollouts: 3 |\n| Audit | clean |\n| Samples | 6, of which 0 were omitted |",
+        "| Deaths | 1 x trainer cell (exit) |",
+        "2 of 3 rollouts were lean; the launch of rollout 2 had saved about 41.0 s by then, and ran 1.20 times as fast",
+        "| Reward | 0 at first, 0.5 at last, and 0.25 on average |\n| Logprob difference | 0.03 at first",
+    ):
+        assert text in page
+    assert [text for text in (SECRET, PROMPT, HOST, PATH, str(trial.parent)) if text in page] == []
+    assert "- Lean steps in the run `live`: 2 of 3 rollouts were lean" in report.page(trial)
+
+
+def test_the_setup_is_recorded_before_the_run_has_created_its_directory(tmp_path):
+    (tmp_path / "runs").mkdir()
+    write_facts(run := tmp_path / "runs/new", scratch_dir=None, output_dir=str(run))
+    assert run_report.facts_of(run)["layout"]["TP"] == 4
+
+
+def test_a_live_run_that_has_rolled_back_is_reported_as_it_stands(trial, capsys):
+    run = trial / "cells"
+    write_events(run, finished=False)
+    write_metrics(run)
+    with (run / "metrics.jsonl").open("a") as file:
+        file.write(json.dumps({"rollout_id": 1, HAS_OMITTED: 0}) + '\n{"rollout_id": 2, "torn')
+    assert report.main([str(run)]) == 0
+    page = capsys.readouterr().out
+    assert "not finished; launches: 1, rollouts: 2 |\n| Audit | clean" in page and "no rollout was lean" in page
+    write_events(run, trains_twice=True)
+    assert "| Audit | **problems: " in run_report.run_page(run)
+    damage(run / "events.jsonl")
+    assert report.main([str(run)]) == 2 and "cannot be read" in capsys.readouterr().err
