@@ -71,9 +71,10 @@ def test_the_frameworks_own_health_check_does_no_harm(tmp_path):
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):
-    """Before each rollout but the first, wait for the test's fault. After the rollout, count the router's servers.
+    """Before each rollout but the first, wait until the test has injected its fault.
 
-    The supervisor removes a server from the router about a second after its death, and so small a rollout can end sooner.
+    After the rollout, count the router's servers. The supervisor removes a server from the router about a second after its
+    death, and so small a rollout can end sooner.
     """
     marks = Path(os.environ["MARKS"])
     if rollout_id:

@@ -2,7 +2,6 @@
 
 import json
 
-import pytest
 from written_trials import (
     HOST,
     PATH,
@@ -12,17 +11,11 @@ from written_trials import (
     write_events,
     write_facts,
     write_metrics,
-    write_trial,
 )
 
 from trainer_hooks import report, run_report
 from trainer_hooks.frameworks.launcher import run_facts
 from trainer_hooks.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME
-
-
-@pytest.fixture
-def trial(tmp_path, monkeypatch):
-    return write_trial(tmp_path, monkeypatch)
 
 
 def test_the_output_directory_of_any_run_gets_a_page_without_its_texts(trial, capsys):

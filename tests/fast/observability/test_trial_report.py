@@ -28,7 +28,6 @@ from written_trials import (
     write_facts,
     write_metrics,
     write_output,
-    write_trial,
 )
 
 from trainer_hooks import log, report, run_report
@@ -37,11 +36,6 @@ from trainer_hooks.frameworks.settings import Settings
 
 DOCS = Path(__file__).parents[3] / "docs"
 LEAN_CHECK = "Lean steps have the same gradients"
-
-
-@pytest.fixture
-def trial(tmp_path, monkeypatch):
-    return write_trial(tmp_path, monkeypatch)
 
 
 def checks(trial):

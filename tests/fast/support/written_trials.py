@@ -1,4 +1,4 @@
-"""The files of a trial and of its runs, written without running anything, as input for the reports."""
+"""Write the files that the trial in docs/trial.md leaves behind, without running anything, as input for the reports."""
 
 import json
 from argparse import Namespace

@@ -57,20 +57,21 @@ class StallRules:
         self._stall = _Stall(began=0.0, drivers=0)
         self._driver_has_saved = False
         self._attempt_began = 0.0
-        self._driver_has_given_up_a_cell = False
+        self._is_cell_out_of_restarts = False
         self._restarts_after_waits = 0
 
     def note_driver(self):
         self._stall.drivers += 1
-        self._driver_has_saved = self._driver_has_given_up_a_cell = self._stall.has_hung_save = False
+        self._driver_has_saved = self._is_cell_out_of_restarts = self._stall.has_hung_save = False
 
     def note_restart(self):
-        self._restarts_after_waits += self._driver_has_given_up_a_cell
+        self._restarts_after_waits += self._is_cell_out_of_restarts
 
     def repeated_waits_s(self):
         """Return the time that is added to the schedule's deadline with --on-cell-failure wait.
 
-        Each driver that has given up a trainer cell waits for it anew, before it restarts the run.
+        If a trainer cell is out of restarts, each driver waits --cell-start-timeout for a replacement before it restarts
+        the run.
         """
         if self._plan.options["on_cell_failure"] != "wait":
             return 0.0
@@ -100,7 +101,7 @@ class StallRules:
         elif event.kind == "checkpoint":
             self._driver_has_saved = True
         elif event.kind == "cell_given_up" and event["side"] == "trainer":
-            self._driver_has_given_up_a_cell = True
+            self._is_cell_out_of_restarts = True
         elif event.kind != "cell_dead":
             return
         elif "no progress in phase 'train'" in event.get("detail", ""):
