@@ -1,4 +1,4 @@
-"""The fixture that the tests of the reports share."""
+"""Give the tests of `megatron-rollout report` a directory with the logs of a successful trial (docs/trial.md)."""
 
 import pytest
 from written_trials import write_trial

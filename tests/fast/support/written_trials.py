@@ -1,4 +1,4 @@
-"""Write the files that the trial in docs/trial.md leaves behind, without running anything, as input for the reports."""
+"""Write synthetic logs of the test runs in docs/trial.md, as input for `megatron-rollout report`."""
 
 import json
 from argparse import Namespace
