@@ -27,7 +27,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.result_file import commit, machine
-from megatron_rollout.sharding import seqlen_balanced_partitions
+from megatron_rollout.sharding.split import seqlen_balanced_partitions
 
 SIZES = [(64, 4), (256, 8), (256, 32), (512, 64), (2048, 64), (4096, 8), (16384, 128)]
 DISTRIBUTIONS = ("lognormal", "uniform", "one long")

@@ -22,7 +22,7 @@ from starlette.routing import Route
 
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
-from trainer_hooks import view
+from trainer_hooks.view import dashboard
 
 DOCS = Path(__file__).resolve().parent
 KILL = """--rollout-backend megatron --use-fault-tolerance
@@ -56,9 +56,9 @@ def run_slime(work: Path) -> Path:
 
 def screenshot(run: Path, script: str, picture: Path, work: Path) -> None:
     """Save the dashboard of `run` as it looks after `script` has run in the loaded page."""
-    page = Path(view.__file__).with_name("page.html").read_text()
+    page = Path(dashboard.__file__).with_name("page.html").read_text()
     page = page.replace("</body>", f"<script>setTimeout(() => {{ {script} }}, 1500)</script></body>")
-    app = Starlette(routes=[Route("/picture", lambda request: HTMLResponse(page)), *view.routes(run)])
+    app = Starlette(routes=[Route("/picture", lambda request: HTMLResponse(page)), *dashboard.routes(run)])
     server = serve(app, bind_socket("127.0.0.1", 0))
     disabled = ["background-networking", "component-update", "sync", "gpu", "quic"]
     browser = ["chromium", "--headless", "--no-first-run", "--hide-scrollbars", *(f"--disable-{x}" for x in disabled)]

@@ -10,6 +10,6 @@ trap 'rm -r "$target"' EXIT
 "${UV:-uv}" pip install -q --no-config --no-deps --python "$(command -v python)" --target "$target" "megatron-core==$1"
 shift
 [[ $# -ge 1 ]] || set -- -m "not slow and not e2e" tests/fast/patches/test_megatron_core.py \
-  tests/fast/compat/test_released_engine_classes.py tests/fast/engine/test_{prefix_cache,routed_experts}.py \
+  tests/fast/engine/test_{prefix_cache,routed_experts}.py \
   tests/fast/training/test_trainer_state.py::test_a_resumed_trainer_continues_bitwise
 PYTHONPATH=$target${PYTHONPATH:+:$PYTHONPATH} python -m pytest "$@"

@@ -5,16 +5,14 @@ The public API is `__all__`. Each name is imported on first use, so importing th
 
 from typing import TYPE_CHECKING
 
-from megatron_rollout.compat import aliases as _aliases
 from megatron_rollout.lazy_exports import lazy_exports
-from trainer_hooks.compat import first_release as _first_release
-from trainer_hooks.compat import moved as _moved
+from trainer_hooks.migrations.pickled_options import register_pickled_classes
 
 if TYPE_CHECKING:
     from megatron_rollout.version import __version__
     from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments
     from trainer_hooks.audit import AuditReport
-    from trainer_hooks.log import Event, EventLog, iter_events, read_events
+    from trainer_hooks.events.log import Event, EventLog, iter_events, read_events
     from trainer_hooks.trainer.data import Sample
 
 __all__ = [
@@ -34,9 +32,9 @@ __getattr__ = lazy_exports(
         "megatron_rollout.version": ["__version__"],
         "trainer_hooks.arguments": ["add_cell_arguments", "add_engine_arguments"],
         "trainer_hooks.audit": ["AuditReport"],
-        "trainer_hooks.log": ["Event", "EventLog", "iter_events", "read_events"],
+        "trainer_hooks.events.log": ["Event", "EventLog", "iter_events", "read_events"],
         "trainer_hooks.trainer.data": ["Sample"],
     },
 )
 
-_aliases.install(_moved, _first_release)
+register_pickled_classes()

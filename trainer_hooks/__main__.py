@@ -18,7 +18,6 @@ COMMANDS = {
     "serve": ("megatron_rollout.serve", "start a rollout server"),
     "view": ("trainer_hooks.view", "open the dashboard of a run"),
     "audit": ("trainer_hooks.audit", "verify the event log of a run"),
-    "chaos": ("trainer_hooks.chaos", "test fault tolerance by injecting faults"),
 }
 
 

@@ -9,9 +9,9 @@ import argparse
 import math
 from typing import Any
 
-from megatron_rollout.config import ENGINE_FLAGS
-from megatron_rollout.flags import EntryPoint, Number, count, natural, option_group, positive
-from trainer_hooks.zero_advantages import SKIP
+from megatron_rollout.config.engine import ENGINE_FLAGS
+from megatron_rollout.config.flags import EntryPoint, Number, count, natural, option_group, positive
+from trainer_hooks.samples.zero_advantages import SKIP
 
 BACKENDS = ("megatron", "sglang")
 amount = Number(float, "a finite number >= 0", lambda x: math.isfinite(x) and x >= 0)

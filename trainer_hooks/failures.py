@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn
 
-from megatron_rollout.flags import ConfigError
+from megatron_rollout.config.flags import ConfigError
 
 logger = logging.getLogger(__name__)
 _reported: set[Path] = set()

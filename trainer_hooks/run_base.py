@@ -10,21 +10,19 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from megatron_rollout.compat._adapters import renamed_method
+from trainer_hooks.cells.faults import FaultPlan, parse_fault
 from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.cells.ranks.collectives import StoreServer
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.faults import FaultPlan, parse_fault
-from trainer_hooks.ledger import Ledger
-from trainer_hooks.log import EventLog
+from trainer_hooks.events.ledger import Ledger
+from trainer_hooks.events.log import EventLog
 
 if TYPE_CHECKING:
-    from trainer_hooks.control import ControlServer
+    from trainer_hooks.view.control import ControlServer
 
 
-@renamed_method(old="steer", new="start_control_api")
 class RunBase[Group: TrainGroup]:
     """Holds the rendezvous store, the trainer cells by role, the injected faults and the control API.
 
@@ -59,7 +57,7 @@ class RunBase[Group: TrainGroup]:
 
     def start_control_api(self, args: Namespace) -> None:
         """Start the control server."""
-        from trainer_hooks.control import ControlServer  # Imported late because it needs Starlette and uvicorn.
+        from trainer_hooks.view.control import ControlServer  # Imported late because it needs Starlette and uvicorn.
 
         def facts() -> dict[str, object]:
             progress = dict(rollout_id=self.rollout_id, num_rollout=args.num_rollout)

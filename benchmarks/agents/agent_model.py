@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from benchmarks.server import host_workloads as host
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine import conversations, scheduler
 from megatron_rollout.engine import engine as engine_module
 from megatron_rollout.engine.attention_dp.placement import Placement

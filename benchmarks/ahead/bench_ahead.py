@@ -44,10 +44,10 @@ from typing import Any
 
 from benchmarks import RESULTS, ROOT
 from benchmarks.result_file import commit, machine
+from tests.chaos.slime import Slime
+from tests.chaos.trials import TrainerRun
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.slime import Slime
-from trainer_hooks.chaos.trials import TrainerRun
-from trainer_hooks.log import iter_events
+from trainer_hooks.events.log import iter_events
 
 AHEAD, ROLLOUTS, SAMPLES, SEEDS = 2, 12, 64, range(1, 6)
 #: The seconds of an engine step, and what each request and each prefilled token adds.

@@ -30,14 +30,14 @@ from unittest import mock
 
 import torch
 
-from trainer_hooks.chaos.testbed import no_gpu  # noqa: F401
+from tests.chaos.testbed import no_gpu  # noqa: F401
 
 # isort: split
 from slime.rollout import data_source, sglang_rollout
 from slime.utils import arguments
 
-from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.chaos.testbed.train_host import live_options
+from tests.chaos.testbed.job import make_job, options
+from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.slime import FRAMEWORK
 
@@ -203,7 +203,7 @@ def run(job: Path, case: Namespace, ahead: int) -> dict[str, Any]:
     )
     with (
         mock.patch.multiple(sglang_rollout, **fakes, tqdm=mock.Mock()),
-        mock.patch.object(logging.getLogger("trainer_hooks.ahead"), "warning") as logged,
+        mock.patch.object(logging.getLogger("trainer_hooks.samples.ahead"), "warning") as logged,
         warnings.catch_warnings(record=True, action="default") as warned,
     ):
         args = parse(job, case, ahead)

@@ -43,10 +43,10 @@ use_testbed()
 import slime
 
 from benchmarks.result_file import commit, machine
+from tests.chaos.testbed import no_gpu  # noqa: F401  It lets slime be imported without a GPU.
+from tests.chaos.testbed.job import make_job, options
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed import no_gpu  # noqa: F401  It lets slime be imported without a GPU.
-from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.log import Event, read_events
+from trainer_hooks.events.log import Event, read_events
 
 TRAIN = Path(slime.__file__).parents[1] / "train.py"
 # The model is large enough that computation outweighs the coordination messages.
@@ -84,7 +84,7 @@ def train(job: Path, *more: str, launcher: bool) -> float:
     began = time.monotonic()
     with open(job / "train.log", "w") as log:
         subprocess.run(
-            [sys.executable, "-m", "trainer_hooks.chaos.testbed.on_ray", "2", *words],
+            [sys.executable, "-m", "tests.chaos.testbed.on_ray", "2", *words],
             check=True,
             timeout=DEADLINE_S,
             stdout=log,

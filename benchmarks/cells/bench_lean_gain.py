@@ -35,9 +35,9 @@ use_testbed()
 
 from benchmarks.result_file import commit, machine, update_json
 from megatron_rollout.patches import Original, wrapper_of
-from megatron_rollout.threads import wait_until
-from trainer_hooks.run_report import rollout_rows
-from trainer_hooks.zero_advantages import LEAN, SAVED_TIME
+from megatron_rollout.runtime.threads import wait_until
+from trainer_hooks.report.run_report import rollout_rows
+from trainer_hooks.samples.zero_advantages import LEAN, SAVED_TIME
 
 SHAPE = dict(layers=2, hidden=256, heads=4, kv_heads=4, head_dim=64, ffn=1024)
 #: The further options of each run, in the order of their turns. An entropy loss needs every sample.
@@ -73,7 +73,7 @@ def take_turn(args: argparse.Namespace, rollout_id: int, source: object, evaluat
 
 def spec(args: argparse.Namespace, *rest: Any) -> Any:
     """Return the testbed's layers. This runs in the train actor, where an init hook would keep every pass."""
-    from trainer_hooks.chaos.testbed import layers
+    from tests.chaos.testbed import layers
 
     _count_cpu_time(Path(args.output_dir, _TIMES))
     return layers.spec(args, *rest)
@@ -106,7 +106,7 @@ def train(scratch: Path, rollouts: int) -> None:
     """Run all `RUNS`, each in the folder of its name."""
     from framework_runs import running
 
-    from trainer_hooks.chaos.testbed.job import make_job
+    from tests.chaos.testbed.job import make_job
 
     job = make_job(scratch / "job", rollouts=0, **SHAPE)
     with ExitStack() as stack:

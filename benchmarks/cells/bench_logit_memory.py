@@ -38,8 +38,8 @@ import torch
 
 from benchmarks.peak_memory import peak_bytes
 from benchmarks.result_file import commit, machine, write_json
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 
 VOCABULARY, LENGTH, PACK = 8192, 256, 1024

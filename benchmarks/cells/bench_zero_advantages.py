@@ -37,9 +37,9 @@ use_testbed()
 import torch
 
 from benchmarks.result_file import commit, machine, update_json
-from trainer_hooks.chaos.testbed import no_gpu  # noqa: F401  It lets slime be imported without a GPU.
-from trainer_hooks.chaos.testbed.job import ANSWERS, make_job
-from trainer_hooks.zero_advantages import SKIP
+from tests.chaos.testbed import no_gpu  # noqa: F401  It lets slime be imported without a GPU.
+from tests.chaos.testbed.job import ANSWERS, make_job
+from trainer_hooks.samples.zero_advantages import SKIP
 
 SHAPE = dict(layers=4, hidden=256, heads=4, kv_heads=4, head_dim=64, ffn=1024)
 OPTIONS = ["--global-batch-size", "16", "--data-pad-size-multiplier", "8"]

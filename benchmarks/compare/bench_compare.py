@@ -42,8 +42,8 @@ import torch
 from benchmarks import RESULTS, ROOT
 from benchmarks.result_file import commit, machine
 from megatron_rollout.distributed.ports import bind_socket
-from megatron_rollout.threads import wait_until
-from trainer_hooks.chaos.slime import Slime
+from megatron_rollout.runtime.threads import wait_until
+from tests.chaos.slime import Slime
 from trainer_hooks.compare import cli
 from trainer_hooks.compare.budget import ROUNDS
 from trainer_hooks.compare.servers import Process

@@ -48,8 +48,8 @@ from benchmarks.quick import QUICK_SETTINGS, quick_shape
 from benchmarks.result_file import machine
 from benchmarks.server.rollout_workloads import WARMUPS, WORKLOADS, Workload, conversations
 from benchmarks.shapes import write_config
-from megatron_rollout import device
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.runtime import device
 from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, RolloutSpec, SamplingParams
 
 Figures = dict[str, Any]

@@ -22,7 +22,7 @@ from torch.profiler import ProfilerActivity, profile
 from benchmarks.drafts.draft_cases import LOADS, decoding_engines
 from benchmarks.quick import QUICK_SETTINGS, quick_shape
 from benchmarks.result_file import commit, machine
-from megatron_rollout import device
+from megatron_rollout.runtime import device
 
 _TIMED_STEPS, _PROFILED_STEPS = 30, 10
 

@@ -71,7 +71,7 @@ def _serve(chances: Sequence[float], flags: Sequence[str]) -> int:
 
 
 def _simulate_in_rank(chances: Sequence[float]) -> None:
-    from megatron_rollout import device
+    from megatron_rollout.runtime import device
 
     device.preload("megatron_rollout.engine.speculation.runner")  # A plain import would need the rank's GPU.
     _FOR_THE_RANKS_LIFE.enter_context(simulated(chances))

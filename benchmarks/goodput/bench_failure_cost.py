@@ -21,9 +21,9 @@ from typing import Any
 
 from benchmarks.goodput.bench_goodput import FIRST_ROLLOUT, Run
 from benchmarks.result_file import commit, machine, write_json
+from tests.chaos.slime import Slime
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.slime import Slime
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 #: Each kill's side, number and seconds into its rollout, which generates for 14 s and then trains for 6 s.
 KILLS = (("trainer", 1, 7.0), ("trainer", 0, 18.0), ("server", 1, 7.0))

@@ -36,10 +36,10 @@ import httpx
 from benchmarks import ROOT
 from benchmarks.goodput.paced_job import CELLS, GENERATE_TOKEN_S, SAMPLES, SERVERS
 from benchmarks.result_file import commit, machine
+from tests.chaos.slime import Slime
+from tests.chaos.trials import TrainerRun
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.slime import Slime
-from trainer_hooks.chaos.trials import TrainerRun
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 _CELLS, _QUEUED = f"--num-trainer-cells {CELLS}", "--sglang-server-concurrency 8"
 #: The options of each mode. In "one_wave", all requests of a rollout run at once.

@@ -81,7 +81,7 @@ def write_prompts(path: Path, lengths: list[int]) -> None:
 
 
 def main(script: str, *given: str) -> None:
-    from trainer_hooks.chaos.testbed import job, on_ray, train_host
+    from tests.chaos.testbed import job, on_ray, train_host
 
     directory = Path(given[given.index("--output-dir") + 1], "job")
     if not directory.exists():

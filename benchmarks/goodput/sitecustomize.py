@@ -36,4 +36,4 @@ def exec_module(loader, module):
 
 importlib.machinery.SourceFileLoader.exec_module = exec_module
 if importlib.util.find_spec("slime"):
-    import trainer_hooks.chaos.testbed.no_gpu  # noqa: F401
+    import tests.chaos.testbed.no_gpu  # noqa: F401

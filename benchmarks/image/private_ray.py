@@ -21,9 +21,9 @@ from pathlib import Path
 
 import psutil
 
-from megatron_rollout.placement import start_ray
-from megatron_rollout.process import end_with_parent
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.placement import start_ray
+from megatron_rollout.runtime.process import end_with_parent
+from megatron_rollout.runtime.ray_utils import ray
 
 _PR_SET_CHILD_SUBREAPER = 36
 _LOOPBACK = "127.0.0.1"

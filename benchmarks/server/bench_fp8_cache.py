@@ -14,7 +14,7 @@ import json
 
 import torch
 
-from megatron_rollout import device
+from megatron_rollout.runtime import device
 
 _QUESTIONS = (
     "A train covers 180 km in 2.5 hours. How long does it need for 450 km? Reason step by step.",
@@ -36,7 +36,7 @@ def main() -> None:
     device.setup_process()
     from transformers import AutoTokenizer
 
-    from megatron_rollout.config import EngineConfig
+    from megatron_rollout.config.engine import EngineConfig
     from megatron_rollout.distributed.parallel import init_megatron, init_world
     from megatron_rollout.model.hub import local_checkpoint
     from megatron_rollout.rank.rollout_rank import RolloutRank

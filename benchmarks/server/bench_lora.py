@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from benchmarks.shapes import SHAPES, hold_all, write_config
-from megatron_rollout import device
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.runtime import device
 from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 
 

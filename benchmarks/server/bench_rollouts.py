@@ -193,10 +193,10 @@ def logprob_differences(model: Path, answers: dict[str, list[Answer]]) -> dict[s
     """Return each server's mean absolute logprob difference from the model's plain forward, which training runs."""
     import torch
 
-    from megatron_rollout import device
+    from megatron_rollout.runtime import device
 
     device.setup_process()
-    from megatron_rollout.config import EngineConfig
+    from megatron_rollout.config.engine import EngineConfig
     from megatron_rollout.distributed.parallel import init_megatron, init_world
     from megatron_rollout.model.weights import load_hf
     from megatron_rollout.rank.rollout_rank import RolloutRank

@@ -20,10 +20,10 @@ from unittest.mock import patch
 import torch
 
 from benchmarks.result_file import commit, machine
-from megatron_rollout import device
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.sampler import sampler as module
 from megatron_rollout.engine.sampler.memory import sampling_bytes
+from megatron_rollout.runtime import device
 from megatron_rollout.types import SamplingParams
 
 ROWS = 1024

@@ -21,7 +21,7 @@ from statistics import median
 
 import torch
 
-from megatron_rollout import device
+from megatron_rollout.runtime import device
 
 _VOCAB = 151_936
 _CASES = {

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from benchmarks.shapes import SHAPES, write_config
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine import engine as engine_module
 from megatron_rollout.engine import runner as runner_module
 from megatron_rollout.engine.attention.plan import PLAN_SLACK, DecodePlanner

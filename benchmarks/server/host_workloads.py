@@ -26,10 +26,10 @@ import torch
 
 import megatron_rollout
 from benchmarks.shapes import SHAPES, write_config
-from megatron_rollout import device
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.distributed import parallel
 from megatron_rollout.distributed.ports import bind_socket
+from megatron_rollout.runtime import device
 from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 
 warnings.filterwarnings("ignore")

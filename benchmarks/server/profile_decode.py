@@ -29,11 +29,11 @@ from typing import Any
 import torch
 
 from benchmarks.shapes import SHAPES, hold_all, write_config
-from megatron_rollout import device
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.distributed import parallel
 from megatron_rollout.model.layers.moe import Router, SparseMLP
 from megatron_rollout.rank.rollout_rank import RolloutRank
+from megatron_rollout.runtime import device
 from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 
 

@@ -36,12 +36,12 @@ from benchmarks.server.rollout_workloads import WORKLOADS, Workload, conversatio
 from benchmarks.shapes import SHAPES, write_checkpoint
 from benchmarks.trainer.bench_training import Batch, seconds
 from benchmarks.trainer.bench_true_on_policy import require_kernels
-from megatron_rollout import device
+from megatron_rollout.runtime import device
 
 
 def generate(checkpoint: str, vocab: int, work: Workload, *, exact: bool, quick: bool) -> tuple[float, Batch]:
     """Return the seconds of a rollout, after a warm-up with short answers, and its samples as a training batch."""
-    from megatron_rollout.config import EngineConfig
+    from megatron_rollout.config.engine import EngineConfig
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 

@@ -71,8 +71,8 @@ def figures(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 def main() -> int:
     from benchmarks.shapes import SHAPES
-    from megatron_rollout.device import gpu_count, on_gpu
-    from trainer_hooks.chaos.trials import TrainerRun
+    from megatron_rollout.runtime.device import gpu_count, on_gpu
+    from tests.chaos.trials import TrainerRun
 
     gpu = on_gpu()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)

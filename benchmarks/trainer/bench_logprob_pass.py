@@ -32,7 +32,7 @@ from torch import Tensor
 
 from benchmarks.peak_memory import peak_bytes
 from benchmarks.result_file import commit, machine, write_json
-from megatron_rollout import device
+from megatron_rollout.runtime import device
 
 #: Tokens, hidden size and vocabulary.
 SIZES = {False: (9216, 2560, 151_936), True: (256, 16, 2048)}

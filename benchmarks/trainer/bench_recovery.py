@@ -42,9 +42,9 @@ os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
 os.environ["PYTHONDONTWRITEBYTECODE"] = ""
 
 from benchmarks.result_file import commit, machine  # noqa: E402
+from tests.chaos.trials import TrainerRun  # noqa: E402
 from trainer_hooks.audit import audit  # noqa: E402
-from trainer_hooks.chaos.trials import TrainerRun  # noqa: E402
-from trainer_hooks.log import Event, read_events  # noqa: E402
+from trainer_hooks.events.log import Event, read_events  # noqa: E402
 
 CELLS = 3
 # One cell dies in rollout REDONE, another in HEALED, and all in RESTARTED.
@@ -62,7 +62,7 @@ class BareActor:
     def __init__(self, checkpoint: str) -> None:
         import ray
 
-        from megatron_rollout.placement import start_ray
+        from megatron_rollout.runtime.placement import start_ray
 
         start_ray(num_cpus=CELLS + 2, object_store_memory=256 * 2**20)
         self.ray_address = ray.get_runtime_context().gcs_address
@@ -73,8 +73,8 @@ class BareActor:
         """Start the actor, and return the seconds until its model is built."""
         import ray
 
-        from megatron_rollout.device import on_gpu
-        from megatron_rollout.ray_utils import kill_actors, start_actors
+        from megatron_rollout.runtime.device import on_gpu
+        from megatron_rollout.runtime.ray_utils import kill_actors, start_actors
         from trainer_hooks.cells.supervision.health import CellTimeouts
         from trainer_hooks.trainer.step.driver import TrainSpec
         from trainer_hooks.trainer.step.worker import TrainerWorker
@@ -190,7 +190,7 @@ _KILLS = (REDONE, HEALED, RESTARTED)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    from megatron_rollout.device import on_gpu
+    from megatron_rollout.runtime.device import on_gpu
     from trainer_hooks.trainer.task import make_task
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)

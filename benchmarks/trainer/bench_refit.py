@@ -105,7 +105,7 @@ def write_model(directory: Path, mib: int) -> Path:
 
 def measure(case: Case, checkpoint: Path, rounds: int) -> dict[str, Any]:
     """Measure one layout. Raise RuntimeError if a rank fails, or TimeoutError if one hangs."""
-    from megatron_rollout.device import on_gpu
+    from megatron_rollout.runtime.device import on_gpu
 
     # A forked process cannot use CUDA once its parent has initialized it.
     context: Any = multiprocessing.get_context("spawn" if on_gpu() else "forkserver")
@@ -168,9 +168,9 @@ def _measure_on(case: Case, rank: int, checkpoint: str, meeting: str, rounds: in
     """Measure on one rank. Trainer ranks come first, and all rollout cells share one world here."""
     import torch.distributed as dist
 
-    from megatron_rollout import device
     from megatron_rollout.distributed.parallel import init_megatron, init_world
     from megatron_rollout.refit.reshard import ReshardTransfer
+    from megatron_rollout.runtime import device
 
     device.setup_process(local_rank=rank)
     is_source = rank < case.sources
@@ -235,10 +235,10 @@ class _ModelPart:
         import torch
         from megatron.core.process_groups_config import ProcessGroupCollection
 
-        from megatron_rollout.device import on_gpu
         from megatron_rollout.model.build import build_model, randomize, transformer_config
         from megatron_rollout.model.hf_config import read_architecture
         from megatron_rollout.model.weights import WeightMap
+        from megatron_rollout.runtime.device import on_gpu
 
         architecture = read_architecture(checkpoint)
         config = transformer_config(architecture, tp=tp, pp=pp, dtype=torch.bfloat16 if on_gpu() else torch.float32)
@@ -254,7 +254,7 @@ class _Bare:
     def __init__(self, link: Any, moved: Mapping[tuple[int, int], int]) -> None:
         import torch
 
-        from megatron_rollout.device import device
+        from megatron_rollout.runtime.device import device
 
         def buffer(size: int) -> torch.Tensor:
             return torch.ones(size, dtype=torch.uint8, device=device())
@@ -295,7 +295,7 @@ def pairs(count: int, syncs: int = 3) -> dict[str, float]:
 
 def _delayed_sync(runtime: Any, only: list[int] | None) -> tuple[float, float]:
     """Return a sync's wall-clock seconds and all cells' CPU seconds. Raise RuntimeError if a pair fails."""
-    from megatron_rollout.ray_utils import get
+    from megatron_rollout.runtime.ray_utils import get
 
     trainers, rollouts = runtime.group.live, runtime.generation.cells
     actors = [a for c in trainers if only is None or c.index in only for a in c.actors]

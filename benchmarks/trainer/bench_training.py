@@ -28,7 +28,7 @@ import torch.distributed as dist
 
 from benchmarks.result_file import commit, machine
 from benchmarks.shapes import SHAPES, write_checkpoint
-from megatron_rollout import device
+from megatron_rollout.runtime import device
 
 if TYPE_CHECKING:
     from trainer_hooks.trainer.step.training_rank import TrainerRank

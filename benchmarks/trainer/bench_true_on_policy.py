@@ -33,7 +33,7 @@ from benchmarks.result_file import commit, machine
 from benchmarks.server.rollout_workloads import WORKLOADS, Workload, conversations
 from benchmarks.shapes import SHAPES, write_checkpoint
 from benchmarks.trainer.bench_training import PROMPT, Batch, make_batch, print_profile, seconds
-from megatron_rollout import device
+from megatron_rollout.runtime import device
 
 
 def require_kernels(parser: argparse.ArgumentParser, *, quick: bool) -> None:
@@ -47,7 +47,7 @@ def require_kernels(parser: argparse.ArgumentParser, *, quick: bool) -> None:
 
 def rollout_speed(checkpoint: str, vocab: int, work: Workload, *, exact: bool, quick: bool) -> float:
     """Return generated tokens per second, after a warm-up with short answers."""
-    from megatron_rollout.config import EngineConfig
+    from megatron_rollout.config.engine import EngineConfig
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 

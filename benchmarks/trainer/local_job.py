@@ -11,12 +11,12 @@ from typing import Any
 
 import torch.distributed as dist
 
-from megatron_rollout import device
-from megatron_rollout.config import rollout_spec
+from megatron_rollout.config.rollout import rollout_spec
 from megatron_rollout.distributed.parallel import init_megatron, init_world
 from megatron_rollout.generation import Generation
+from megatron_rollout.runtime import device
 from trainer_hooks.cells.quorum import Arbiter
-from trainer_hooks.log import EventLog
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.trainer.loop import train
 from trainer_hooks.trainer.options import parse_args
 from trainer_hooks.trainer.profiling import Profile

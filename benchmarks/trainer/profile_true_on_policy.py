@@ -19,7 +19,7 @@ from benchmarks.drafts.draft_cases import LOADS, decoding_engines
 from benchmarks.drafts.profile_drafts import kernels, step_ms
 from benchmarks.result_file import commit, machine, write_json
 from benchmarks.trainer.bench_true_on_policy import require_kernels
-from megatron_rollout import device
+from megatron_rollout.runtime import device
 
 _ENGINES = [({"true_on_policy": True}, {"exact": 0}), ({}, {"plain": 0})]
 

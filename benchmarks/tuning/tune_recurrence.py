@@ -25,7 +25,7 @@ import torch
 from triton.testing import do_bench_cudagraph
 
 from benchmarks.result_file import commit, machine
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.attention.recurrent import side_by_side
 from megatron_rollout.engine.cache.state_ring import StateRing
 from megatron_rollout.engine.cache.state_writes import RingSize, StateWrites

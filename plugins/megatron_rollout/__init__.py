@@ -5,17 +5,16 @@ The public API is `__all__`. Each name is imported on first use, so importing th
 
 from typing import TYPE_CHECKING
 
-from megatron_rollout.compat import aliases as _aliases
-from megatron_rollout.compat import first_release as _first_release
-from megatron_rollout.compat import moved as _moved
 from megatron_rollout.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
-    from megatron_rollout.config import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, Timeouts
+    from megatron_rollout.config.engine import EngineConfig
+    from megatron_rollout.config.flags import ConfigError
+    from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig, Timeouts
     from megatron_rollout.generation import Generation, GenerationFailed, IllegalState
     from megatron_rollout.nemo_rl.generation import MegatronGeneration
-    from megatron_rollout.placement import Cluster, start_ray
-    from megatron_rollout.sharding import split_train_data_by_dp
+    from megatron_rollout.runtime.placement import Cluster, start_ray
+    from megatron_rollout.sharding.split import split_train_data_by_dp
     from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams
     from megatron_rollout.version import __version__
 
@@ -40,14 +39,14 @@ __all__ = [
 __getattr__ = lazy_exports(
     __name__,
     {
-        "megatron_rollout.config": ["ConfigError", "EngineConfig", "LayoutConfig", "RolloutConfig", "Timeouts"],
+        "megatron_rollout.config.engine": ["EngineConfig"],
+        "megatron_rollout.config.flags": ["ConfigError"],
+        "megatron_rollout.config.rollout": ["LayoutConfig", "RolloutConfig", "Timeouts"],
         "megatron_rollout.generation": ["Generation", "GenerationFailed", "IllegalState"],
         "megatron_rollout.nemo_rl.generation": ["MegatronGeneration"],
-        "megatron_rollout.placement": ["Cluster", "start_ray"],
-        "megatron_rollout.sharding": ["split_train_data_by_dp"],
+        "megatron_rollout.runtime.placement": ["Cluster", "start_ray"],
+        "megatron_rollout.sharding.split": ["split_train_data_by_dp"],
         "megatron_rollout.types": ["GenerationOutput", "GenerationRequest", "SamplingParams"],
         "megatron_rollout.version": ["__version__"],
     },
 )
-
-_aliases.install(_moved, _first_release)

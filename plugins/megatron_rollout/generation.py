@@ -13,12 +13,12 @@ from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, wait
 from enum import Enum
 from typing import Any, NamedTuple
 
-from megatron_rollout.config import RolloutConfig, rollout_spec
+from megatron_rollout.config.rollout import RolloutConfig, rollout_spec
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.driver.cell import MakeActors, RolloutCell
 from megatron_rollout.driver.dispatch import Dispatcher, Router, StaticRouter
-from megatron_rollout.ray_utils import forbid_automatic_start, get
-from megatron_rollout.threads import Threads
+from megatron_rollout.runtime.ray_utils import forbid_automatic_start, get
+from megatron_rollout.runtime.threads import Threads
 from megatron_rollout.types import GenerationOutput, GenerationRequest, check_version
 
 #: Memory tags, as in SGLang. Resuming only "weights" does not wake an engine.

@@ -12,8 +12,6 @@ from functools import cached_property
 from numbers import Integral
 from typing import Any
 
-from megatron_rollout.compat._adapters import config as _old
-from megatron_rollout.compat._adapters import old_arguments, old_members
 from megatron_rollout.seeds import derive_seed
 
 #: Lower temperatures mean greedy sampling, because dividing logits by them would overflow.
@@ -247,7 +245,6 @@ class PromptImage:
         return self.start + self.tokens
 
 
-@old_members("types:_RequestMembers", "resumed_from")
 @dataclass(frozen=True)
 class GenerationRequest:
     """One sample to generate.
@@ -350,8 +347,6 @@ class PrefillCounts:
         return PrefillCounts(*(count + vars(other)[name] for name, count in vars(self).items()))
 
 
-@old_arguments(order=_old.OUTPUT_ORDER)
-@old_members("types:_OutputMembers", "truncated")
 @dataclass(frozen=True)
 class GenerationOutput:
     """The result of one request. `output_ids` and `logprobs` have equal lengths; bytes are little-endian.
@@ -429,8 +424,6 @@ class OtherRankFailed(RuntimeError):
     """This rank completed its part of a command, but another rank of the cell failed."""
 
 
-@old_arguments(consumed=["dtype"], order=_old.SPEC_ORDER, finish=_old.translate_spec_dtype)
-@old_members("types:_SpecMembers", "dtype")
 @dataclass(frozen=True)
 class RolloutSpec:
     """What every rank of a rollout cell is built from.

@@ -29,11 +29,11 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megatron_rollout import MegatronGeneration
-from megatron_rollout.config import rollout_spec
+from megatron_rollout.config.rollout import rollout_spec
 from megatron_rollout.nemo_rl import refit_group
 from megatron_rollout.nemo_rl.setup import config_of, rollout_config
-from megatron_rollout.placement import start_ray
 from megatron_rollout.rank.worker import RolloutWorker
+from megatron_rollout.runtime.placement import start_ray
 
 RECIPES = CHECKOUT / "examples/configs/recipes/llm"
 #: A training step multiplies every weight by this.

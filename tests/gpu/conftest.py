@@ -111,8 +111,8 @@ def long_prompts(monkeypatch: pytest.MonkeyPatch) -> tuple[list[tuple[int, ...]]
 @pytest.fixture(scope="session")
 def world() -> Iterator[None]:
     """Initialize this process as a one-rank cell."""
-    from megatron_rollout import device
     from megatron_rollout.distributed import parallel
+    from megatron_rollout.runtime import device
 
     device.setup_process(local_rank=OWN_GPU)
     store, _ = parallel.serve_store("127.0.0.1")
@@ -125,7 +125,7 @@ def world() -> Iterator[None]:
 def make_rank(world: None, tmp_path: Path) -> Iterator[Callable[..., Any]]:
     """Provide `make_rank(model, **engine_settings)`, which builds a `RolloutRank` with random weights."""
     from benchmarks.shapes import write_config
-    from megatron_rollout.config import EngineConfig
+    from megatron_rollout.config.engine import EngineConfig
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import RolloutSpec
 

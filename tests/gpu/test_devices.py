@@ -8,10 +8,10 @@ import torch.distributed as dist
 from gpu_ranks import rank_pool
 from sizes import SIMULATED, sized
 
-from megatron_rollout.device import FORMER_NCCL, NEW_NCCL, device, gpu_contexts
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, in_thread
 from megatron_rollout.distributed.nccl import NcclCommunicator
 from megatron_rollout.distributed.parallel import init_world
+from megatron_rollout.runtime.device import FORMER_NCCL, NEW_NCCL, device, gpu_contexts
 
 
 def _freed_cache(work):

@@ -18,10 +18,10 @@ from cells_processes import init_world_with_monitor
 from gpu_ranks import GPUS, rank_pool
 from sizes import SIMULATED
 
-from megatron_rollout.device import device, synchronize
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferFailed
 from megatron_rollout.distributed.parallel import serve_store
 from megatron_rollout.patches import wrapper_of
+from megatron_rollout.runtime.device import device, synchronize
 from trainer_hooks.frameworks.rank import engine_guard
 
 pytestmark = [pytest.mark.gpus(3), pytest.mark.timeout(400)]

@@ -10,7 +10,7 @@ from gpu_ranks import GPUS, rank_pool
 from refit_ranks import on_both
 from training_support import _batch, _trainer
 
-from megatron_rollout.device import device
+from megatron_rollout.runtime.device import device
 from trainer_hooks.cells.memory import measure_rank
 from trainer_hooks.cells.ranks.checksums import checksums, fingerprint
 from trainer_hooks.cells.ranks.collectives import CrossCellGroup, StoreServer

@@ -6,7 +6,7 @@ from image_scenarios import disturbed_rollout
 from megatron_ranks import build_rank
 from tiny_vlms import Reference, make_vlm
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 
 
 @pytest.mark.parametrize(("kind", "dtype", "tolerance"), [("qwen3_5", "float32", 1e-3), ("qwen3_vl", "bfloat16", 0.25)])

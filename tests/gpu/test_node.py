@@ -6,7 +6,7 @@ from on_simulated_gpu import touched_gpus
 from sizes import SIMULATED
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 OPTIONS = """
     --num-trainer-cells 2 --tensor-model-parallel-size 2 --num-rollout-cells 2 --rollout-tensor-model-parallel-size 2

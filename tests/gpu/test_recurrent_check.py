@@ -10,7 +10,7 @@ from mutated_kernels import plant_in_source
 from recurrent_layers import LAYERS
 
 from benchmarks.shapes import write_config
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, Mamba2Config
 

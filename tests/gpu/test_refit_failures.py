@@ -11,9 +11,9 @@ import torch.distributed as dist
 from cells_processes import init_world_with_monitor
 from gpu_ranks import GPUS, rank_pool
 
-from megatron_rollout.device import device
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferFailed
 from megatron_rollout.distributed.parallel import serve_store
+from megatron_rollout.runtime.device import device
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(300), pytest.mark.real_gpu("a CUDA library", "NCCL's abort")]
 

@@ -6,7 +6,7 @@ from engine_support import generate, greedy, prompts
 from sizes import sized
 
 from benchmarks.shapes import write_config
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.types import RolloutSpec
 
 SLACK = sized(2**27, 2**20)  # The step inputs and the results of a step are pinned too.

@@ -9,7 +9,7 @@ from spare_servers import check_takeover_and_copy
 
 def test_the_imports_of_a_spare_create_no_cuda_context():
     code = """import torch
-from megatron_rollout.device import holds_gpu_memory
+from megatron_rollout.runtime.device import holds_gpu_memory
 from trainer_hooks.trainer.step.worker import TrainerWorker
 TrainerWorker.stand_by()
 assert not holds_gpu_memory()

@@ -9,7 +9,7 @@ from engine_support import add_all, finish, full_precision_logits, plain_logits,
 from megatron_ranks import build_rank
 from sizes import sized
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.types import SamplingParams
 
 MTP = dict(speculative_algorithm="mtp", speculative_adaptive=False)

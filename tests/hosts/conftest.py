@@ -18,7 +18,7 @@ use_testbed()
 
 import pytest  # noqa: E402
 
-from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402
+from tests.chaos.testbed import no_gpu  # noqa: E402
 from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
 
 # The framework of this environment, as the `only` marker names it.
@@ -83,7 +83,7 @@ def caplog(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.fixture(scope="session")
 def dense(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    from trainer_hooks.chaos.testbed.job import make_job
+    from tests.chaos.testbed.job import make_job
 
     return make_job(tmp_path_factory.mktemp("dense"))
 

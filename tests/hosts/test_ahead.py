@@ -13,8 +13,8 @@ import torch
 from fake_rollouts import AHEAD, FILTERED, REWARDED, Run, parsed, reward
 from framework_modules import framework_module
 
-from megatron_rollout.config import ConfigError
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from megatron_rollout.config.flags import ConfigError
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.server_protocols import flattened
@@ -79,7 +79,9 @@ def ages(batches):
 @pytest.mark.parametrize(("backend", "context"), [("sglang", 999), ("megatron", 999), ("megatron", 3 + 8)])
 def test_samples_end_as_in_the_synchronous_run(start, caplog, monkeypatch, more, backend, context):
     """The end of text, a stop string, a character, the limit and the context fall on and across cuts."""
-    monkeypatch.setattr("trainer_hooks.ahead.logger.handlers", [caplog.handler])  # The frameworks reset the root's.
+    monkeypatch.setattr(
+        "trainer_hooks.samples.ahead.logger.handlers", [caplog.handler]
+    )  # The frameworks reset the root's.
     run = start(more)
     run.servers.backend, run.servers.context = backend, context
     expected = run.rollouts(6)
@@ -178,7 +180,7 @@ def test_a_sample_whose_reward_fails_is_not_generated_further(start, failure, is
 
 @pytest.mark.parametrize(("surplus", "warns"), [(16, True), (4, False)])
 def test_a_surplus_that_would_be_faster_gets_a_warning(start, monkeypatch, caplog, surplus, warns):
-    monkeypatch.setattr("trainer_hooks.ahead.logger.handlers", [caplog.handler])
+    monkeypatch.setattr("trainer_hooks.samples.ahead.logger.handlers", [caplog.handler])
     lengths = lambda prompt, seed: b"a" * (23 if prompt.endswith((b"1", b"5")) else 2) + fake_rollouts.END  # noqa: E731
     monkeypatch.setattr(fake_rollouts, "response_of", lengths)
     start(f"{AHEAD} --over-sampling-batch-size {surplus}").rollouts(6)

@@ -13,7 +13,7 @@ import fake_rollouts
 import pytest
 from fake_rollouts import Run, write_prompts
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.rollouts.ahead import _Step
 
 pytestmark = [pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles"), pytest.mark.timeout(120)]
@@ -223,7 +223,7 @@ def test_planted_bugs_are_noticed(bug, dense, tmp_path, monkeypatch):
             monkeypatch.setattr(_Step, "_finish", finish_twice)
             check_without_filter(trial)
         elif bug == "ignores changes":
-            monkeypatch.setattr("trainer_hooks.ahead.changed_options", lambda *_: [])
+            monkeypatch.setattr("trainer_hooks.samples.ahead.changed_options", lambda *_: [])
             trial.change = "--rollout-seed 7"
             check_without_filter(trial)
         else:

@@ -18,11 +18,11 @@ from framework_runs import LIMIT_S, PYTHON, running
 from moe_job import make_moe_job
 from test_true_on_policy import INTERPRETED, interpreted_servers  # noqa: F401
 
+from tests.chaos.slime import weights
+from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.slime import weights
-from trainer_hooks.chaos.testbed.job import make_job
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import track
-from trainer_hooks.log import read_events
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 CONTEXT = 20

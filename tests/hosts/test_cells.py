@@ -16,7 +16,7 @@ import torch
 from cells import Engine, Manager, Run, cells_of, train_in_cells, whole_batch
 from worlds import Harness, Weights, call, distance, train, weights
 
-from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, ROLLOUTS
+from tests.chaos.testbed.job import ANSWERS, PROMPTS, ROLLOUTS
 
 slime = pytest.mark.only("slime")
 

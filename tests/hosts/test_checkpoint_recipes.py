@@ -5,11 +5,11 @@ import shutil
 import pytest
 from framework_runs import LIMIT_S, running
 
+from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.checkpoints.refusals import choices
-from trainer_hooks.log import read_events
 
 pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(5 * LIMIT_S)]
 

@@ -10,10 +10,10 @@ from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running
 from test_sglang_runs import largest_logprob_difference
 
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(LIMIT_S + 60)]
 ROLLOUTS = 3

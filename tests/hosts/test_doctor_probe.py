@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.doctor.cli import run_probe
 
 pytestmark = pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")

@@ -10,7 +10,7 @@ import pytest
 import torch
 import worlds
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 PIPELINE = ("--pipeline-model-parallel-size", "2")
 

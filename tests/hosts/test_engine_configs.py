@@ -15,11 +15,11 @@ import scripts
 from framework_modules import framework_module
 from script_servers import carry, command_of, on_hopper, options_of_server
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.serve import args as server_args
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.train_host import live_options
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
 
 ROOT = Path(__file__).parents[2]

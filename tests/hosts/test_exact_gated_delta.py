@@ -21,8 +21,8 @@ from test_true_on_policy import (
     with_transformer_engine,
 )
 
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 pytestmark = [pytest.mark.timeout(LIMIT_S + 60), pytest.mark.transformer_engine, pytest.mark.only("slime", "miles-0.1")]
 

@@ -11,12 +11,12 @@ from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running, wait_until
 from test_rollouts import servers
 
+from tests.chaos.testbed import server_faults
+from tests.chaos.testbed.differences import TIME_FACTOR, TIME_VARIABLE
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.no_gpu import PACKAGED
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed import server_faults
-from trainer_hooks.chaos.testbed.differences import TIME_FACTOR, TIME_VARIABLE
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
 SCRIPT = f"--script {Path(__file__).parent / 'support/miles_rl_train.py'}" if PACKAGED else ""

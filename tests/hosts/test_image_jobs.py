@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from benchmarks.image.jobs import Image, Job
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.threads import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles-0.1")]
 SCRIPT = """

@@ -12,12 +12,12 @@ from framework_modules import framework_module
 from framework_runs import LIMIT_S, forks, running
 from killed_runs import Kill, KilledRun
 
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.nodes import local_nodes
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import tracked
-from trainer_hooks.log import read_events
 
 pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(3 * LIMIT_S)]
 ROLLOUTS = 8

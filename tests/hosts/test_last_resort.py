@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from framework_runs import LIMIT_S, forks
 
+from tests.chaos.testbed.job import make_job, options
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.nodes import local_nodes
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 #: The timeout then no longer grows to three attempts, so two failures reach it.
 _HASTE = "from trainer_hooks.cells import recovery_deadline\nrecovery_deadline.SLOWEST = 0\n"

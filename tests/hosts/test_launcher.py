@@ -5,7 +5,7 @@ from framework_runs import LIMIT_S
 from launched import PROTECTED, train
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import iter_events
+from trainer_hooks.events.log import iter_events
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
 
@@ -30,8 +30,3 @@ def test_colocated_cells_survive_a_death_in_a_weight_update(tmp_path):
 def test_rollouts_with_a_token(tmp_path):
     train(tmp_path, f"--rollout-num-gpus 1 {PROTECTED}", 2)
     assert (tmp_path / "job/protected").exists()
-
-
-@pytest.mark.only("miles-0.1")
-def test_the_deprecated_rollout_function_works_without_the_launcher(tmp_path):
-    train(tmp_path, "--no-launcher --rollout-num-gpus 1 --rollout-function-path trainer_hooks.miles.MegatronRollout", 2)

@@ -18,16 +18,16 @@ from interpreted_kernels import use_interpreter
 from moe_job import make_moe_job
 from worlds import IS_MILES_RELEASE, Harness, TrainActor, World, answers, call, distance, without_failures
 
+from tests.chaos.slime import weights as exported_weights
+from tests.chaos.testbed.job import ANSWERS
+from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.slime import weights as exported_weights
-from trainer_hooks.chaos.testbed.job import ANSWERS
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted, use_lean_steps
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
-from trainer_hooks.log import read_events
-from trainer_hooks.zero_advantages import LEAN, OF_TRAINED, SKIP
+from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SKIP
 
 everywhere = pytest.mark.only("slime", "miles-0.1", "miles-rl")
 releases = pytest.mark.only("slime", "miles-0.1")

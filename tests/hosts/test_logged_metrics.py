@@ -9,9 +9,9 @@ from moe_job import make_moe_job
 from unrounded_gradient import use_unfused_cross_entropy
 from worlds import Harness, TrainActor, call
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
-from trainer_hooks.zero_advantages import LEAN, OF_TRAINED
+from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED
 
 pytestmark = pytest.mark.only("slime", "miles-0.1", "miles-rl")
 

@@ -10,10 +10,10 @@ import torch
 from framework_modules import framework_module
 from one_step import ONE_STEP, TOLERANCE, Outcome, StepActor, assert_same_step, make_job, step_alone
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.rank.low_memory import _columns
-from trainer_hooks.zero_advantages import SKIP
+from trainer_hooks.samples.zero_advantages import SKIP
 
 ALL = ("slime", "miles-0.1", "miles-rl")
 #: These run the reference, old-policy and training passes.

@@ -8,7 +8,7 @@ import pytest
 import sglang_servers
 from framework_runs import LIMIT_S, PLAIN_PYTHON, PYTHON, running
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(LIMIT_S + 60)]
 

@@ -8,10 +8,10 @@ from framework_runs import LIMIT_S, forks
 from killed_runs import KilledRun, draw_kills
 from test_hangs import survive
 
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.nodes import local_nodes
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 pytestmark = [pytest.mark.slow, pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(3 * LIMIT_S)]
 KILLS = 10

@@ -18,7 +18,7 @@ import torch
 from fake_rollouts import AHEAD, FILTERED, PARTIAL, Run, write_prompts
 from framework_modules import framework_module
 
-from trainer_hooks.chaos.testbed import no_gpu
+from tests.chaos.testbed import no_gpu
 from trainer_hooks.frameworks.checkpoints import open_samples
 
 pytestmark = [pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles"), pytest.mark.timeout(120)]

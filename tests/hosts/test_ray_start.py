@@ -12,12 +12,12 @@ if any(word.endswith("default_worker.py") for word in sys.orig_argv):
     os._exit(1)
 """
 PRIVATE_NODE = """
-from megatron_rollout.placement import start_ray
+from megatron_rollout.runtime.placement import start_ray
 start_ray(num_cpus=1, object_store_memory=100 << 20)
 """
 TESTBED = """
 import subprocess, sys
-from trainer_hooks.chaos.testbed.nodes import local_nodes
+from tests.chaos.testbed.nodes import local_nodes
 with local_nodes(gpus=1) as nodes:
     subprocess.run([sys.executable, "-c", "import ray; ray.init()"], env=nodes.environment, check=True, timeout=60)
 """

@@ -10,8 +10,8 @@ import pytest
 from conftest import HERE, HERE_IS
 from framework_modules import framework_module
 
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.train_host import live_options
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 
 

@@ -10,8 +10,8 @@ import torch
 from conftest import HERE_IS
 from framework_modules import framework_module
 
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.train_host import live_options
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.compare import cli
 from trainer_hooks.compare.planning import comparison_of
 from trainer_hooks.frameworks.launcher.launch import install

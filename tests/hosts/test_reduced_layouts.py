@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 from trainer_hooks.frameworks.restart.resize import Size, sizes
 
 pytestmark = pytest.mark.only("slime", "miles-0.1", "miles-rl")

@@ -10,13 +10,13 @@ from broken_gpu import BUSY, ECC, PORT, RunOnBrokenGpus
 from framework_runs import LIMIT_S, forks
 from killed_runs import KilledRun
 
-from megatron_rollout.placement import start_ray
+from megatron_rollout.runtime.placement import start_ray
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.nodes import local_nodes
+from tests.chaos.testbed.ray_node import add_node
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.nodes import local_nodes
-from trainer_hooks.chaos.testbed.ray_node import add_node
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.restart import failed_nodes
-from trainer_hooks.log import read_events
 
 pytestmark = [pytest.mark.only("slime", "miles-0.1"), pytest.mark.timeout(LIMIT_S)]
 

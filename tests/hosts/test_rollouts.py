@@ -35,10 +35,10 @@ from framework_runs import (
 )
 from moe_job import make_moe_job
 
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 ROLLOUTS, KILLED_AFTER = 4, 1
 

@@ -10,7 +10,7 @@ import psutil
 import pytest
 from dist_utils import wait_for
 
-from trainer_hooks.chaos.testbed import scenarios
+from tests.chaos.testbed import scenarios
 
 
 @pytest.mark.parametrize(("scenario", "victims"), [("server_killed", 1), ("all_servers_lost", 2)])

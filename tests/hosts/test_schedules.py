@@ -15,8 +15,8 @@ import torch
 from framework_modules import framework_module
 from worlds import IS_MILES_RELEASE, bare_manager, manager_class
 
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.driver.cell_group import FrameworkCells
 from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.step_plan import ONE_RANK, whole_trainer

@@ -11,9 +11,9 @@ from framework_modules import framework_module
 from framework_runs import LIMIT_S, running
 from real_run import contents
 
-from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.train_host import live_options
+from tests.chaos.testbed.job import make_job, options
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.checkpoints.data_position import position_file
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, tracked
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch

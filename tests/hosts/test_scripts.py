@@ -11,7 +11,7 @@ from framework_modules import framework_module
 from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.releases.miles_version import has_command_backends
 
 ROOT = Path(framework_module("utils").__path__[0]).parents[1]

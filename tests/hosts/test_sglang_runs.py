@@ -18,17 +18,17 @@ import sglang_servers
 import torch
 from framework_runs import LIMIT_S, PYTHON, forks
 
-from megatron_rollout.fault_injection import arm_fault
-from megatron_rollout.ray_utils import send_signal
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.fault_injection import arm_fault
+from megatron_rollout.runtime.ray_utils import send_signal
+from megatron_rollout.runtime.threads import wait_until
+from tests.chaos.testbed import replayed
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.nodes import local_nodes
+from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed import replayed
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
-from trainer_hooks.chaos.testbed.nodes import local_nodes
-from trainer_hooks.chaos.testbed.train_host import live_options
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import track
-from trainer_hooks.log import read_events
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 EOS = 1

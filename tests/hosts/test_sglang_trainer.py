@@ -14,12 +14,12 @@ from environment import ROOT
 from framework_runs import LIMIT_S, PLAIN_PYTHON
 from test_sglang_runs import EOS, deaths
 
-from megatron_rollout.ray_utils import send_signal
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.ray_utils import send_signal
+from megatron_rollout.runtime.threads import wait_until
+from tests.chaos.testbed.fork_servers import fork_servers
+from tests.chaos.testbed.train_host import WORDS
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.fork_servers import fork_servers
-from trainer_hooks.chaos.testbed.train_host import WORDS
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
 SERVERS = 3
@@ -93,9 +93,9 @@ def trainer_variables(tmp_path):
     """Those with which the trainer's processes find the reward function, and are forks of a preloaded one."""
     (tmp_path / "rewards.py").write_text(REWARD)
     (tmp_path / "prompts.jsonl").write_text("".join(json.dumps({"input": word}) + "\n" for word in WORDS))
-    paths = ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT, tmp_path
+    paths = ROOT / "tests/chaos/testbed/site", ROOT / "plugins", ROOT, tmp_path
     variables = {"PYTHONPATH": os.pathsep.join(map(str, paths))}
-    with fork_servers({PLAIN_PYTHON: ["trainer_hooks.chaos.testbed.server_imports", "ray"]}, variables) as forks:
+    with fork_servers({PLAIN_PYTHON: ["tests.chaos.testbed.server_imports", "ray"]}, variables) as forks:
         yield variables | forks.variables
 
 

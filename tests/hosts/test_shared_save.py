@@ -7,9 +7,9 @@ import pytest
 from framework_runs import LIMIT_S, PYTHON, running
 from stored_framework_runs import INTERRUPTED, PRUNED, RECOVERY, STORED, WITH_PROMPTS, launch
 
+from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 pytestmark = pytest.mark.timeout(5 * LIMIT_S)
 

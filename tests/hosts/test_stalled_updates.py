@@ -6,9 +6,9 @@ import cells
 import pytest
 from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks import timeouts
-from trainer_hooks.log import read_events
 
 
 class HangingEngine(RecordingEngine):

@@ -54,7 +54,7 @@ def train(job, output, more):
 @pytest.mark.parametrize(("job", "more"), [("dense", ""), ("experts", "--use-routing-replay")])
 def test_the_advised_options_need_the_measured_memory(request, tmp_path, caplog, monkeypatch, job, more):
     for name in ("_WORTHWHILE", "_LEAST_SAVED_S"):  # Without them, the hint does not depend on the machine's speed.
-        monkeypatch.setattr(f"trainer_hooks.zero_advantages.{name}", 0.0)
+        monkeypatch.setattr(f"trainer_hooks.samples.zero_advantages.{name}", 0.0)
     job = request.getfixturevalue(job)
     weights, kept, measured = train(job, tmp_path / "recomputed", more)
     assert sum(KEEP_ACTIVATIONS in text for text in caplog.messages) == 1

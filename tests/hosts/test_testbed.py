@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks.chaos.testbed import no_gpu
+from tests.chaos.testbed import no_gpu
 
 HOOKS = {
     "start_without_memory_saver": "add_default_ray_env_vars",

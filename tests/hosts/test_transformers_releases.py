@@ -10,7 +10,7 @@ import pytest
 import transformers
 from framework_runs import PLAIN_PYTHON
 
-from trainer_hooks.chaos.testbed.train_host import outside
+from tests.chaos.testbed.train_host import outside
 
 ROOT = Path(__file__).parents[2]
 SUPPORT = ROOT / "tests/fast/support"

@@ -20,11 +20,11 @@ from real_run import contents
 from trial_shell import CHECKOUT, shell
 
 from megatron_rollout import __version__
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.log import EventLog, read_events
-from trainer_hooks.report import page
-from trainer_hooks.run_report import rollout_rows, run_page
-from trainer_hooks.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SHARE
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.events.log import EventLog, read_events
+from trainer_hooks.report.run_report import rollout_rows, run_page
+from trainer_hooks.report.trial_report import page
+from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SHARE
 
 PAGE = (Path(__file__).parents[2] / "docs/trial.md").read_text()
 LAUNCH_SLIME, LAUNCH_MILES, EXPORTS, FUNCTION, *STEPS = re.findall(r"(?s)```bash\n(.*?)```", PAGE)

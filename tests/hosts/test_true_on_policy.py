@@ -20,15 +20,15 @@ from moe_job import make_moe_job
 from safetensors.torch import save_file
 from worlds import Harness, TrainActor, World, answers, call, distance, tracking_module, weights, without_failures
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.job import options as local_layers
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.job import options as local_layers
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.events.log import iter_events
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.log import iter_events
 
 #: The script's own init hook must still run. Few and short micro-batches save the interpreter's time.
 INTERPRETED = f"--custom-megatron-init-path {__name__}.interpret --micro-batch-size 4 --data-pad-size-multiplier 8"

@@ -15,13 +15,13 @@ from cells import cells_of, whole_batch
 from framework_runs import LIMIT_S, running
 from worlds import Harness, bare_manager, call, distance, manager_class
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
+from tests.chaos.slime import weights
+from tests.chaos.testbed.job import ANSWERS
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.slime import weights
-from trainer_hooks.chaos.testbed.job import ANSWERS
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
-from trainer_hooks.log import read_events
-from trainer_hooks.zero_advantages import LEAN, SHARE, SKIP
+from trainer_hooks.samples.zero_advantages import LEAN, SHARE, SKIP
 
 slime = pytest.mark.only("slime")
 
@@ -181,7 +181,7 @@ def test_the_ranks_reject_what_the_command_line_did_not_show(experts, tmp_path):
 def test_a_run_without_the_option_says_once_what_it_could_save(dense, tmp_path, caplog, monkeypatch):
     """Without its thresholds, the advice does not depend on the machine's speed."""
     for name in ("_WORTHWHILE", "_LEAST_SAVED_S"):
-        monkeypatch.setattr(f"trainer_hooks.zero_advantages.{name}", 0.0)
+        monkeypatch.setattr(f"trainer_hooks.samples.zero_advantages.{name}", 0.0)
     job = job_with(dense, tmp_path / "job")
     with cells_of(job, tmp_path, "--use-kl-loss", "--ref-load", f"{job}/hf", cells=1, rollouts=5) as (group,):
         for rollout in range(5):

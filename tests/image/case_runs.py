@@ -14,7 +14,7 @@ from results import Outcome
 
 from benchmarks.image.jobs import Job
 from benchmarks.image.options import grpo_options, model_options, write_prompts
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 class Sizes(NamedTuple):

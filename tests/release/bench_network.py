@@ -3,7 +3,7 @@
     python tests/release/bench_network.py --only 'silent-in-update/*' 'proxy/*'
 
 The runs are on hosts with their own addresses, which need root and nftables. They have the default limits, and take
-about six minutes each. A trial passes as in `python -m trainer_hooks.chaos --network`. Miles trains on its
+about six minutes each. A trial passes as in `python -m tests.chaos --network`. Miles trains on its
 own samples, so its servers' logprobs are compared with the trainer's, and not its weights with a baseline.
 
 Only the trials that pass are added to --output, whose other trials stay. The exit status is 0 if all of this call pass
@@ -29,11 +29,11 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.result_file import commit, machine, update_json
-from trainer_hooks.chaos import network
-from trainer_hooks.chaos.network_faults import Stack, network_run, with_forks
-from trainer_hooks.chaos.slime import Slime, SlimeChaos
-from trainer_hooks.chaos.testbed.hosts import NoTestNetwork, check_machine
-from trainer_hooks.chaos.trials import Chaos, SessionFailed, Trial
+from tests.chaos import network
+from tests.chaos.network_faults import Stack, network_run, with_forks
+from tests.chaos.slime import Slime, SlimeChaos
+from tests.chaos.testbed.hosts import NoTestNetwork, check_machine
+from tests.chaos.trials import Chaos, SessionFailed, Trial
 
 BOUNDS = {"silent_host_s": 120.0, "cut_pair_s": 600.0}
 _SUPPORT = network.ROOT / "tests/hosts/support"
@@ -74,7 +74,7 @@ def miles_stack(python: str, root: Path) -> Iterator[tuple[Stack, list[str]]]:
     ask += "print(json.dumps([c.FORKS, c.variables(), s.MODULES, s.OPTIONS]))"
     answer = subprocess.check_output([python, "-c", ask], env=os.environ | {"PYTHONPATH": paths}, text=True)
     name, variables, modules, options = json.loads(answer.splitlines()[-1])
-    libraries = ["trainer_hooks.chaos.testbed.job", "ray", "wandb", "megatron.core", "megatron.training"]
+    libraries = ["tests.chaos.testbed.job", "ray", "wandb", "megatron.core", "megatron.training"]
     # Miles' SGLang cannot begin an update twice.
     stack = Stack(python, {"PYTHONPATH": paths}, [network.ROOT, root], restarts_in_update=True)
     with (

@@ -148,7 +148,7 @@ _PYTHONS = (
     '--slime-python "$ENVS/slime/bin/python"'
 )
 _ON_SIMULATED_GPU = f"{_RUN} tests/simulated_gpu/run python"
-_CHAOS = f'{_RUN} python -m trainer_hooks.chaos --seed "$SEED" --keep "$OUT"'
+_CHAOS = f'{_RUN} python -m tests.chaos --seed "$SEED" --keep "$OUT"'
 _TO_FILE = '--output "$OUT/result.json"'
 _NETWORK_TRIALS = "'silent-in-update/separate/*' 'restart-*/separate/*'"
 _SHORT_RECIPE = '--num-rollout 1 --output-dir "$OUT/run"'

@@ -202,7 +202,7 @@ _PASSED_BEFORE = (
     Step("true-on-policy", _tests("same_bits", "-n 5 -k 'not qwen3'"), 600),
     Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
     Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
-    Step("attention-variants", _tests("attention_variants", "-n 8") + " tests/gpu/compat", 420),
+    Step("attention-variants", _tests("attention_variants", "-n 8"), 420),
     Step("families", _tests("families", "-n 6"), 420),
     Step("sparse-attention", _tests("sparse_attention_gpu", "-n 3"), 300),
 )

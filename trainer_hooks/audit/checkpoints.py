@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from trainer_hooks.audit.rules import Problems, Rules
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 
 
 class CheckpointRules(Rules):

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Sequence
 
 from trainer_hooks.audit.report import audit
-from trainer_hooks.formats import UnsupportedFormat
-from trainer_hooks.log import LogCorrupt, iter_events
+from trainer_hooks.events.formats import UnsupportedFormat
+from trainer_hooks.events.log import LogCorrupt, iter_events
 
 
 def main(argv: Sequence[str] | None = None) -> int:

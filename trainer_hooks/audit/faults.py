@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from trainer_hooks.audit.rules import Problems, Rules, cell_of
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 
 
 class FaultRules(Rules):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 
 
 class Replacement(NamedTuple):

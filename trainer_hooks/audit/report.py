@@ -13,7 +13,7 @@ from trainer_hooks.audit.rules import RunRules
 from trainer_hooks.audit.staleness import AheadRules, StalenessRules
 from trainer_hooks.audit.steps import StepRules
 from trainer_hooks.audit.weights import WeightRules
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 
 
 @dataclass

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 
 Problems = Iterator[str]
 #: The role of a cell ("actor", "critic" or "rollout") and its index.

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from trainer_hooks.audit.rules import Problems, Rules
 from trainer_hooks.audit.sample_table import SampleLists, SampleTable, slot_of
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from typing import Any
 from trainer_hooks.audit.rules import Problems, Rules
 from trainer_hooks.audit.sample_table import SampleLists, SampleTable, slot_of
 from trainer_hooks.cells.quorum import Attempt, Position, Step
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 
 #: A position before all steps, including those of the warm-up.
 _START: Position = (-sys.maxsize, 0)

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from trainer_hooks.audit.rules import CellKey, Problems, Rules, cell_of
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 
 
 class WeightRules(Rules):

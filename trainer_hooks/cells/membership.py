@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
-from megatron_rollout.threads import Threads
+from megatron_rollout.runtime.threads import Threads
 from trainer_hooks.cells.connectivity import DeadlockWatch, StallWatch, largest_connected, probe_limit_s
 from trainer_hooks.cells.member_calls import MemberCalls
 from trainer_hooks.cells.member_calls import last_result as last_result

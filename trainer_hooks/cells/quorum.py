@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis
-from trainer_hooks.log import EventLog
+from trainer_hooks.events.log import EventLog
 
 
 class NoLiveCells(RuntimeError):

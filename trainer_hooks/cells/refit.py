@@ -12,7 +12,7 @@ from typing import Any
 
 from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.generation import Generation
-from megatron_rollout.threads import Threads
+from megatron_rollout.runtime.threads import Threads
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.calls import finished_calls, outcome
 from trainer_hooks.cells.supervision.fleet import Cell

@@ -21,7 +21,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.integrity import diverged
 from trainer_hooks.cells.membership import Membership, last_result
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote

@@ -23,7 +23,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.flags import Number, count, option_group, positive, raise_if
+from megatron_rollout.config.flags import Number, count, option_group, positive, raise_if
 from trainer_hooks.arguments import amount
 from trainer_hooks.compare.budget import ROLLOUTS_PER_START, ROUNDS
 from trainer_hooks.compare.client import ServerError

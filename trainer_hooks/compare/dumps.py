@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from trainer_hooks.formats import RUN_SETTINGS_FORMAT, check_format
+from trainer_hooks.events.formats import RUN_SETTINGS_FORMAT, check_format
 from trainer_hooks.frameworks.rollouts.run_settings import COMMENT_KEY, Options, is_setting
 
 #: The patterns for dumps in a directory, of slime, Miles or the built-in trainer. The first one with a match is used.

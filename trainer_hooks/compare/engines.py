@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import NoReturn
 from urllib.parse import urlsplit
 
-from megatron_rollout.config import ENGINE_FLAGS
-from megatron_rollout.flags import Number, count, option_group
+from megatron_rollout.config.engine import ENGINE_FLAGS
+from megatron_rollout.config.flags import Number, count, option_group
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
 from trainer_hooks.frameworks.rollouts.run_settings import Options, by_name, is_passed_on
 from trainer_hooks.frameworks.servers.drafts import makes_ngram_drafts

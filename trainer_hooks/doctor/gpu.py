@@ -12,10 +12,11 @@ from pathlib import Path
 import httpx
 import torch
 
-from megatron_rollout import __version__, device
+from megatron_rollout import __version__
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.runtime import device
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.types import RolloutSpec
 from trainer_hooks.doctor.checks import ERROR, OK, WARNING, Finding

@@ -35,7 +35,7 @@ def _failure(action: Callable[..., object], *arguments: object) -> str:
 def _environment() -> dict[str, Any]:
     import torch
 
-    from megatron_rollout.device import nccl_version
+    from megatron_rollout.runtime.device import nccl_version
 
     return {
         "plugin": megatron_rollout.__version__,
@@ -52,7 +52,7 @@ def _backend() -> dict[str, str]:
 
     Call this after all imports, because SGLang's may choose the backend, and torch fixes it at the first query.
     """
-    from megatron_rollout.device import nccl_backend
+    from megatron_rollout.runtime.device import nccl_backend
 
     return {"nccl_backend": nccl_backend()}
 
@@ -86,7 +86,7 @@ def installed_version(package: str) -> str:
 
 
 def _import_engine() -> None:
-    from megatron_rollout import device
+    from megatron_rollout.runtime import device
 
     device.setup_process()
     for name in ("engine.engine", "http.app", "rank.rollout_rank", "serve.cli"):
@@ -94,7 +94,7 @@ def _import_engine() -> None:
 
 
 def _read_model(directory: str, gpus: int) -> None:
-    from megatron_rollout.config import raise_if
+    from megatron_rollout.config.flags import raise_if
     from megatron_rollout.model.checkpoint import HFReader
     from megatron_rollout.model.hub import local_checkpoint
     from megatron_rollout.serve.args import model_problems
@@ -139,7 +139,7 @@ def framework(name: str) -> dict[str, Any]:
         }
         for fact, (feature, apply) in patches.items():
             facts[fact] = installed.obstacle(feature) or _failure(apply, adapters, args)
-    facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.control")
+    facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.view.control")
     return facts | _backend()
 
 

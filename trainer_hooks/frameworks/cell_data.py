@@ -6,9 +6,9 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 
-from megatron_rollout.sharding import BATCH_WIDE
+from megatron_rollout.sharding.split import BATCH_WIDE
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.zero_advantages import OF_TRAINED
+from trainer_hooks.samples.zero_advantages import OF_TRAINED
 
 #: A mean, or (sum, count).
 type Metric = float | tuple[float, float]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 
 _STATES = {"cell_dead": "dead", "cell_restarted": "ready", "cell_given_up": "given up"}
 

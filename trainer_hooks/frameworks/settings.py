@@ -8,8 +8,6 @@ import pkgutil
 import sys
 from typing import Any
 
-from trainer_hooks.compat._adapters import plain_settings
-
 #: The attribute of `args` that holds `Settings`.
 SETTINGS = "megatron_rollout_settings"
 _NOT_FOUND = (ImportError, AttributeError, ValueError)
@@ -107,7 +105,7 @@ class Settings:
     tracks_drawn_groups = False
 
     def __init__(self, args: object) -> None:
-        vars(self).update(plain_settings(args) | (option(args, SETTINGS) or {}), _args=args)
+        vars(self).update(option(args, SETTINGS) or {}, _args=args)
 
     def __setattr__(self, name: str, value: object) -> None:
         if not hasattr(Settings, name):

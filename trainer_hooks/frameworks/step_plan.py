@@ -12,7 +12,7 @@ from argparse import Namespace
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from megatron_rollout.sharding import plan_steps
+from megatron_rollout.sharding.split import plan_steps
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule
 

@@ -22,7 +22,7 @@ from ray import ObjectRef
 
 from megatron_rollout.patches import Original, patched, wrapper_of
 from megatron_rollout.patches.checked import Overlay
-from megatron_rollout.sharding import BATCH_WIDE
+from megatron_rollout.sharding.split import BATCH_WIDE
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.step_plan import PLAN, StepPlan

@@ -7,10 +7,7 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from trainer_hooks.trainer.data import PromptData, Sample, prompt_ids, response_text
-from trainer_hooks.trainer.options import skip_problems
-from trainer_hooks.trainer.rewards import by_type
-from trainer_hooks.zero_advantages import (
+from trainer_hooks.samples.zero_advantages import (
     PATIENCE,
     SKIP,
     Saving,
@@ -19,6 +16,9 @@ from trainer_hooks.zero_advantages import (
     StepTimes,
     cause_of_equal_rewards,
 )
+from trainer_hooks.trainer.data import PromptData, Sample, prompt_ids, response_text
+from trainer_hooks.trainer.options import skip_problems
+from trainer_hooks.trainer.rewards import by_type
 
 logger = logging.getLogger(__name__)
 

@@ -20,14 +20,14 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from megatron_rollout.directories import write_atomically
-from trainer_hooks.ahead import OpenRollouts
+from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.cells.quorum import NoLiveCells, Position
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.health import death_of, first_line
-from trainer_hooks.compat.stored_runs import migrate_data_position
-from trainer_hooks.formats import CHECKPOINT_FORMAT
+from trainer_hooks.events.formats import CHECKPOINT_FORMAT
+from trainer_hooks.migrations.built_in import migrate_data_position
+from trainer_hooks.samples.ahead import OpenRollouts
 from trainer_hooks.trainer.checkpoint_files import (
     KEPT_OPTIONS,
     STATE,

@@ -21,9 +21,9 @@ from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.weights import WeightMap, hf_shapes
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, check_digest
-from trainer_hooks.compat.stored_runs import migrate_data_position, migrate_rank_state, migrate_run_state
-from trainer_hooks.formats import CHECKPOINT_FORMAT, check_format
-from trainer_hooks.log import iter_events
+from trainer_hooks.events.formats import CHECKPOINT_FORMAT, check_format
+from trainer_hooks.events.log import iter_events
+from trainer_hooks.migrations.built_in import migrate_data_position, migrate_rank_state, migrate_run_state
 from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.options import training_dtype
 from trainer_hooks.trainer.spill import Spill

@@ -22,8 +22,6 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.compat._adapters import old_arguments, old_members
-from trainer_hooks.compat import _adapters as _old
 from trainer_hooks.trainer.prompt_files import read_records
 from trainer_hooks.trainer.prompt_values import column_of, decoded, fields_of
 
@@ -33,9 +31,6 @@ logger = logging.getLogger(__name__)
 _TODAY = re.compile(r"""strftime_now\(\s*(?P<quote>["'])(?P<form>.*?)(?P=quote)\s*\)""")
 
 
-@old_arguments(kept=_old.SAMPLE_FIELDS)
-@old_members("sample:_SampleMembers", "effective_response_length", "oldest_weight_version")
-@old_members("sample:_SampleMembers", "get_reward_value", "validate")
 @dataclass
 class Sample:
     """A prompt and, once generated, its response. Users may add attributes; `to_dict` and `from_dict` keep them.

@@ -15,6 +15,7 @@ from megatron_rollout.patches import Original, PatchError, wrapper_of
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.failures import save_traceback
+from trainer_hooks.samples.zero_advantages import SHARE
 from trainer_hooks.trainer.advice import saving_advice, step_times
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
@@ -37,7 +38,6 @@ from trainer_hooks.trainer.runtime import Runtime
 from trainer_hooks.trainer.setup import Job
 from trainer_hooks.trainer.step.driver import SKIPPED
 from trainer_hooks.trainer.waiting import waiting_for
-from trainer_hooks.zero_advantages import SHARE
 
 
 def run(job: Job) -> int:

@@ -16,14 +16,14 @@ from typing import Any
 
 from safetensors import SafetensorError
 
-from megatron_rollout.config import EXPERTS_OVER_TP
-from megatron_rollout.device import on_gpu, runs_triton
-from megatron_rollout.flags import Number, count, natural, option_group, positive
+from megatron_rollout.config.flags import Number, count, natural, option_group, positive
+from megatron_rollout.config.rollout import EXPERTS_OVER_TP
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
-from megatron_rollout.packing import packing_problems
+from megatron_rollout.runtime.device import on_gpu, runs_triton
+from megatron_rollout.sharding.packing import packing_problems
 from trainer_hooks import arguments
 from trainer_hooks.arguments import (
     BACKENDS,
@@ -34,15 +34,15 @@ from trainer_hooks.arguments import (
     fraction,
     out_of_range,
 )
+from trainer_hooks.cells.faults import parse_fault
 from trainer_hooks.failures import reject_usage
-from trainer_hooks.faults import parse_fault
+from trainer_hooks.samples.zero_advantages import SKIP
 from trainer_hooks.trainer.prompt_files import FOLDER_RULE, files_of, skipped_in
 from trainer_hooks.trainer.rewards import REWARDS
 from trainer_hooks.trainer.step.advantages import ADVANTAGE_ESTIMATORS, GROUP_ESTIMATORS
 from trainer_hooks.trainer.step.losses import KL_LOSS_TYPES
 from trainer_hooks.trainer.task import PPO_RECIPE, RECIPE
 from trainer_hooks.trainer.tiny_checkpoint import KINDS
-from trainer_hooks.zero_advantages import SKIP
 
 share = Number(float, "in (0, 1]", lambda x: 0 < x <= 1)
 decay = Number(float, "in [0, 1)", lambda x: 0 <= x < 1)

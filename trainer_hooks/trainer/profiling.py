@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.directories import write_atomically
 from megatron_rollout.driver.cell import RolloutCell
-from megatron_rollout.ray_utils import get
-from megatron_rollout.tracing import Span, take_spans
+from megatron_rollout.runtime.directories import write_atomically
+from megatron_rollout.runtime.ray_utils import get
+from megatron_rollout.runtime.tracing import Span, take_spans
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.failures import optional_file
 from trainer_hooks.trainer.step.driver import ModelGroup

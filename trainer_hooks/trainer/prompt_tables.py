@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from trainer_hooks.compat.stored_runs import legacy_conversation
+from trainer_hooks.migrations.built_in import legacy_conversation
 from trainer_hooks.trainer.prompt_values import column_of
 
 logger = logging.getLogger(__name__)

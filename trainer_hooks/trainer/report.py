@@ -17,9 +17,9 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Column, Table
 
-from megatron_rollout.tracing import span
+from megatron_rollout.runtime.tracing import span
+from trainer_hooks.events.stored_samples import store_samples
 from trainer_hooks.failures import optional_file
-from trainer_hooks.stored_samples import store_samples
 from trainer_hooks.trainer.advice import SignalWatch
 from trainer_hooks.trainer.data import Sample
 

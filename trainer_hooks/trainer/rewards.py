@@ -22,7 +22,7 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from typing import Any
 
-from megatron_rollout.process import end_with_parent
+from megatron_rollout.runtime.process import end_with_parent
 from trainer_hooks.trainer.data import Prompt, Sample
 
 #: A reward function takes (args, sample), and returns the reward or an awaitable of it.

@@ -16,13 +16,13 @@ from typing import Any
 import numpy as np
 
 from megatron_rollout.generation import Generation
+from megatron_rollout.runtime.threads import Threads
 from megatron_rollout.seeds import skip_draws
-from megatron_rollout.sharding import normalisation, plan_steps
-from megatron_rollout.threads import Threads
+from megatron_rollout.sharding.split import normalisation, plan_steps
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
-from trainer_hooks.ahead import OpenRollouts
 from trainer_hooks.audit.staleness import find_stale
-from trainer_hooks.response_end import ResponseEnd
+from trainer_hooks.samples.ahead import OpenRollouts
+from trainer_hooks.samples.response_end import ResponseEnd
 from trainer_hooks.trainer.data import Sample, prompt_ids, response_text
 from trainer_hooks.trainer.setup import Job
 from trainer_hooks.trainer.step.advantages import GROUP_ESTIMATORS, freeze_columns, grpo_rewards

@@ -15,14 +15,14 @@ from typing import Any
 
 import ray
 
-from megatron_rollout.config import rollout_spec
-from megatron_rollout.device import on_gpu
+from megatron_rollout.config.rollout import rollout_spec
 from megatron_rollout.driver.external import external_engine
 from megatron_rollout.generation import Generation
 from megatron_rollout.model.hub import model_name
-from megatron_rollout.placement import Cells, place_cells, start_ray
 from megatron_rollout.refit.checksums import combined
-from megatron_rollout.threads import Threads
+from megatron_rollout.runtime.device import on_gpu
+from megatron_rollout.runtime.placement import Cells, place_cells, start_ray
+from megatron_rollout.runtime.threads import Threads
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.ranks.rank import CONCURRENCY
@@ -32,11 +32,10 @@ from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
-from trainer_hooks.control import shown
-from trainer_hooks.ledger import Gpu, Ledger
-from trainer_hooks.log import EventLog
+from trainer_hooks.events.ledger import Gpu, Ledger
+from trainer_hooks.events.log import EventLog
+from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.run_base import RunBase
-from trainer_hooks.run_health import RunHealth
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import processes, rollout_ranks
 from trainer_hooks.trainer.profiling import Profile
@@ -44,6 +43,7 @@ from trainer_hooks.trainer.rollout import Batch, value_batch
 from trainer_hooks.trainer.setup import critic_spec, rollout_config, train_spec
 from trainer_hooks.trainer.step.driver import ModelGroup, TrainSpec
 from trainer_hooks.trainer.step.worker import TrainerWorker
+from trainer_hooks.view.control import shown
 
 _OBJECT_STORE_BYTES = 256 * 2**20
 #: Seconds within which an injected fault is noticed, if it happened at all.

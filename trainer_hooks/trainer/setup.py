@@ -13,13 +13,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.config import ENGINE_FLAGS, EngineConfig, LayoutConfig, RolloutConfig
-from megatron_rollout.device import gpu_count, on_gpu
-from megatron_rollout.directories import claim, lock, set_aside
-from megatron_rollout.flags import field_values
+from megatron_rollout.config.engine import ENGINE_FLAGS, EngineConfig
+from megatron_rollout.config.flags import field_values
+from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.runtime.device import gpu_count, on_gpu
+from megatron_rollout.runtime.directories import claim, lock, set_aside
+from trainer_hooks.cells.faults import parse_fault
 from trainer_hooks.failures import needed_directory
-from trainer_hooks.faults import parse_fault
 from trainer_hooks.trainer.advice import warn_about_options, warn_about_prompts
 from trainer_hooks.trainer.checkpoint_files import (
     KEPT_OPTIONS,

@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from megatron_rollout.directories import write_atomically
+from megatron_rollout.runtime.directories import write_atomically
+from trainer_hooks.events.formats import SPILL_FORMAT, UnsupportedFormat, check_format
 from trainer_hooks.failures import optional_file
-from trainer_hooks.formats import SPILL_FORMAT, UnsupportedFormat, check_format
-from trainer_hooks.sample_digest import changed_options
+from trainer_hooks.samples.sample_digest import changed_options
 from trainer_hooks.trainer.data import Sample
 
 logger = logging.getLogger(__name__)

@@ -9,8 +9,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.directories import set_aside
-from trainer_hooks.compat.stored_runs import migrate_task_files
+from megatron_rollout.runtime.directories import set_aside
+from trainer_hooks.migrations.built_in import migrate_task_files
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 _LETTERS = "abcdefghijkl"

@@ -21,9 +21,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from megatron_rollout.device import device, enter_thread, on_gpu, release_cached_memory, synchronize
-from megatron_rollout.patches.process_groups import bind_groups_to_own_gpu, gloo_listens_on
-from megatron_rollout.threads import Background, in_daemon_thread
+from megatron_rollout.distributed.process_groups import bind_groups_to_own_gpu, gloo_listens_on
+from megatron_rollout.runtime.device import device, enter_thread, on_gpu, release_cached_memory, synchronize
+from megatron_rollout.runtime.threads import Background, in_daemon_thread
 
 #: The tag of the receive that `end_waits` posts and no peer answers.
 _ABORT_TAG = 0x5EF1

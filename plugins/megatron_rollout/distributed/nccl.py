@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch.distributed import Store
 
-from megatron_rollout.device import release_cached_memory
+from megatron_rollout.runtime.device import release_cached_memory
 
 # Constants from nccl.h.
 _SUCCESS, _IN_PROGRESS = 0, 7

@@ -11,12 +11,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.device import collective_backend, on_gpu
 from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.distributed.ports import bind_socket
+from megatron_rollout.distributed.process_groups import bind_groups_to_own_gpu, gloo_listens_on
 from megatron_rollout.patches import patch
-from megatron_rollout.patches.process_groups import bind_groups_to_own_gpu, gloo_listens_on
 from megatron_rollout.patches.storage_pickles import repair_storage_pickles
+from megatron_rollout.runtime.device import collective_backend, on_gpu
 from megatron_rollout.types import OtherRankFailed
 
 

@@ -12,14 +12,10 @@ import socket
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
-from megatron_rollout.compat._adapters import config as _old
-from megatron_rollout.compat._adapters import old_arguments
-
 #: The environment variable from which standalone servers and their clients read the token.
 TOKEN_VARIABLE = "MEGATRON_ROLLOUT_TOKEN"
 
 
-@old_arguments(kept=_old.FRONTEND_LIMITS)
 @dataclass(frozen=True)
 class FrontendSettings:
     """The settings of a cell's HTTP server. Raises ValueError for invalid ones.

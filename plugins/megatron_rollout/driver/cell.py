@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.ray_utils import kill_actors, ray, start_actors
+from megatron_rollout.runtime.ray_utils import kill_actors, ray, start_actors
 from megatron_rollout.types import GenerationOutput, GenerationRequest, Item, RolloutSpec
 
 #: Returns the actors for a cell index, with the leader (rank 0) first.
@@ -17,7 +16,6 @@ class CellDead(RuntimeError):
     """The cell's leader has died or does not respond. The message names the cell and the cause."""
 
 
-@old_members("status:_CellMembers", "status")
 class RolloutCell:
     """One incarnation of a rollout cell. A replacement gets a new handle, so that late results can be told apart.
 

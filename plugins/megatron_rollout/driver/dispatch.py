@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
-from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.driver.cell import CellDead, RolloutCell
 from megatron_rollout.driver.routers import Router, StaticRouter
 from megatron_rollout.seeds import derive_seed
@@ -54,7 +53,6 @@ def _log_down(index: int, cause: str) -> None:
     logger.warning("rollout cell %d is down: %s", index, cause)
 
 
-@old_members("status:_DispatcherMembers", "completed")
 class Dispatcher:
     """Send requests to cells as a router decides, and collect their outputs.
 

@@ -17,10 +17,10 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.directories import directory_of
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
-from megatron_rollout.ray_utils import own_host, ray
-from megatron_rollout.threads import take_all, wait_until
+from megatron_rollout.runtime.directories import directory_of
+from megatron_rollout.runtime.ray_utils import own_host, ray
+from megatron_rollout.runtime.threads import take_all, wait_until
 from megatron_rollout.types import CellFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
 
 logger = logging.getLogger(__name__)

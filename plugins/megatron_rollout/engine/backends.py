@@ -8,10 +8,10 @@ import logging
 
 import torch
 
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import on_gpu, runs_triton
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.forward import Forward
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.runtime.device import on_gpu, runs_triton
 
 logger = logging.getLogger(__name__)
 

@@ -16,9 +16,7 @@ from megatron.core.tensor_parallel import gather_from_tensor_model_parallel_regi
 from megatron.core.transformer.identity_op import IdentityOp
 from torch import Tensor
 
-from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import device
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.attention.base import Attention, Context, Rope
 from megatron_rollout.engine.attention.choose import choose_attention
 from megatron_rollout.engine.batch import Batch
@@ -31,6 +29,7 @@ from megatron_rollout.model.layers.elementwise import ScaledResidual, capped, ga
 from megatron_rollout.model.layers.lora import adapter_of, lora_linear
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.rope_tables import tables_by_layer
+from megatron_rollout.runtime.device import device
 
 
 def output_logits(model: Any, hidden: Tensor) -> Tensor:
@@ -49,7 +48,6 @@ def output_logits(model: Any, hidden: Tensor) -> Tensor:
         head.sequence_parallel = sharded
 
 
-@old_members("recurrent:_ForwardMembers", "commit_states")
 class Forward:
     """Runs this rank's layers on the batch that was loaded last.
 

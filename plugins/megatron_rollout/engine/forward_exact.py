@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from megatron_rollout.config import EngineConfig, raise_if
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import raise_if
 from megatron_rollout.engine.attention.base import Rope
 from megatron_rollout.engine.attention.recurrent import side_by_side
 from megatron_rollout.engine.batch import Batch

@@ -6,12 +6,10 @@ from typing import Any
 
 from torch import Tensor
 
-from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.engine.forward import Forward
 from megatron_rollout.kernels.fused import add_rms_norm, swiglu
 
 
-@old_members("attention_backends:_FusedForwardMembers", "attention")
 class FusedForward(Forward):
     """The decoder's forward pass with fused Triton kernels between the model's matrix products."""
 

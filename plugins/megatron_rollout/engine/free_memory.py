@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.device import device
+from megatron_rollout.runtime.device import device
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -15,10 +15,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megatron_rollout.device import device, to_device
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.sample import position_offset
 from megatron_rollout.model.vision.encoder import VisionEncoder
+from megatron_rollout.runtime.device import device, to_device
 from megatron_rollout.types import PromptImage
 
 #: An image, the range of its tokens that a forward pass computes, and the index of the first of those in the pass.

@@ -17,11 +17,11 @@ from megatron.core.inference.communication_utils import recv_from_prev_pipeline_
 from megatron.core.inference.utils import InferenceMode
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 
-from megatron_rollout.device import device, synchronize, to_device, to_host
 from megatron_rollout.distributed.parallel import engine_groups
 from megatron_rollout.engine.free_memory import all_ranks_have_room
 from megatron_rollout.engine.sampler.memory import BYTES_PER_TOP_LOGPROB, rows_at_once
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.runtime.device import device, synchronize, to_device, to_host
 from megatron_rollout.types import PromptScoring, SamplingParams
 
 NO_MEMORY = "the device has too little free memory to score a prompt of {} tokens; lower --mem-fraction-static"

@@ -16,14 +16,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import device, on_gpu
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.cache.state_ring import StateRing
 from megatron_rollout.engine.cache.state_writes import RingSize, StateWrites
 from megatron_rollout.engine.forward import Forward
 from megatron_rollout.kernels.recurrent_plan import recurrent_plan, upload_plan
 from megatron_rollout.model.layers.recurrent import RecurrentLayer
 from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, RecurrentConfig
+from megatron_rollout.runtime.device import device, on_gpu
 
 CHECK_VARIABLE = "MEGATRON_ROLLOUT_RECURRENT_CHECK"
 #: The largest relative difference from torch of a token's output or of a state. Rounding stays below 0.01 with the

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.types import ContextOverflow, GenerationRequest
 
 

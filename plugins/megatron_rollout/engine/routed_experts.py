@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.model.architecture import Architecture
 

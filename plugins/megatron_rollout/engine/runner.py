@@ -18,8 +18,7 @@ from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 from torch import Tensor
 
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import device, on_gpu, release_cached_memory, synchronize
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.attention.plan import MIN_CHUNKED
 from megatron_rollout.engine.backends import choose_forward
 from megatron_rollout.engine.batch import Batch
@@ -39,6 +38,7 @@ from megatron_rollout.engine.sampler.memory import sampling_bytes
 from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.vision.encoder import VisionEncoder
+from megatron_rollout.runtime.device import device, on_gpu, release_cached_memory, synchronize
 from megatron_rollout.types import PromptScoring
 
 logger = logging.getLogger(__name__)

@@ -10,7 +10,6 @@ from zlib import crc32
 
 import numpy as np
 
-from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.engine.conversations import EndedTurn
 from megatron_rollout.engine.sampler.draws import Draws
 from megatron_rollout.seeds import skip_draws
@@ -25,7 +24,6 @@ def position_offset(images: Sequence[PromptImage]) -> int:
     return sum(max(image.rows, image.columns) - image.tokens for image in images)
 
 
-@old_members("conversations:_SampleMembers", "seniority")
 class Sample:
     """The state of one request inside the engine. It may generate `budget` more tokens.
 

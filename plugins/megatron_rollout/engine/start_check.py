@@ -13,7 +13,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from megatron_rollout.device import device, on_gpu
 from megatron_rollout.distributed.parallel import engine_groups
 from megatron_rollout.engine.recurrent_check import require_sound_recurrence
 from megatron_rollout.engine.runner import ModelRunner
@@ -27,6 +26,7 @@ from megatron_rollout.engine.sampler.sampler import (
 )
 from megatron_rollout.engine.speculation.drafter import DRAFT_KERNELS_VARIABLE
 from megatron_rollout.engine.speculation.runner import SpeculativeRunner
+from megatron_rollout.runtime.device import device, on_gpu
 from megatron_rollout.types import SamplingParams
 
 logger = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from itertools import accumulate
 import numpy as np
 import torch
 
-from megatron_rollout.device import device, on_gpu
+from megatron_rollout.runtime.device import device, on_gpu
 
 
 class StepInputs(dict[str, torch.Tensor]):

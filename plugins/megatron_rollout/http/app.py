@@ -22,7 +22,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from megatron_rollout.compat.http import admit_token_holder
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, is_loopback
 from megatron_rollout.http import control, openai, sglang, token_routes
 from megatron_rollout.http.calls import Frontend
@@ -32,6 +31,7 @@ from megatron_rollout.http.limits import MAX_HEADER_BYTES
 from megatron_rollout.http.metrics import Metrics
 from megatron_rollout.http.partial_responses import partial_responses
 from megatron_rollout.http.protocol import JSONReply
+from megatron_rollout.http.token_holders import admit_token_holder
 
 #: This is longer than clients keep idle connections (reqwest: 90 s), so they never reuse one that we have just closed.
 KEEP_ALIVE_S = 120

@@ -21,8 +21,6 @@ from typing import Any
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.compat._adapters import adapted, old_members
-from megatron_rollout.compat._adapters import config as _old
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.http import protocol, tokenization
 from megatron_rollout.http.encoding import Pacer
@@ -152,7 +150,6 @@ async def in_turns[T](prompts: Iterable[T]) -> AsyncGenerator[T]:
         yield prompt
 
 
-@old_members("handlers:_FrontendMembers", "check_adapter", "max_prompt_logprobs_per_call")
 class Frontend:
     """The state that the handlers of one app share: the engine client, the limits and the calls in flight."""
 
@@ -165,7 +162,6 @@ class Frontend:
     control_timeout_s = 600.0  # This applies to each command, including weight updates.
     ping_timeout_s = 20.0  # This applies to /health_generate.
 
-    @adapted(_old.apply_frontend_fields)
     def __init__(self, client: LeaderClient, settings: FrontendSettings) -> None:
         self.client, self.settings = client, settings
         self.tokens = tokenization.TokenText(client.tokenizer)

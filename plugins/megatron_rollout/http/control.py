@@ -83,7 +83,7 @@ def _checkpoint_facts(checkpoint: str) -> dict[str, Any]:
 
 
 def _server_facts(frontend: Frontend) -> dict[str, Any]:
-    from megatron_rollout import device  # Imported late so that this module loads without torch.
+    from megatron_rollout.runtime import device  # Imported late so that this module loads without torch.
 
     status, spec = frontend.client.status(), frontend.client.spec
     speculation = {"avg_spec_accept_length": status.drafts.tokens_per_step} if status.max_draft_tokens else {}

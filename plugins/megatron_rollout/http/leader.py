@@ -12,8 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.engine.counters import Counters
-from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.http.top_logprobs import with_unpacked_tops
+from megatron_rollout.runtime.fault_injection import fault_point
 from megatron_rollout.types import (
     DraftCounts,
     GenerationOutput,

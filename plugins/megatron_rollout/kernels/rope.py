@@ -6,8 +6,6 @@ import torch
 import triton
 import triton.language as tl
 
-from megatron_rollout.compat._adapters import old_members
-
 # The kernel rounds after every operation, as megatron-core's unfused RoPE does, so the results are bitwise equal.
 
 
@@ -42,7 +40,6 @@ def _rotate(
     tl.store(first + HALF, b, mask=real)
 
 
-@old_members("rope:_RotaryMembers", "append")
 class RotaryTable:
     """The RoPE cosine and sine tables, each [positions, dim / 2].
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass, fields, replace
 from itertools import accumulate, pairwise
 from typing import Any
 
-from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.model.families import SILU, Activation, ExpertNames, Family
 from megatron_rollout.model.indexer_config import IndexerConfig, starting_with_indexers
 from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig, Mamba2Config, RecurrentConfig
@@ -18,7 +17,6 @@ _COMMON_ATTENTION = ("num_kv_heads", "head_dim", "scale", "kv_copies", "rope", "
 ATTENTION_VARIANTS = ("window", "sinks", "soft_cap")
 
 
-@renamed_fields(count="num_experts", chosen="top_k")
 @dataclass(frozen=True)
 class MoEConfig:
     """The MoE layers of a model.
@@ -49,13 +47,6 @@ class MoEConfig:
     latent_size: int = 0
 
 
-@renamed_fields(
-    q_rank="q_lora_rank",
-    kv_rank="kv_lora_rank",
-    content="qk_nope_head_dim",
-    rotated="qk_rope_head_dim",
-    value="v_head_dim",
-)
 @dataclass(frozen=True)
 class MLAConfig:
     """The sizes of multi-head latent attention (MLA). `q_lora_rank` is None if queries are not compressed."""

@@ -21,7 +21,6 @@ from megatron.core.transformer.transformer_block import TransformerBlockSubmodul
 from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.transformer_layer import TransformerLayer, get_transformer_layer_offset
 
-from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.fp8_layout import convert_layer
 from megatron_rollout.model.layers.attention import (
@@ -47,6 +46,7 @@ from megatron_rollout.model.layers.moe import ParallelMLP, SparseMLP
 from megatron_rollout.model.layers.norm import RMSNorm
 from megatron_rollout.model.layers.sparse_mla import SelectedAttention, SparseLatentAttention, share_selections
 from megatron_rollout.model.rope_tables import set_frequencies
+from megatron_rollout.runtime.device import device, on_gpu
 
 
 def transformer_config(

@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from megatron_rollout.compat._adapters import renamed_fields
-
 Kind = Literal["silu", "gelu", "clamped", "relu2"]
 
 
@@ -86,7 +84,6 @@ class MTPNames:
     hidden_first: bool = False
 
 
-@renamed_fields(rotates_pairs="interleaved_rope")
 @dataclass(frozen=True)
 class Family:
     """What a `model_type` implies beyond the keys of its config.

@@ -13,13 +13,14 @@ from typing import Any
 
 import torch
 
-from megatron_rollout.config import ConfigError, EngineConfig
-from megatron_rollout.device import device, on_gpu, release_cached_memory
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.checkpoint import stored_files
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.quantization import FP8_BLOCK, SCALES
 from megatron_rollout.model.weights import Mapping, WeightMap
+from megatron_rollout.runtime.device import device, on_gpu, release_cached_memory
 
 DELTA_INPUT = "self_attention.in_proj.weight"
 _DELTA_GATES = (".in_proj_a.weight", ".in_proj_b.weight", ".in_proj_ba.weight")

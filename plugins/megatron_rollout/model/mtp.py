@@ -14,11 +14,11 @@ import torch
 from megatron.core.transformer.transformer_block import TransformerBlock, TransformerBlockSubmodules
 from torch import Tensor
 
-from megatron_rollout.device import device
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.build import decoder_layer_spec, transformer_config
 from megatron_rollout.model.layers.norm import RMSNorm
 from megatron_rollout.model.weights import MTPWeightMap
+from megatron_rollout.runtime.device import device
 
 
 class MTPHead(torch.nn.Module):

@@ -20,7 +20,6 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import save_file
 
-from megatron_rollout.directories import STAGING, publish, stage
 from megatron_rollout.distributed.parallel import from_all_ranks, together
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.checkpoint import INDEX, HFReader
@@ -28,6 +27,7 @@ from megatron_rollout.model.families import MTPNames
 from megatron_rollout.model.layers.fp8 import Fp8Weight, plain_values
 from megatron_rollout.model.quantization import Fp8Matrix
 from megatron_rollout.model.tensor_names import Mapping, Shape, layer_mappings, outer_mappings
+from megatron_rollout.runtime.directories import STAGING, publish, stage
 
 #: Reads one Hugging Face tensor, or the half-open range [start, stop) of one of its dimensions.
 ReadSlice = Callable[[str, int, int, int], torch.Tensor | Fp8Matrix]

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from megatron_rollout.model.vision.processor import ImageProcessor
-from megatron_rollout.sharding import take_rows
+from megatron_rollout.sharding.split import take_rows
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, several
 
 _OVERRIDES = ("temperature", "top_p", "top_k", "max_new_tokens")

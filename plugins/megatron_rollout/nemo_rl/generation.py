@@ -11,16 +11,17 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from megatron_rollout.config import ConfigError, RolloutConfig, raise_if
+from megatron_rollout.config.flags import ConfigError, raise_if
+from megatron_rollout.config.rollout import RolloutConfig
 from megatron_rollout.driver.cell import MakeActors
 from megatron_rollout.generation import GenerationFailed, describe_failure
 from megatron_rollout.model.vision.processor import ImageProcessor
 from megatron_rollout.nemo_rl import setup
 from megatron_rollout.nemo_rl.batches import batch_of, requests_of, with_images
 from megatron_rollout.nemo_rl.refit import RefitGeneration
-from megatron_rollout.placement import Cluster
-from megatron_rollout.ray_utils import ray
-from megatron_rollout.sharding import take_rows
+from megatron_rollout.runtime.placement import Cluster
+from megatron_rollout.runtime.ray_utils import ray
+from megatron_rollout.sharding.split import take_rows
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
 
 logger = logging.getLogger(__name__)

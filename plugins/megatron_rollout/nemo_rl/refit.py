@@ -16,7 +16,7 @@ from typing import Any
 
 from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.generation import Generation
-from megatron_rollout.ray_utils import get
+from megatron_rollout.runtime.ray_utils import get
 
 logger = logging.getLogger(__name__)
 

@@ -23,20 +23,14 @@ from ipaddress import ip_address
 from itertools import batched
 from typing import Any
 
-from megatron_rollout.config import (
-    KV_MODES,
-    ConfigError,
-    EngineConfig,
-    LayoutConfig,
-    RolloutConfig,
-    one_of,
-    raise_if,
-)
+from megatron_rollout.config.engine import KV_MODES, EngineConfig
+from megatron_rollout.config.flags import ConfigError, one_of, raise_if
+from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig
 from megatron_rollout.distributed.ports import HeldPort, base_url, is_loopback
 from megatron_rollout.driver.cell import MakeActors
 from megatron_rollout.model.hub import local_checkpoint as local_checkpoint
-from megatron_rollout.placement import Cells, Cluster
-from megatron_rollout.ray_utils import get, ray
+from megatron_rollout.runtime.placement import Cells, Cluster
+from megatron_rollout.runtime.ray_utils import get, ray
 from megatron_rollout.types import SamplingParams
 
 logger = logging.getLogger(__name__)
@@ -237,7 +231,7 @@ def config_of(cluster: Any, config: RolloutConfig | Mapping[str, Any]) -> Rollou
     """Return `config` as a `RolloutConfig` for a cluster or a policy, translating it if necessary."""
     if isinstance(config, RolloutConfig):
         return config
-    from megatron_rollout.device import on_gpu  # Imported late, because it loads torch.
+    from megatron_rollout.runtime.device import on_gpu  # Imported late, because it loads torch.
 
     device = "cuda" if on_gpu() else "cpu"
     size = (

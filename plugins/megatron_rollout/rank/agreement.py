@@ -11,7 +11,8 @@ from dataclasses import replace
 
 import torch.distributed as dist
 
-from megatron_rollout.config import EngineConfig, raise_if
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import raise_if
 from megatron_rollout.distributed.parallel import from_all_ranks
 
 #: A node derives these from the memory of its own GPUs, which differs even within one model of GPU.

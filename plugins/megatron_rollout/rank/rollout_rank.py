@@ -12,7 +12,6 @@ import torch
 import torch.distributed as dist
 
 from megatron_rollout import __version__
-from megatron_rollout.device import device, gpu_contexts, on_gpu, release_cached_memory
 from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.engine.attention_dp.engine import GroupedEngine
 from megatron_rollout.engine.cache.memory import WeightMemory
@@ -36,6 +35,7 @@ from megatron_rollout.refit.peer_copy import PeerCopy
 from megatron_rollout.refit.sglang_updates import SGLangUpdates
 from megatron_rollout.refit.tensors import HFLoader, ModelPart
 from megatron_rollout.refit.transports import RefitMember
+from megatron_rollout.runtime.device import device, gpu_contexts, on_gpu, release_cached_memory
 from megatron_rollout.types import GenerationRequest, PromptScoring, RolloutSpec, SamplingParams, TokenDelta
 
 #: SGLang's memory tags that can be released separately.

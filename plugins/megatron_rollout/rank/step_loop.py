@@ -28,14 +28,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.device import device, enter_thread
 from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.rank.prefill_log import PrefillLog
 from megatron_rollout.rank.probe import NonFiniteLogits, Probe, Probes
 from megatron_rollout.rank.progress import HEARTBEAT_S, Activity, Progress
-from megatron_rollout.stacks import is_compiling
-from megatron_rollout.threads import take_all
-from megatron_rollout.tracing import add_span, span
+from megatron_rollout.runtime.device import device, enter_thread
+from megatron_rollout.runtime.stacks import is_compiling
+from megatron_rollout.runtime.threads import take_all
+from megatron_rollout.runtime.tracing import add_span, span
 from megatron_rollout.types import (
     CommandError,
     EngineFailed,

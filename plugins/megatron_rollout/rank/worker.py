@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
-from megatron_rollout import device
 from megatron_rollout.distributed import parallel
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, bind_socket, is_loopback
-from megatron_rollout.fault_injection import fault_point
-from megatron_rollout.process import CellProcess
 from megatron_rollout.rank.agreement import require_same
 from megatron_rollout.rank.progress import Activity
-from megatron_rollout.ray_utils import ray
-from megatron_rollout.threads import take_all
+from megatron_rollout.runtime import device
+from megatron_rollout.runtime.fault_injection import fault_point
+from megatron_rollout.runtime.process import CellProcess
+from megatron_rollout.runtime.ray_utils import ray
+from megatron_rollout.runtime.threads import take_all
 from megatron_rollout.types import CellFailed, EngineFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
 
 if TYPE_CHECKING:
@@ -181,12 +181,6 @@ class RolloutWorker(CellProcess):
         """Make this rank's transfer in refit group `name` fail now. It is safe to call from any thread."""
         if self.loop is not None:
             self.loop.rank.refit_member.abort(name, reason)
-
-    def status(self) -> object:
-        """Return this rank's status for the deprecated `RolloutCell.status`."""
-        from megatron_rollout.compat.frozen.status import _status_of
-
-        return _status_of(self._loop())
 
     def _loop(self) -> StepLoop:
         if self.loop is None:

@@ -10,10 +10,10 @@ from typing import Any
 
 import torch
 
-from megatron_rollout.device import device
 from megatron_rollout.model.layers.fp8 import plain_dtype
 from megatron_rollout.model.layers.lora import LowRank, attached
 from megatron_rollout.refit.tensors import BadWeights, HFLoader, Named, listed
+from megatron_rollout.runtime.device import device
 
 #: The name of an adapter matrix, with or without PEFT's prefix.
 _MATRIX = re.compile(
@@ -212,8 +212,6 @@ class Adapter:
                     (stacked_a[expert] if stacked_a.ndim == 3 else stacked_a)[span].copy_(a)
                     piece.view[..., span].copy_((b.float() * scale).unflatten(0, piece.view.shape[:-1]))
         self.name = name
-
-    merge = load  # The name in earlier releases.
 
     def take_out(self) -> None:
         """Unload the adapter by zeroing its buffers."""

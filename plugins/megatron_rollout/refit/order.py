@@ -24,9 +24,9 @@ from torch.autograd.graph import increment_version
 
 from megatron_rollout.distributed.parallel import together
 from megatron_rollout.engine.cache.memory import WeightMemory
-from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.tensors import listed
+from megatron_rollout.runtime.fault_injection import fault_point
 from megatron_rollout.types import check_version
 
 #: An open update counts as failed if its next call does not arrive within this many seconds. Its trainer probably died.

@@ -18,12 +18,12 @@ from megatron.core.resharding.execution import _get_execution_batches
 from megatron.core.resharding.planner import _extract_module_metadata
 from megatron.core.resharding.utils import ParameterMetadata, named_persistent_buffers, named_refit_tensors
 
-from megatron_rollout.device import synchronize
 from megatron_rollout.distributed.cross_world import CrossWorldGroup
-from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.refit.buckets import flatten, unflatten
 from megatron_rollout.refit.tensors import BadWeights, Entry, ModelPart, listed
+from megatron_rollout.runtime.device import synchronize
+from megatron_rollout.runtime.fault_injection import fault_point
 
 #: The bytes that a rank transfers at once (a window). Two windows are in flight, which bounds the staging memory.
 WINDOW_BYTES = 64 << 20

@@ -16,10 +16,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.device import device, on_gpu, synchronize
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferTimeout, in_thread
 from megatron_rollout.distributed.parallel import from_all_ranks, together
-from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.refit.buckets import unflatten
@@ -37,6 +35,8 @@ from megatron_rollout.refit.tensors import (
     split_incomplete,
 )
 from megatron_rollout.refit.transports import VersionGone, open_version
+from megatron_rollout.runtime.device import device, on_gpu, synchronize
+from megatron_rollout.runtime.fault_injection import fault_point
 
 #: The timeout of a rendezvous and of one bucket's broadcast. SGLang's API has no field for it.
 WIRE_TIMEOUT_S = 120.0

@@ -15,16 +15,16 @@ import torch
 import torch.distributed as dist
 from safetensors import SafetensorError
 
-from megatron_rollout.device import device
-from megatron_rollout.directories import directory_of, remove_old, versions
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferFailed
 from megatron_rollout.distributed.parallel import together
-from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.weights import ModelPart, save_hf, whole_tensors
 from megatron_rollout.refit.buckets import BUCKET_BYTES, flatten, make_buckets, unflatten
 from megatron_rollout.refit.reshard import ReshardTransfer
 from megatron_rollout.refit.tensors import BadWeights, Entry, HFLoader, entries
+from megatron_rollout.runtime.device import device
+from megatron_rollout.runtime.directories import directory_of, remove_old, versions
+from megatron_rollout.runtime.fault_injection import fault_point
 
 _POLL_S = 0.01
 

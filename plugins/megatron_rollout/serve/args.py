@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout import __version__
-from megatron_rollout.config import ENGINE_FLAGS, ConfigError, EngineConfig, raise_if
+from megatron_rollout.config.engine import ENGINE_FLAGS, EngineConfig
+from megatron_rollout.config.flags import ConfigError, count, field_values, option_group, positive, raise_if
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache.cache_size import cache_size, default_max_requests
-from megatron_rollout.flags import count, field_values, option_group, positive
 from megatron_rollout.http.chat.tools import INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import SLICES, exact_problems
@@ -288,8 +288,8 @@ def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None
 
 def make_spec(args: argparse.Namespace) -> RolloutSpec:
     """Build the configuration of the ranks. Raise ConfigError for inconsistent sizes."""
-    from megatron_rollout import device  # Imported late, so that option errors do not wait for torch.
     from megatron_rollout.model.fp8_layout import with_fp8
+    from megatron_rollout.runtime import device  # Imported late, so that option errors do not wait for torch.
 
     architecture = read_architecture(args.model_path)
     precision = EngineConfig(fp8_weights=args.rollout_fp8_weights, true_on_policy=args.true_on_policy)
@@ -310,8 +310,8 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
 
 def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> RolloutSpec:
     """Build the ranks' configuration for a server that is divided into `groups` attention DP groups."""
-    from megatron_rollout import device
     from megatron_rollout.engine.speculation.support import without_unusable_drafts
+    from megatron_rollout.runtime import device
 
     tp, pp = (args.tp_size, args.pp_size) if groups == 1 else (args.tp_size * args.pp_size // groups, 1)
     architecture = architecture.with_attention_dp(groups)

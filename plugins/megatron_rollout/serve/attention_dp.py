@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from megatron_rollout.config import DEFAULT_MAX_TOKENS, ConfigError
+from megatron_rollout.config.engine import DEFAULT_MAX_TOKENS
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.engine.cache.cache_size import cache_size
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture

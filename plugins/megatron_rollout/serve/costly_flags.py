@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator
 
-from megatron_rollout.engine_config import DEFAULT_MAX_TOKENS, EngineConfig
+from megatron_rollout.config.engine import DEFAULT_MAX_TOKENS, EngineConfig
 
 
 def flag_costs(

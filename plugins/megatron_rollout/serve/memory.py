@@ -6,7 +6,8 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from megatron_rollout.config import ConfigError, EngineConfig
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.engine.cache.cache_size import cache_size, kv_bytes_per_sample
 from megatron_rollout.engine.sampler.memory import sampling_bytes
 from megatron_rollout.model.architecture import Architecture, MoEConfig

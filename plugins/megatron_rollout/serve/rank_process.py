@@ -23,12 +23,12 @@ from concurrent.futures import Future
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
-from megatron_rollout.config import ConfigError
-from megatron_rollout.fault_injection import arm_fault
-from megatron_rollout.process import end_with_parent
+from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.runtime.fault_injection import arm_fault
+from megatron_rollout.runtime.process import end_with_parent
+from megatron_rollout.runtime.stacks import offer_stacks
+from megatron_rollout.runtime.threads import in_daemon_thread
 from megatron_rollout.serve.exits import CellEnded as CellEnded
-from megatron_rollout.stacks import offer_stacks
-from megatron_rollout.threads import in_daemon_thread
 
 logger = logging.getLogger(__name__)
 
@@ -197,8 +197,8 @@ def _hide_import_warnings() -> None:
 
 def _warm_up(checkpoint: str) -> bool:
     """Import the modules that a rank needs ahead of time, and return whether the process still holds no GPU memory."""
-    from megatron_rollout import device
     from megatron_rollout.model.hf_config import read_architecture
+    from megatron_rollout.runtime import device
 
     device.preload(*RANK_MODULES)
     from megatron_rollout.model.build import transformer_config

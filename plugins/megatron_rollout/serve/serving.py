@@ -14,10 +14,10 @@ from typing import Any
 
 from megatron_rollout.rank.probe import reports_non_finite_logits
 from megatron_rollout.rank.progress import Activity, Progress
+from megatron_rollout.runtime.stacks import StackFile, take_stacks
 from megatron_rollout.serve.exits import FAILED, HUNG, NOT_FINITE, CellEnded, tell_owner
 from megatron_rollout.serve.rank_process import DRAIN, LINGER_S, RankProcess
 from megatron_rollout.serve.watchdog import Watchdog
-from megatron_rollout.stacks import StackFile, take_stacks
 from megatron_rollout.types import EngineFailed
 
 logger = logging.getLogger(__name__)

@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.config import ENGINE_FLAGS, MAX_DRAFT_TOKENS, EngineConfig
-from megatron_rollout.flags import field_values, option_group
+from megatron_rollout.config.engine import ENGINE_FLAGS, MAX_DRAFT_TOKENS, EngineConfig
+from megatron_rollout.config.flags import field_values, option_group
 
 logger = logging.getLogger(__name__)
 

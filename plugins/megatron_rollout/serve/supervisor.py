@@ -13,7 +13,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from multiprocessing.connection import wait
 from typing import Any
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.distributed.ports import HeldPort, answers, is_loopback
 from megatron_rollout.model.hub import model_name
 from megatron_rollout.rank.progress import HEARTBEAT_S
@@ -100,7 +100,7 @@ def _checked_spec(args: argparse.Namespace, local: int) -> RolloutSpec:
 
 def _summary(spec: RolloutSpec) -> str:
     """Return the startup summary for the log: the model, the hardware, the context length and the KV cache size."""
-    from megatron_rollout.device import gpu_count
+    from megatron_rollout.runtime.device import gpu_count
 
     engine = spec.engine
     ranks = spec.tp * spec.pp

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterable
 
 from megatron_rollout.rank.progress import HEARTBEAT_S, Activity, Progress
-from megatron_rollout.stacks import COMPILE_S
+from megatron_rollout.runtime.stacks import COMPILE_S
 
 #: A longer gap between two checks means that this process or the whole node was paused, and is not counted.
 _LONGEST_GAP_S = 1.0

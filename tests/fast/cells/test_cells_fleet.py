@@ -19,7 +19,7 @@ from trainer_hooks.cells.supervision.fleet import Cell, Fleet, RestartPolicy, St
 from trainer_hooks.cells.supervision.hardware import Hardware
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
-from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.events.log import EventLog, read_events
 
 KILLED = DeathCause(DeathKind.EXIT, "killed")
 #: No test here stops a process, and a busy machine must not be mistaken for one.

@@ -16,8 +16,8 @@ from trainer_hooks.cells.supervision.hardware import SharedHardware, Slot, SlotT
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.spares import ActorRequest
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks import actor_start
-from trainer_hooks.log import EventLog
 
 CELL = dict(side="trainer", cell=0, incarnation=1)
 

@@ -84,7 +84,12 @@ def test_a_silent_process_is_found_soon() -> None:
 def test_pure_modules_import_neither_ray_nor_torch() -> None:
     cells = ["quorum", "health", "fleet"]
     modules = [f"trainer_hooks.cells.{name}" for name in cells]
-    modules += ["trainer_hooks.log", "trainer_hooks.audit", "trainer_hooks.view", "megatron_rollout.driver.dispatch"]
+    modules += [
+        "trainer_hooks.events.log",
+        "trainer_hooks.audit",
+        "trainer_hooks.view.dashboard",
+        "megatron_rollout.driver.dispatch",
+    ]
     code = f"import sys, {', '.join(modules)}; print([m for m in ('ray', 'torch') if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "[]"

@@ -24,7 +24,7 @@ from trainer_hooks.cells.quorum import (
     StepAlreadyApplied,
     Vote,
 )
-from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.events.log import EventLog, read_events
 
 QUORUM = 1, [0, 1, 2]
 STEP = Step("actor", 0, 0)

@@ -63,7 +63,7 @@ def _step_of_the_live_cells(
     """Return each case's shard sizes, and the error of their summed gradient against a single cell's."""
     from argparse import Namespace
 
-    from megatron_rollout.sharding import split_train_data_by_dp
+    from megatron_rollout.sharding.split import split_train_data_by_dp
 
     trainer = _trainer(checkpoint, micro_batch_size=8)
     found = []

@@ -29,7 +29,7 @@ from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Hardware
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
-from trainer_hooks.log import EventLog
+from trainer_hooks.events.log import EventLog
 
 
 class Cell:

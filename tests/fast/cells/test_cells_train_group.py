@@ -15,12 +15,12 @@ from cells_threads import batches
 from dist_utils import wait_for
 from train_groups import PATIENT, QUICK, after, group_of, train, weights, whole
 
-from megatron_rollout import ray_utils
+from megatron_rollout.runtime import ray_utils
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.fleet import State
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 MOMENTS = ("backward", "in_reduce", "after_reduce", "before_vote", "before_step", "after_step")
 BEFORE_THE_DECISION = MOMENTS[:4]

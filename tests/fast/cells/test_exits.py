@@ -10,13 +10,13 @@ import sys
 import pytest
 import ray
 
-from megatron_rollout.placement import start_ray
-from megatron_rollout.process import CellProcess
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.placement import start_ray
+from megatron_rollout.runtime.process import CellProcess
+from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.hardware import Hardware, Slot
 from trainer_hooks.cells.supervision.health import CellTimeouts, first_line
-from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.events.log import EventLog, read_events
 
 ENDS = {
     "it has crashed with SIGSEGV": lambda: ctypes.string_at(0),

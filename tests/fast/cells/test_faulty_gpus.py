@@ -11,7 +11,7 @@ from trainer_hooks.cells import train_group
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 @pytest.mark.parametrize(("cells", "wrong"), [(3, 0), (2, 1)])

@@ -11,7 +11,7 @@ import ray
 from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
-from megatron_rollout.ray_utils import local_pids, own_host
+from megatron_rollout.runtime.ray_utils import local_pids, own_host
 from trainer_hooks.cells.connectivity import largest_connected
 from trainer_hooks.cells.quorum import Ballot, Vote
 from trainer_hooks.cells.supervision.health import DeathKind, death_of

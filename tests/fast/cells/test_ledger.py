@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from trainer_hooks.ledger import Ledger
-from trainer_hooks.log import Event
+from trainer_hooks.events.ledger import Ledger
+from trainer_hooks.events.log import Event
 
 HOUR = 3600.0
 OWNER = "actor", 0
@@ -82,7 +82,7 @@ def test_the_time_between_two_drivers_is_no_service_and_earlier_exclusions_are_p
 
 @pytest.mark.e2e
 def test_the_ledger_and_the_retries_need_neither_ray_nor_torch():
-    check = "import sys, trainer_hooks.ledger, trainer_hooks.cells.retries\n"
+    check = "import sys, trainer_hooks.events.ledger, trainer_hooks.cells.retries\n"
     check += "assert not {'ray', 'torch', 'slime', 'miles'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", check], check=True)
 

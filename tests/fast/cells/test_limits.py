@@ -16,10 +16,10 @@ import pytest
 import ray
 from cells_threads import Threads
 
-from megatron_rollout.placement import start_ray
-from megatron_rollout.process import CellProcess
-from megatron_rollout.ray_utils import own_host, process_stat
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.placement import start_ray
+from megatron_rollout.runtime.process import CellProcess
+from megatron_rollout.runtime.ray_utils import own_host, process_stat
+from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.cells.supervision import health, save_watch
 from trainer_hooks.cells.supervision.calls import collect, failed_calls
@@ -28,8 +28,8 @@ from trainer_hooks.cells.supervision.health import CellTimeouts, Phase, Pulse
 from trainer_hooks.cells.supervision.limits import MEMORY, AdaptiveTimeout, Stopwatch
 from trainer_hooks.cells.supervision.pace import HangTimeouts
 from trainer_hooks.cells.supervision.stacks import stacks_of, summarize
+from trainer_hooks.events.log import EventLog, read_events
 from trainer_hooks.frameworks.driver.manager_watch import ManagerWatch
-from trainer_hooks.log import EventLog, read_events
 
 TIMES = CellTimeouts(heartbeat_s=1.0, progress_s=1200.0, progress_margin_s=120.0)
 
@@ -227,7 +227,7 @@ def test_equal_stacks_are_listed_once_and_the_deepest_first():
 
 HANGS_WITH_THE_GIL = """
 import ctypes
-from megatron_rollout.process import CellProcess
+from megatron_rollout.runtime.process import CellProcess
 CellProcess().begin_process()
 def blocked_in_a_kernel():
     print(flush=True)

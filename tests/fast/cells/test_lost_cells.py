@@ -11,13 +11,13 @@ from dist_utils import wait_for
 from fake_nodes import Nodes
 from train_groups import PATIENT, after, fail_with, group_of, logged, train, weights, whole
 
-from megatron_rollout import ray_utils
+from megatron_rollout.runtime import ray_utils
 from trainer_hooks.audit import audit
 from trainer_hooks.audit.cli import main as audit_command
 from trainer_hooks.cells.supervision.fleet import RestartPolicy
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 def test_a_cell_on_a_lost_node_spends_no_restarts_and_returns_with_a_new_node(tmp_path, monkeypatch):

@@ -14,7 +14,7 @@ from trainer_hooks.cells.ranks.early_stop import count_stop_points
 from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.supervision.fleet import State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ import signal
 import pytest
 import ray
 
-from megatron_rollout.placement import start_ray
-from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.runtime.placement import start_ray
+from megatron_rollout.runtime.ray_utils import process_stat
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 
 

@@ -11,7 +11,7 @@ from dist_utils import wait_for
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from ray_nodes import add_node, ray_nodes
 
-from megatron_rollout.ray_utils import kill_actors, process_stat
+from megatron_rollout.runtime.ray_utils import kill_actors, process_stat
 from trainer_hooks.cells.supervision import idle_imports
 from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
 

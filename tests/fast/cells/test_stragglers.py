@@ -8,7 +8,7 @@ import pytest
 from cells_threads import batches, split
 from train_groups import PATIENT, amend_votes, group_of, logged, train
 
-from megatron_rollout.sharding import split_train_data_by_dp
+from megatron_rollout.sharding.split import split_train_data_by_dp
 from trainer_hooks.cells.stragglers import Stragglers
 
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from trainer_hooks import chaos
+from tests import chaos
+from tests.chaos.slime import framework_trials
+from tests.chaos.testbed.differences import DIFFERENCES
+from tests.chaos.trials import all_trials, sessions
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
-from trainer_hooks.chaos.slime import framework_trials
-from trainer_hooks.chaos.testbed.differences import DIFFERENCES
-from trainer_hooks.chaos.trials import all_trials, sessions
 
 PACKAGE = Path(chaos.__file__).parent
 #: The words in the options that decide how a run routes, notices faults and recovers.

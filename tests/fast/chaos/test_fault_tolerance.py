@@ -1,7 +1,7 @@
 """Test that the built-in trainer recovers when its processes are killed or stopped.
 
 The event log must show that every fault was injected and detected, and the audit must pass. With the `wait` policy, the
-weights must equal the fault-free baseline bitwise. `python -m trainer_hooks.chaos` runs many more trials.
+weights must equal the fault-free baseline bitwise. `python -m tests.chaos` runs many more trials.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ import pytest
 from dist_utils import wait_for
 from ray_nodes import ray_nodes
 
-from megatron_rollout.ray_utils import _family, kill_actors
+from megatron_rollout.runtime.ray_utils import _family, kill_actors
+from tests.chaos.trials import RUN, Chaos, Setup, TrainerRun, Trial, quick_trials
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.trials import RUN, Chaos, Setup, TrainerRun, Trial, quick_trials
-from trainer_hooks.faults import Fault
-from trainer_hooks.log import Event, read_events
+from trainer_hooks.cells.faults import Fault
+from trainer_hooks.events.log import Event, read_events
 
 # Heartbeats only need to detect hangs, so allow for missed ones on a busy machine.
 PATIENT = ["--heartbeat-misses", "60"]

@@ -5,7 +5,7 @@ import os
 import resource
 import time
 
-from trainer_hooks.chaos.testbed.fork_servers import _says_ready
+from tests.chaos.testbed.fork_servers import _says_ready
 
 
 def test_the_pipe_may_have_a_high_descriptor():

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from megatron_rollout.threads import wait_until
-from trainer_hooks.chaos.testbed.hosts import NoTestNetwork, check_machine, network_of
+from megatron_rollout.runtime.threads import wait_until
+from tests.chaos.testbed.hosts import NoTestNetwork, check_machine, network_of
 
 #: Nothing listens on this port, so a host that is reached refuses.
 CONNECT = "import socket, sys; s = socket.socket(); s.settimeout(0.5); print(s.connect_ex((sys.argv[1], 9)))"

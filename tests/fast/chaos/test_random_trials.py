@@ -13,15 +13,15 @@ from types import SimpleNamespace
 import pytest
 from dist_utils import wait_for
 
-from megatron_rollout.ray_utils import process_stat
-from trainer_hooks.chaos import random_trials
-from trainer_hooks.chaos import schedules as trial_schedules
-from trainer_hooks.chaos.cli import chosen
-from trainer_hooks.chaos.schedules import Mishap, Schedule, draw
-from trainer_hooks.chaos.slime import Slime
-from trainer_hooks.chaos.testbed import forks
-from trainer_hooks.chaos.testbed.fork_servers import fork_servers
-from trainer_hooks.log import Event
+from megatron_rollout.runtime.ray_utils import process_stat
+from tests.chaos import random_trials
+from tests.chaos import schedules as trial_schedules
+from tests.chaos.cli import chosen
+from tests.chaos.schedules import Mishap, Schedule, draw
+from tests.chaos.slime import Slime
+from tests.chaos.testbed import forks
+from tests.chaos.testbed.fork_servers import fork_servers
+from trainer_hooks.events.log import Event
 
 
 def test_seeds_cover_every_layout_point_and_fault():

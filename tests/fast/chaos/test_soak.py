@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from trainer_hooks.chaos.cli import KILLS, curve_distance, heals, random_kills
-from trainer_hooks.faults import parse_fault
-from trainer_hooks.log import EventLog, read_events
+from tests.chaos.cli import KILLS, curve_distance, heals, random_kills
+from trainer_hooks.cells.faults import parse_fault
+from trainer_hooks.events.log import EventLog, read_events
 
 
 def test_random_kills_hit_both_sides_in_separate_rollouts_and_are_seeded() -> None:

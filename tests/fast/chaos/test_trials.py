@@ -13,11 +13,9 @@ import pytest
 import torch
 from dist_utils import wait_for
 
-from megatron_rollout.fault_injection import InjectedFault, arm_fault, fault_point
-from trainer_hooks import faults
-from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.chaos.slime import Slime, distance, framework_trials
-from trainer_hooks.chaos.trials import (
+from megatron_rollout.runtime.fault_injection import InjectedFault, arm_fault, fault_point
+from tests.chaos.slime import Slime, distance, framework_trials
+from tests.chaos.trials import (
     Setup,
     TrainerRun,
     Trial,
@@ -28,8 +26,10 @@ from trainer_hooks.chaos.trials import (
     quick_trials,
     sessions,
 )
-from trainer_hooks.faults import Fault, FaultPlan, parse_fault, relative_distance, sketch
-from trainer_hooks.log import Event, EventLog, read_events
+from trainer_hooks.cells import faults
+from trainer_hooks.cells.faults import Fault, FaultPlan, parse_fault, relative_distance, sketch
+from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.events.log import Event, EventLog, read_events
 from trainer_hooks.trainer.options import parse_args, validate
 from trainer_hooks.trainer.runtime import Runtime
 

@@ -10,12 +10,12 @@ import pytest
 import torch
 from stand_in_server import StandIn
 
-from trainer_hooks import report
 from trainer_hooks.compare import report as compare_report
 from trainer_hooks.compare import rounds
 from trainer_hooks.compare.cli import main
 from trainer_hooks.compare.client import ServerError
 from trainer_hooks.compare.engines import Engine
+from trainer_hooks.report import trial_report as report
 
 TURN = rounds.Comparison._turn
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from trainer_hooks.compare import inert_pickle
 from trainer_hooks.compare.dumps import RunSettings
 from trainer_hooks.compare.recording import read_recording
-from trainer_hooks.stored_samples import store_samples
+from trainer_hooks.events.stored_samples import store_samples
 from trainer_hooks.trainer import spill
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint

@@ -7,10 +7,10 @@ import pytest
 import torch
 from stand_in_server import StandIn
 
-from trainer_hooks import report
 from trainer_hooks.compare import report as compare_report
 from trainer_hooks.compare.cli import main
 from trainer_hooks.compare.tolerance import DECODING, PREFILL, tolerance_of
+from trainer_hooks.report import trial_report as report
 
 ROUNDING = 0.03
 

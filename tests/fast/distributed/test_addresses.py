@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from address_nodes import get, refused
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.nemo_rl.setup import advertised_hosts, verify_served_addresses
 
 pytestmark = pytest.mark.timeout(400)

@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.patches import process_groups
+from megatron_rollout.distributed import process_groups
 
 LIMIT = timedelta(seconds=200)  # This is far longer than the test waits for a receive to fail.
 

@@ -9,10 +9,10 @@ import pytest
 import ray
 from ray._private import auto_init_hook, services
 
-from megatron_rollout import placement
-from megatron_rollout.config import RolloutConfig
+from megatron_rollout.config.rollout import RolloutConfig
 from megatron_rollout.generation import Generation
-from megatron_rollout.ray_utils import forbid_automatic_start
+from megatron_rollout.runtime import placement
+from megatron_rollout.runtime.ray_utils import forbid_automatic_start
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.health import CellTimeouts
 

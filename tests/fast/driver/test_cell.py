@@ -12,7 +12,7 @@ import pytest
 from cells_threads import Threads
 
 from megatron_rollout.driver.cell import RolloutCell
-from megatron_rollout.threads import take_all
+from megatron_rollout.runtime.threads import take_all
 from megatron_rollout.types import CellFailed, GenerationRequest
 
 

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 from config_support import PP, TP, problems_of
 
-from megatron_rollout.config import EngineConfig, LayoutConfig, RolloutConfig, Timeouts
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig, Timeouts
 from megatron_rollout.model.architecture import GatedDeltaNetConfig
 from megatron_rollout.model.hf_config import architecture_from_config, read_architecture
 from megatron_rollout.serve import args as serve_args
@@ -84,8 +85,8 @@ def test_weights_and_kv_cache_take_the_static_fraction(pp, parameters):
 
 def test_a_gpu_server_reports_what_fits_and_rejects_what_does_not(monkeypatch, capsys, tmp_path):
     (tmp_path / "config.json").write_text("{}")  # The server reads the quantization from it.
-    monkeypatch.setattr("megatron_rollout.device.on_gpu", lambda: True)
-    monkeypatch.setattr("megatron_rollout.device.total_memory", lambda: 24 * 2**30)
+    monkeypatch.setattr("megatron_rollout.runtime.device.on_gpu", lambda: True)
+    monkeypatch.setattr("megatron_rollout.runtime.device.total_memory", lambda: 24 * 2**30)
     monkeypatch.setattr(serve_args, "read_architecture", lambda _: QWEN3_4B)
 
     def spec(flags):
@@ -219,7 +220,7 @@ def test_config_does_not_reveal_the_token() -> None:
 
 
 def test_configuration_imports_neither_ray_nor_torch() -> None:
-    code = "import megatron_rollout.config, megatron_rollout.nemo_rl.setup, megatron_rollout.driver.dispatch, sys; "
+    code = "import megatron_rollout.config.rollout, megatron_rollout.nemo_rl.setup, megatron_rollout.driver.dispatch, sys; "
     code += "print([name for name in ('ray', 'torch', 'megatron.core') if name in sys.modules])"
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert (run.returncode, run.stdout.strip()) == (0, "[]"), run.stderr

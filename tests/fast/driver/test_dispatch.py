@@ -263,7 +263,8 @@ def test_keep_partial_resumes_from_received_tokens(
 def test_replacement_reuses_the_http_port(monkeypatch: pytest.MonkeyPatch) -> None:
     """test_generation_start.py covers the real binding of the port."""
     from megatron_rollout import generation
-    from megatron_rollout.config import EngineConfig, RolloutConfig
+    from megatron_rollout.config.engine import EngineConfig
+    from megatron_rollout.config.rollout import RolloutConfig
 
     served: list[tuple[Any, int]] = []
 
@@ -299,7 +300,8 @@ def test_replacement_reuses_the_http_port(monkeypatch: pytest.MonkeyPatch) -> No
 def test_garbage_collection_shuts_down_the_cells(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its collector threads must not keep it alive."""
     from megatron_rollout import generation
-    from megatron_rollout.config import EngineConfig, RolloutConfig
+    from megatron_rollout.config.engine import EngineConfig
+    from megatron_rollout.config.rollout import RolloutConfig
 
     killed: list[int] = []
 

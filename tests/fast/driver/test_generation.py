@@ -29,7 +29,7 @@ from megatron_rollout.driver.dispatch import StaticRouter
 from megatron_rollout.generation import CellState, GenerationFailed, IllegalState, State
 from megatron_rollout.nemo_rl import MegatronGeneration
 from megatron_rollout.nemo_rl.batches import aborted_rows
-from megatron_rollout.ray_utils import get
+from megatron_rollout.runtime.ray_utils import get
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 CELLS = 4

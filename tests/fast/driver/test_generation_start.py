@@ -9,13 +9,13 @@ import httpx
 import pytest
 from generation_support import WAIT_S, actor, batch, config, local_ray, model_with_tokenizer, response
 
-from megatron_rollout.config import LayoutConfig, rollout_spec
+from megatron_rollout.config.rollout import LayoutConfig, rollout_spec
 from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.driver.dispatch import Router
 from megatron_rollout.generation import CellState, IllegalState, State
 from megatron_rollout.nemo_rl import MegatronGeneration
-from megatron_rollout.placement import Cluster
-from megatron_rollout.ray_utils import get
+from megatron_rollout.runtime.placement import Cluster
+from megatron_rollout.runtime.ray_utils import get
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -12,7 +12,8 @@ from dist_utils import wait_for
 from fake_cells import FakeCell
 
 from megatron_rollout import generation
-from megatron_rollout.config import EngineConfig, LayoutConfig, RolloutConfig
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig
 from megatron_rollout.generation import CellState, IllegalState, State
 from megatron_rollout.nemo_rl import MegatronGeneration
 

@@ -13,7 +13,8 @@ import numpy as np
 import pytest
 import torch
 
-from megatron_rollout.config import ConfigError, LayoutConfig, RolloutConfig
+from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig
 from megatron_rollout.generation import State
 from megatron_rollout.nemo_rl import MegatronGeneration
 from megatron_rollout.nemo_rl import refit as nemo_rl_refit

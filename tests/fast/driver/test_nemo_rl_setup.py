@@ -14,7 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel
 
-from megatron_rollout.config import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, rollout_spec
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig, rollout_spec
 from megatron_rollout.nemo_rl import MegatronGeneration
 from megatron_rollout.nemo_rl.setup import (
     effective_megatron_cfg,

@@ -13,11 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from ray_nodes import add_node, ray_nodes
 
-from megatron_rollout.config import LayoutConfig, RolloutConfig
+from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig
 from megatron_rollout.distributed.ports import HeldPort, base_url, bind_socket
 from megatron_rollout.nemo_rl import MegatronGeneration
 from megatron_rollout.nemo_rl.setup import frontend_ranks, reserve_http_server_addresses, verify_served_addresses
-from megatron_rollout.placement import Cells, Cluster, give_back, place_cells
+from megatron_rollout.runtime.placement import Cells, Cluster, give_back, place_cells
 
 pytestmark = pytest.mark.timeout(400)
 sizes = st.integers(1, 4)

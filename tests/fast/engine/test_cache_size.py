@@ -8,7 +8,8 @@ import torch
 from published_models import NEMOTRON
 
 from benchmarks.shapes import SHAPES
-from megatron_rollout.config import ConfigError, EngineConfig
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.engine.cache.cache_size import (
     cache_size,
     default_max_requests,

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.attention_dp.draft_length import SharedDraftLength
 from megatron_rollout.engine.sampler.sampler import gumbel_noise
 from megatron_rollout.engine.speculation.timed_length import TimedDraftLength

@@ -5,7 +5,7 @@ from unittest import mock
 
 from megatron_ranks import use_layout
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 
 
 def _choices(rank, world):

@@ -9,7 +9,7 @@ from megatron_ranks import build_rank
 from refit_payloads import _payload
 from safetensors.torch import load_file, save_file
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.speculation.support import without_unusable_drafts
 from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 

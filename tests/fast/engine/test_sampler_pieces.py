@@ -10,7 +10,7 @@ import on_simulated_gpu
 import pytest
 import torch
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.sampler import memory
 from megatron_rollout.engine.sampler.sampler import Chains, RequestSampler, uniform
 from megatron_rollout.types import SamplingParams
@@ -77,7 +77,7 @@ def check_row(draws, row, logits, params, seed, response, allowed):
 
 def mixed_batches(rank, world, seeds):
     """Requests come, sit out steps and go. Some steps have drafts, and the slices hold only a few rows."""
-    from megatron_rollout.device import device, setup_process, synchronize
+    from megatron_rollout.runtime.device import device, setup_process, synchronize
 
     setup_process()
     for seed in seeds:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from tiny_models import load_reference, logprobs, make_model
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.cache.cache_size import cache_size, kv_bytes_per_token
 from megatron_rollout.model.hf_config import architecture_from_config
 from megatron_rollout.types import GenerationRequest, SamplingParams

@@ -217,7 +217,7 @@ def test_replicated_weights_get_the_first_ranks_gradient_and_shards_keep_theirs(
 
 
 def _check_guards(layout, path):
-    from megatron_rollout.config import ConfigError
+    from megatron_rollout.config.flags import ConfigError
     from megatron_rollout.model.build import make_invariant
     from megatron_rollout.model.exact.agreement import require_same_bits
     from megatron_rollout.model.exact.probe import fingerprint

@@ -8,7 +8,7 @@ import pytest
 import ray
 from saving_runs import Killed, Script, rollouts_in, weights_in
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracked
 
 

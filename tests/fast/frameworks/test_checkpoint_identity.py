@@ -10,12 +10,12 @@ import pytest
 import torch
 from experiments import Experiment, no_ray, run_baseline, write_checkpoint  # noqa: F401
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.events.log import Event
 from trainer_hooks.frameworks.checkpoints import history, resume
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.log import Event
 
 
 @pytest.mark.parametrize("killed", ["", "before", "after"])

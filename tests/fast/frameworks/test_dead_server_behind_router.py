@@ -19,8 +19,8 @@ import pytest
 import ray
 from dist_utils import wait_for
 
-from megatron_rollout.placement import start_ray
-from megatron_rollout.ray_utils import send_signal
+from megatron_rollout.runtime.placement import start_ray
+from megatron_rollout.runtime.ray_utils import send_signal
 from trainer_hooks.frameworks.servers import manager, pinger
 from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.servers.states import SILENCE_S
@@ -34,7 +34,7 @@ FACTOR = 20
 MOCK = """
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from megatron_rollout.process import end_with_parent
+from megatron_rollout.runtime.process import end_with_parent
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):

@@ -7,10 +7,10 @@ import pytest
 import ray
 
 from trainer_hooks import run_base
+from trainer_hooks.events.log import Event, EventLog
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.restart.failed_nodes import failed_nodes, nodes_to_avoid, suspects_of
 from trainer_hooks.frameworks.restart.failed_start import note_failed_start
-from trainer_hooks.log import Event, EventLog
 
 DAY = 24 * 3600.0
 CELL = dict(side="trainer", cell=0, incarnation=1, gpus="")

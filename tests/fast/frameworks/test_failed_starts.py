@@ -9,8 +9,9 @@ import pytest
 import ray
 from saving_runs import Script
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks import run_base
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.checkpoints.retention import Pruner
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
@@ -18,7 +19,6 @@ from trainer_hooks.frameworks.driver.growth import MoreGpus
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.restart import failed_start, launches, relaunch
 from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.log import EventLog
 
 
 def in_a_constructor(line):
@@ -144,7 +144,7 @@ def test_a_run_that_never_saves_ends(script):
     [
         ConfigError(["the servers are not ours"]),
         ray.exceptions.RayTaskError("init", "", ConfigError(["the servers are not ours"])),
-        in_a_constructor("megatron_rollout.flags.ConfigError: the servers are not ours"),
+        in_a_constructor("megatron_rollout.config.flags.ConfigError: the servers are not ours"),
         AssertionError("this model does not support --save-interval; use another"),
         in_a_constructor("ValueError: seq-length should be a multiple of 2 * context_parallel_size"),
         ray.exceptions.RayTaskError(

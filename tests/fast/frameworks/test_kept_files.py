@@ -12,7 +12,7 @@ import ray
 from megatron.core.dist_checkpointing import serialization
 from saving_runs import STEPS, Killed, Script, rollouts_in, weights_in
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints import retention
 from trainer_hooks.frameworks.checkpoints.directories import path_of, position_file
 from trainer_hooks.frameworks.launcher import launch

@@ -13,7 +13,7 @@ from argparse import Namespace
 import pytest
 from saving_runs import Script
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.http.control import ROUTES
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse

@@ -6,7 +6,7 @@ import types
 
 import pytest
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.launcher import launch as launcher
 
 

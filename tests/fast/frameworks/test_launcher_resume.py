@@ -11,14 +11,15 @@ import pytest
 import ray
 from dist_utils import wait_for
 
-from megatron_rollout.config import ConfigError
-from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.runtime.ray_utils import process_stat
 from trainer_hooks import run_base
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
+from trainer_hooks.events.log import Event, EventLog, read_events
 from trainer_hooks.frameworks.checkpoints import history, refusals, resume
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
@@ -27,7 +28,6 @@ from trainer_hooks.frameworks.driver import run as host_run
 from trainer_hooks.frameworks.restart import relaunch
 from trainer_hooks.frameworks.restart.losses import fatal_loss
 from trainer_hooks.frameworks.server_losses import UpdateKeepsFailing
-from trainer_hooks.log import Event, EventLog, read_events
 
 LOSS = NoLiveCells("no cell is left")
 
@@ -336,7 +336,7 @@ def test_only_lost_processes_cause_a_restart():
 def test_a_forked_checkpoint_writer_dies_with_its_rank():
     code = """
 import os, time
-from megatron_rollout.process import kill_group_on_exit
+from megatron_rollout.runtime.process import kill_group_on_exit
 kill_group_on_exit()
 if child := os.fork():
     print(child, flush=True)

@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 import yaml
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name

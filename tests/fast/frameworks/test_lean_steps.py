@@ -15,7 +15,7 @@ from trainer_hooks.frameworks.options import lean_steps
 from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, Work, needs_of, use_lean_steps
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.zero_advantages import named_of_trained
+from trainer_hooks.samples.zero_advantages import named_of_trained
 
 REFERENCE, OLD, ZEROS = Work
 STOCK = dict(lean_steps=True, skip_zero_advantages=False, num_trainer_cells=1, compute_advantages_and_returns=True)

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 from experiments import Experiment, no_ray, run_baseline  # noqa: F401
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import role_saver
 from trainer_hooks.frameworks.checkpoints.directories import path_of, tracked
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices
-from trainer_hooks.log import read_events
 
 
 @pytest.fixture(params=[True, False], ids=["in-place", "from-initial"])

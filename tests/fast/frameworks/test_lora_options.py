@@ -7,13 +7,13 @@ from argparse import Namespace
 
 import pytest
 
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints import adapters, directories, resume
 from trainer_hooks.frameworks.checkpoints.identity import identity_of
 from trainer_hooks.frameworks.miles import lora_options
 from trainer_hooks.frameworks.miles.options import engine_command
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, rule_problems
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.log import EventLog
 
 
 @pytest.fixture(autouse=True)

@@ -4,7 +4,7 @@ from argparse import Namespace
 
 import pytest
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.miles import options
 from trainer_hooks.frameworks.restart import resize
 

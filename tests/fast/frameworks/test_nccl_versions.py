@@ -8,15 +8,15 @@ import pytest
 import torch
 
 from megatron_rollout import __version__
-from megatron_rollout.config import ConfigError
-from megatron_rollout.device import FORMER_NCCL, NEW_NCCL, nccl_backend, nccl_version
+from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.runtime.device import FORMER_NCCL, NEW_NCCL, nccl_backend, nccl_version
 from trainer_hooks.frameworks.servers.nccl import check_nccl, dotted
 from trainer_hooks.frameworks.servers.process import check_backend
 
 
 @pytest.fixture(autouse=True)
 def different_versions(monkeypatch):
-    monkeypatch.setattr("megatron_rollout.device.nccl_version", lambda: 22705)
+    monkeypatch.setattr("megatron_rollout.runtime.device.nccl_version", lambda: 22705)
     answer = httpx.Response(200, json={"backend": "megatron", "nccl_version": 22809, "plugin_version": __version__})
     monkeypatch.setattr(httpx, "get", lambda *_, **__: answer)
 
@@ -55,9 +55,9 @@ def test_the_launcher_examines_the_servers_environment_before_it_starts_anything
         check_nccl(args)
     check_nccl(Namespace(rollout_python=sys.executable, colocate=True))
     check_nccl(Namespace(rollout_python="/only/on/other/nodes", colocate=False))
-    monkeypatch.setattr("megatron_rollout.device.nccl_version", nccl_version)
+    monkeypatch.setattr("megatron_rollout.runtime.device.nccl_version", nccl_version)
     check_nccl(args)
     other = NEW_NCCL if nccl_backend() == FORMER_NCCL else FORMER_NCCL
-    monkeypatch.setattr("megatron_rollout.device.nccl_backend", lambda: other)
+    monkeypatch.setattr("megatron_rollout.runtime.device.nccl_backend", lambda: other)
     with pytest.raises(ConfigError, match=f"the NCCL backend {other} and the servers' has {nccl_backend()}"):
         check_nccl(args)

@@ -9,11 +9,11 @@ import torch
 
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
+from trainer_hooks.events.log import EventLog, read_events
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.rank import state as rank_state
 from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank, cell_actor
-from trainer_hooks.log import EventLog, read_events
 
 
 class Framework:

@@ -12,13 +12,13 @@ import pytest
 import ray
 from saving_runs import Killed, Script, leftovers, rollouts_in
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import directories, role_saver
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.launcher import launch
 from trainer_hooks.frameworks.restart import launches
-from trainer_hooks.log import read_events
 
 
 def logged(script, kind, field):

@@ -7,7 +7,7 @@ from argparse import Namespace
 
 import pytest
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.releases import training_step
 from trainer_hooks.frameworks.releases.installed import Installed

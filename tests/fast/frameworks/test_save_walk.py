@@ -14,9 +14,9 @@ import pytest
 from checked_script import CheckedScript
 from saving_runs import rollouts_in, weights_file, weights_in
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of, tracked, tracker_of
-from trainer_hooks.log import read_events
 
 LAUNCHES = 12
 #: Together, these make every move and every fault, and undo a rollback that a resume would then overwrite.

@@ -11,11 +11,11 @@ from train_groups import PATIENT, group_of
 
 from trainer_hooks.cells.supervision import save_watch
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints import record
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.rank import hooks
-from trainer_hooks.log import read_events
 
 
 def finish_checkpoint(directory, rollout):

@@ -12,9 +12,9 @@ import ray
 from dist_utils import find_free_port, wait_for
 from spare_servers import children
 
-from megatron_rollout.placement import start_ray
-from megatron_rollout.threads import Background
-from trainer_hooks.chaos.testbed import server_faults
+from megatron_rollout.runtime.placement import start_ray
+from megatron_rollout.runtime.threads import Background
+from tests.chaos.testbed import server_faults
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.actors import ActorLauncher, GroupLayout
 from trainer_hooks.frameworks.servers.process import Server, ServerActor, refuses, server_command

@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.driver.skipping import _rounded_zeros, zero_advantage_rows, zero_share
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.options.zero_advantages import model_skip_obstacles, skip_obstacles, skip_problems
 from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.log import EventLog
-from trainer_hooks.zero_advantages import SHARE, SKIP
+from trainer_hooks.samples.zero_advantages import SHARE, SKIP
 
 PLAIN = dict(num_trainer_cells=1, advantage_estimator="grpo", loss_type="policy_loss", n_samples_per_prompt=2)
 PLAIN |= dict(use_kl_loss=True, kl_loss_coef=0.0, kl_coef=0.0)

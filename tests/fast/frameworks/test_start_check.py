@@ -8,7 +8,7 @@ from types import ModuleType
 import httpx
 import pytest
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.imported_names import replace_everywhere
 from trainer_hooks.frameworks.launcher import start_check
 from trainer_hooks.frameworks.releases.installed import Installed

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 from saving_runs import Killed, Script, rollouts_in
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.cells.quorum import NoCellCanGoOn, NoLiveCells
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track, tracked
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.restart import relaunch
 from trainer_hooks.frameworks.restart.losses import StartFailed
 from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.log import read_events
 
 LOSS = NoLiveCells("no cell is left")
 

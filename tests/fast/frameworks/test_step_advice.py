@@ -8,9 +8,9 @@ import pytest
 from trainer_hooks.frameworks.driver.step_advice import KEEP_ACTIVATIONS, STAY_ON_GPU, StepSavings
 from trainer_hooks.frameworks.options.lean_steps import Work
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory
+from trainer_hooks.samples.zero_advantages import LEAN, SKIP, SavingAdvice, StepTimes
 from trainer_hooks.trainer.advice import saving_advice
 from trainer_hooks.trainer.options import parse_args
-from trainer_hooks.zero_advantages import LEAN, SKIP, SavingAdvice, StepTimes
 
 GB = 10**9
 STOCK = dict(recompute_granularity="full", recompute_method="uniform", pipeline_model_parallel_size=1)

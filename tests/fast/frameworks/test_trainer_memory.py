@@ -4,7 +4,7 @@ from argparse import Namespace
 
 import pytest
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.settings import Settings, load_function

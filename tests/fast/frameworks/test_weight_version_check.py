@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from trainer_hooks.audit import audit
+from trainer_hooks.events.log import EventLog, read_events
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
-from trainer_hooks.log import EventLog, read_events
 from trainer_hooks.trainer.rollout import mask_stale
 
 PLAIN = dict(

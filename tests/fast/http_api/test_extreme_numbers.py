@@ -206,5 +206,4 @@ def test_every_model_with_a_number_is_tried():
     tried += [model_named("init_weights_update_group")]
     nested = [field.annotation for model in tried for field in model.model_fields.values()]
     covered = {base for model in (*tried, *nested) for base in getattr(model, "__mro__", ())}
-    ours = [model for model in request_models() if ".compat." not in model.__module__]
-    assert [model for model in ours if model not in covered and any(numbers_in(model))] == []
+    assert [model for model in request_models() if model not in covered and any(numbers_in(model))] == []

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from frontend_support import FakeEngine, byte_level_tokenizer, served
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.engine.routed_experts import Int32Bytes, RoutedExperts, _Page
 from megatron_rollout.http import encoding

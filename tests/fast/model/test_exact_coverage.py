@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.model.architecture import AttentionConfig
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.model.exact.coverage import exact_problems

@@ -14,7 +14,8 @@ from megatron_ranks import build_rank
 from refit_payloads import _checksums, _weights
 from safetensors.torch import load_file, save_file
 
-from megatron_rollout.config import ConfigError, EngineConfig
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model import fp8_layout
 from megatron_rollout.model.hf_config import architecture_from_config, read_architecture
 from megatron_rollout.serve.memory import room_for_cache, weight_bytes

@@ -12,7 +12,8 @@ from published_models import NEMOTRON, save_tensors
 from safetensors.torch import load_file
 from tiny_models import load_reference, logprobs, make_model, random_prompts
 
-from megatron_rollout.config import ConfigError, EngineConfig
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model.hf_config import architecture_from_config, read_architecture
 from megatron_rollout.types import GenerationRequest, SamplingParams
 

@@ -15,7 +15,7 @@ import pytest
 
 from trainer_hooks.audit import audit, main
 from trainer_hooks.cells.quorum import Arbiter, Attempt, Step
-from trainer_hooks.log import KINDS, Event, EventError, EventLog, LogCorrupt, LogInUse, _encode, read_events
+from trainer_hooks.events.log import KINDS, Event, EventError, EventLog, LogCorrupt, LogInUse, _encode, read_events
 
 Events = list[tuple[str, dict[str, Any]]]
 
@@ -444,7 +444,7 @@ def test_the_lock_is_released_when_the_writer_exits(tmp_path: Path) -> None:
     """A killed process releases its lock."""
     code = (
         "import sys, os, signal\n"
-        "from trainer_hooks.log import EventLog\n"
+        "from trainer_hooks.events.log import EventLog\n"
         "log = EventLog(sys.argv[1])\n"
         "log.append('run_started', run='r', trainer_cells=1, rollout_cells=1)\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"

@@ -10,8 +10,8 @@ from typing import Any
 import httpx
 import pytest
 
-from trainer_hooks.control import ControlServer
-from trainer_hooks.faults import Fault
+from trainer_hooks.cells.faults import Fault
+from trainer_hooks.view.control import ControlServer
 
 STATUS: dict[str, Any] = {
     "rollout_id": 7,

@@ -25,11 +25,12 @@ from starlette.testclient import TestClient
 
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
-from trainer_hooks import log, view
 from trainer_hooks.audit.cli import main as audit
+from trainer_hooks.events import log
+from trainer_hooks.samples.zero_advantages import OF_TRAINED, SAVED_RATIO, SAVED_TIME
 from trainer_hooks.trainer import report
 from trainer_hooks.trainer.data import Sample
-from trainer_hooks.zero_advantages import OF_TRAINED, SAVED_RATIO, SAVED_TIME
+from trainer_hooks.view import dashboard
 
 
 def write_run(output: Path, *, cells: int = 2, rollouts: int = 4, samples: int = 8) -> None:
@@ -116,7 +117,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_logs_can_be_read_incrementally(run: Path) -> None:
-    client = TestClient(Starlette(routes=view.routes(run)))
+    client = TestClient(Starlette(routes=dashboard.routes(run)))
     assert "events.jsonl" in client.get("/").text
     events = (run / "events.jsonl").read_bytes()
     assert client.get("/events.jsonl").content == events
@@ -129,7 +130,7 @@ def test_logs_can_be_read_incrementally(run: Path) -> None:
 
 
 def test_samples_require_the_token_outside_loopback(run: Path) -> None:
-    client = TestClient(Starlette(routes=view.routes(run, "secret")))
+    client = TestClient(Starlette(routes=dashboard.routes(run, "secret")))
     assert client.get("/events.jsonl").status_code == 200
     for path in ("/samples", "/samples/3"):
         assert (
@@ -156,7 +157,7 @@ def test_the_last_rollouts_samples_are_kept(tmp_path: Path) -> None:
 
 
 def test_long_responses_are_shortened_in_the_middle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("trainer_hooks.stored_samples._CHARACTERS", 80)
+    monkeypatch.setattr("trainer_hooks.events.stored_samples._CHARACTERS", 80)
     samples, data = _samples(range(1), random.Random(1))
     samples[0].response = "begin" + 1000 * "." + "end"
     report.Report(str(tmp_path), 1).samples(0, samples, data)
@@ -174,7 +175,7 @@ def test_the_dashboard_is_served_without_httptools(run: Path, monkeypatch: pytes
     """Neither the frameworks nor SGLang install it."""
     monkeypatch.setitem(sys.modules, "httptools", None)
     monkeypatch.delitem(sys.modules, "uvicorn.protocols.http.httptools_impl", raising=False)
-    server = serve(Starlette(routes=view.routes(run)), bind_socket("127.0.0.1", 0))
+    server = serve(Starlette(routes=dashboard.routes(run)), bind_socket("127.0.0.1", 0))
     try:
         assert "<title>" in httpx.get(server.url, trust_env=False, timeout=60).text
         assert (
@@ -186,7 +187,7 @@ def test_the_dashboard_is_served_without_httptools(run: Path, monkeypatch: pytes
 
 
 def test_a_directory_without_a_run_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert view.main([str(tmp_path)]) == 2
+    assert dashboard.main([str(tmp_path)]) == 2
     assert f"{tmp_path} holds no run" in capsys.readouterr().err
 
 
@@ -201,8 +202,8 @@ _CLICKS = """<script>setTimeout(() => {
 @pytest.fixture
 def clicked(run: Path) -> Iterator[str]:
     """Serve the dashboard with the click script added, and provide its URL."""
-    page = Path(view.__file__).with_name("page.html").read_text().replace("</body>", _CLICKS)
-    app = Starlette(routes=[Route("/clicked", lambda request: HTMLResponse(page)), *view.routes(run)])
+    page = Path(dashboard.__file__).with_name("page.html").read_text().replace("</body>", _CLICKS)
+    app = Starlette(routes=[Route("/clicked", lambda request: HTMLResponse(page)), *dashboard.routes(run)])
     server = serve(app, bind_socket("127.0.0.1", 0))
     yield f"{server.url}/clicked"
     server.stop()
@@ -261,7 +262,7 @@ def test_the_pause_before_a_run_is_extended_takes_no_room_on_the_timeline(tmp_pa
             events.append("committed", **step, samples=[rollout], version=rollout + 1, loss=0.5)
             events.append("run_finished", rollouts=rollout + 1)
         now.seconds += 52 * 3600
-    server = serve(Starlette(routes=view.routes(tmp_path)), bind_socket("127.0.0.1", 0))
+    server = serve(Starlette(routes=dashboard.routes(tmp_path)), bind_socket("127.0.0.1", 0))
     try:
         page, text = rendered(server.url, tmp_path / "profile")
     finally:
@@ -287,7 +288,7 @@ def test_the_generation_of_a_framework_is_drawn_on_the_servers_that_were_ready(t
         late = dict(seconds=10.0, at=now.seconds - 20.0, tokens=7000, tokens_per_step=1.25)
         events.append("generation_ended", rollout_id=1, evaluation=False, **late)
         events.append("manager_dead", cause="no answer", stacks="generate b.py:9")
-    server = serve(Starlette(routes=view.routes(tmp_path)), bind_socket("127.0.0.1", 0))
+    server = serve(Starlette(routes=dashboard.routes(tmp_path)), bind_socket("127.0.0.1", 0))
     try:
         page, text = rendered(server.url, tmp_path / "profile")
     finally:
@@ -327,7 +328,7 @@ def framework_page(directory, monkeypatch, calls, during=lambda rollout: ()):
                     events.append("generation_ended", rollout_id=rollout, evaluation=True, **fields)
                 else:
                     events.append("phase", phase=phase, **fields)
-    server = serve(Starlette(routes=view.routes(directory)), bind_socket("127.0.0.1", 0))
+    server = serve(Starlette(routes=dashboard.routes(directory)), bind_socket("127.0.0.1", 0))
     try:
         return rendered(server.url, directory / "profile")
     finally:
@@ -442,7 +443,7 @@ def test_a_restart_discards_the_open_attempt_and_the_steps_after_its_checkpoint(
                 events.append("generation_ended", rollout_id=rollout, evaluation=True, **timed)
         events.append("run_started", **started, resumed=True)
         events.append("restored", checkpoint="iter_0", steps={"actor": [0, 1]}, version=2, lost_rollouts=[1, 2])
-    server = serve(Starlette(routes=view.routes(tmp_path)), bind_socket("127.0.0.1", 0))
+    server = serve(Starlette(routes=dashboard.routes(tmp_path)), bind_socket("127.0.0.1", 0))
     try:
         page, text = rendered(server.url, tmp_path / "profile")
     finally:
@@ -473,6 +474,6 @@ def test_damaged_log_is_reported_in_one_line(run, tmp_path, capsys):
     damaged = tmp_path / "damaged"
     damaged.mkdir()
     (damaged / "events.jsonl").write_text("not an event\n" + (run / "events.jsonl").read_text())
-    assert view.main([str(damaged)]) == 2
+    assert dashboard.main([str(damaged)]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("error: ") and "events.jsonl" in line

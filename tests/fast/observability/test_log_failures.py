@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.events.log import EventLog, read_events
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from trainer_hooks import log_summary
-from trainer_hooks.log import EventLog
-from trainer_hooks.log_summary import LogSummary
+from trainer_hooks.events import log_summary
+from trainer_hooks.events.log import EventLog
+from trainer_hooks.events.log_summary import LogSummary
 
 
 @pytest.fixture

@@ -11,9 +11,10 @@ import ray
 import torch
 from generation_support import local_ray
 
-from trainer_hooks.frameworks.driver.tracking import RankTracker, RunTracker, finish_wandb_on_ranks
-from trainer_hooks.log import Event, EventLog
-from trainer_hooks.run_health import RunHealth
+from trainer_hooks.events.log import Event, EventLog
+from trainer_hooks.events.run_health import RunHealth
+from trainer_hooks.frameworks.driver.tracking import RunTracker, finish_wandb_on_ranks
+from trainer_hooks.frameworks.rank.tracking import RankTracker
 from trainer_hooks.trainer.runtime import _report_exclusions_at_end
 
 

@@ -13,9 +13,10 @@ from written_trials import (
     write_metrics,
 )
 
-from trainer_hooks import report, run_report
 from trainer_hooks.frameworks.launcher import run_facts
-from trainer_hooks.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME
+from trainer_hooks.report import run_report
+from trainer_hooks.report import trial_report as report
+from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME
 
 
 def test_the_output_directory_of_any_run_gets_a_page_without_its_texts(trial, capsys):

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from ray.exceptions import ActorDiedError
 
-from megatron_rollout.tracing import Span
+from megatron_rollout.runtime.tracing import Span
 from trainer_hooks.trainer import profiling
 
 

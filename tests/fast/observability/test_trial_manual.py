@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from trainer_hooks import report
+from trainer_hooks.report import trial_report as report
 
 DOCS = Path(__file__).parents[3] / "docs"
 

@@ -30,9 +30,11 @@ from written_trials import (
     write_output,
 )
 
-from trainer_hooks import log, report, run_report
+from trainer_hooks.events import log
 from trainer_hooks.frameworks.rank import step_lines
 from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.report import run_report
+from trainer_hooks.report import trial_report as report
 
 DOCS = Path(__file__).parents[3] / "docs"
 LEAN_CHECK = "Lean steps have the same gradients"

@@ -5,7 +5,7 @@ import torch.distributed as dist
 from dist_utils import RankError, run_ranks
 from megatron_ranks import build_rank, drain
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 WAIT_S = 120.0

@@ -4,7 +4,8 @@ import pytest
 import torch
 from megatron_ranks import build_rank, drain, end, start_loop
 
-from megatron_rollout.config import ConfigError, EngineConfig
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 PROMPT = tuple(range(3, 43))

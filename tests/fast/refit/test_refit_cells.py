@@ -85,8 +85,8 @@ def _train(run: Any, step: int) -> None:
 
 def _assert_one_version(run: Any, cells: list[int]) -> None:
     """Assert that the cells serve the run's version, with the trainer cells' weights."""
-    from megatron_rollout.ray_utils import get
     from megatron_rollout.refit.checksums import combined
+    from megatron_rollout.runtime.ray_utils import get
 
     trained = set(run.group.weight_checksums().values())
     held = run.generation.call_all("checksum", cells=cells)
@@ -106,7 +106,7 @@ def test_after_a_failed_refit_the_other_cells_serve_and_the_next_refit_works(
     runtime: Any, phase: tuple[str, str, str]
 ) -> None:
     """Requests in flight must also finish, on any cell."""
-    from megatron_rollout.ray_utils import get
+    from megatron_rollout.runtime.ray_utils import get
     from megatron_rollout.types import GenerationRequest, SamplingParams
 
     run, (side, moment, how) = runtime, phase
@@ -161,7 +161,7 @@ def test_after_a_failed_refit_the_other_cells_serve_and_the_next_refit_works(
 def test_a_trainer_that_drives_both_sides(runtime: Any) -> None:
     """Like NeMo RL, the test hosts the store, joins the trainer ranks and waits for both sides."""
     from megatron_rollout.nemo_rl import refit_group
-    from megatron_rollout.ray_utils import get
+    from megatron_rollout.runtime.ray_utils import get
     from trainer_hooks.cells.ranks.collectives import StoreServer
 
     run, generation = runtime, runtime.generation
@@ -199,7 +199,7 @@ def test_the_main_job_with_every_transport(tmp_path: Path, options: str) -> None
     from job_support import run
 
     from trainer_hooks.audit import audit
-    from trainer_hooks.log import read_events
+    from trainer_hooks.events.log import read_events
 
     run(tmp_path, *options.split(), "--num-rollout", "2", "--warmup-steps", "5", "--check-weights")
     events = read_events(tmp_path / "events.jsonl")

@@ -16,10 +16,10 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from megatron_rollout.directories import directory_of, remove_old, versions
 from megatron_rollout.model import checkpoint
 from megatron_rollout.model.checkpoint import INDEX, HFReader
 from megatron_rollout.refit.transports import DiskTransfer, VersionGone, open_version
+from megatron_rollout.runtime.directories import directory_of, remove_old, versions
 
 FILES, ROWS = 4, 4000
 

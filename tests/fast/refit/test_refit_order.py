@@ -260,7 +260,7 @@ def _receive_attempts(rank: int, world: int, jobs: list[Job], checkpoint: str) -
     from megatron_ranks import drain
     from refit_ranks import checksums, join_as_destination, rollout_of
 
-    from megatron_rollout.fault_injection import arm_fault
+    from megatron_rollout.runtime.fault_injection import arm_fault
     from megatron_rollout.types import GenerationRequest, SamplingParams
 
     rollout = rollout_of(checkpoint, Layout(tp=2))

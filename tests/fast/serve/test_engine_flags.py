@@ -6,8 +6,8 @@ from dataclasses import dataclass, fields
 
 import pytest
 
-from megatron_rollout.config import ENGINE_FLAGS, ConfigError, EngineConfig
-from megatron_rollout.flags import field_values, flags_of, natural, option, server_words
+from megatron_rollout.config.engine import ENGINE_FLAGS, EngineConfig
+from megatron_rollout.config.flags import ConfigError, field_values, flags_of, natural, option, server_words
 from megatron_rollout.serve.args import make_spec, parse
 from trainer_hooks.arguments import add_engine_arguments
 from trainer_hooks.frameworks.options.args import add_launcher_arguments

@@ -7,7 +7,7 @@ import re
 import pytest
 from megatron_ranks import build_rank
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.serve.attention_dp import group_tokens
@@ -36,8 +36,8 @@ NODES = "--dist-init-addr 127.0.0.1:1 --nnodes"
 
 @pytest.fixture
 def spec_on_h200(tmp_path, monkeypatch):
-    monkeypatch.setattr("megatron_rollout.device.on_gpu", lambda: True)
-    monkeypatch.setattr("megatron_rollout.device.total_memory", lambda: 139 * 2**30)
+    monkeypatch.setattr("megatron_rollout.runtime.device.on_gpu", lambda: True)
+    monkeypatch.setattr("megatron_rollout.runtime.device.total_memory", lambda: 139 * 2**30)
 
     def make(config, flags):
         (tmp_path / "config.json").write_text(json.dumps(config))

@@ -10,7 +10,7 @@ from dist_utils import wait_for
 from faulty_server import WAIT_S, FaultyServer
 from tiny_models import load_reference, logprobs, make_model
 
-from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.runtime.ray_utils import process_stat
 from megatron_rollout.serve.exits import HUNG, NOT_FINITE
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]

@@ -19,7 +19,7 @@ import httpx
 import pytest
 from dist_utils import wait_for
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, answers, bind_socket
 from megatron_rollout.driver import external
 from megatron_rollout.driver.external import output_of, payload
@@ -160,7 +160,7 @@ def test_a_cell_over_two_machines_starts_when_its_gate_opens(model, tmp_path, mo
         assert b"NCCL_CUMEM_ENABLE=0" in Path(f"/proc/{children(follower.pid)[0]}/environ").read_bytes()
         check_backend(url, "secret")
         assert "NCCL" not in caplog.text
-        monkeypatch.setattr("megatron_rollout.device.nccl_version", lambda: 1)
+        monkeypatch.setattr("megatron_rollout.runtime.device.nccl_version", lambda: 1)
         check_backend(url, "secret")
         assert "the trainer has NCCL 1, the server at" in caplog.text
         follower.kill()

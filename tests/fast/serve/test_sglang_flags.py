@@ -6,7 +6,7 @@ import pytest
 from chat_model import EOS, chat_tokenizer
 
 from megatron_rollout import __version__
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.serve.args import make_settings, make_spec, option_problems, parse, tokens
 from megatron_rollout.serve.ignored_flags import DIFFERENCES
 from megatron_rollout.serve.supervisor import Rank, _checked_spec

@@ -6,7 +6,7 @@ import pytest
 from dist_utils import wait_for
 from spare_servers import check_takeover_and_copy, children
 
-from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.runtime.ray_utils import process_stat
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.process import StandbyServer, server_command
 

@@ -86,7 +86,7 @@ def test_stacks_are_offered_by_a_python_that_lacks_memfd_create():
     program = """
 import os, signal
 vars(os).pop("memfd_create", None)
-from megatron_rollout.stacks import offer_stacks
+from megatron_rollout.runtime.stacks import offer_stacks
 file = offer_stacks()
 signal.raise_signal(signal.SIGUSR2)
 path = f"/proc/self/fd/{file.descriptor}"

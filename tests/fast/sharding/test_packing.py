@@ -11,7 +11,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from megatron_rollout.packing import (
+from megatron_rollout.sharding.packing import (
     first_fit_decreasing,
     pack_sequences,
     packing_problems,

@@ -15,8 +15,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
-from megatron_rollout.sharding import normalisation, split_train_data_by_dp
+from megatron_rollout.sharding.packing import first_fit_decreasing, schedule_micro_batches
+from megatron_rollout.sharding.split import normalisation, split_train_data_by_dp
 from trainer_hooks.trainer.step.advantages import grpo_rewards
 from trainer_hooks.trainer.step.losses import PolicyLossConfig, loss_weights, policy_loss, value_loss
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from megatron_rollout.sharding import forward_flops, seqlen_balanced_partitions, split_train_data_by_dp
+from megatron_rollout.sharding.split import forward_flops, seqlen_balanced_partitions, split_train_data_by_dp
 
 COSTS = st.lists(st.integers(0, 40_000), max_size=80)
 SIZES = st.sampled_from(["free", "equal"])

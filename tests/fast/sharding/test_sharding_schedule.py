@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
-from megatron_rollout.sharding import (
+from megatron_rollout.sharding.packing import first_fit_decreasing, schedule_micro_batches
+from megatron_rollout.sharding.split import (
     dynamic_global_batch_size,
     normalisation,
     plan_steps,

@@ -12,7 +12,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from megatron_rollout.sharding import check_batch, plan_steps, split_train_data_by_dp
+from megatron_rollout.sharding.split import check_batch, plan_steps, split_train_data_by_dp
 
 MODES = [
     Namespace(balance_data=False),

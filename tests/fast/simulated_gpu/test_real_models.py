@@ -57,7 +57,7 @@ LOADS = (
 def _start(model, options, directory):
     from megatron_ranks import use_layout
 
-    from megatron_rollout.config import EngineConfig
+    from megatron_rollout.config.engine import EngineConfig
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import RolloutSpec
 

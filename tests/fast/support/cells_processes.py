@@ -21,7 +21,7 @@ from typing import Any
 
 from dist_utils import die_with_parent, fork_context, gpu_context, kill_and_reap, wait_for
 
-from megatron_rollout.ray_utils import process_stat
+from megatron_rollout.runtime.ray_utils import process_stat
 
 # Maps an error message fragment to the reason why the group ended.
 ENDS = {"aborted: ": "aborted", "failed: ": "lost a peer", "was not done after": "late"}
@@ -239,7 +239,7 @@ class _Cell:
         """Compute on the device, which hangs while an NCCL kernel is still running."""
         import torch
 
-        from megatron_rollout.device import synchronize
+        from megatron_rollout.runtime.device import synchronize
 
         synchronize()
         return torch.ones(4, device=self.group.device).sum().item()

@@ -21,7 +21,7 @@ import ray
 import torch
 from dist_utils import wait_for
 
-from megatron_rollout.fault_injection import InjectedFault
+from megatron_rollout.runtime.fault_injection import InjectedFault
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.ranks import rank as cell_rank
 from trainer_hooks.cells.ranks.collectives import GroupError

@@ -13,7 +13,7 @@ import ray
 from framework_twin import Twin
 from saving_runs import STEPS, CannotLoad, Killed, Script, is_periodic, rollouts_in, weights_in
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import is_complete, path_of, position_file, tracked
 
 

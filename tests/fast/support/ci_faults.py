@@ -40,12 +40,12 @@ _SAMPLE = """\
 """
 CI_FAULTS = {
     "a group without a device": Fault(
-        ("patches/process_groups.py", 'options["device_id"] = device()', "pass"),
+        ("distributed/process_groups.py", 'options["device_id"] = device()', "pass"),
         f"{_GROUPS}[nccl2]",
         "but its NCCL group is on cuda:",
     ),
     "a barrier on the rank's index": Fault(
-        ("patches/process_groups.py", 'getattr(nccl, "wrapped_pg", nccl).bound_device_id = device()', "pass"),
+        ("distributed/process_groups.py", 'getattr(nccl, "wrapped_pg", nccl).bound_device_id = device()', "pass"),
         f"{_GROUPS}[nccl-legacy]",
         "but its NCCL group is on cuda:",
     ),

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 
 TP, PP, CP = "tensor_model_parallel_size", "pipeline_model_parallel_size", "context_parallel_size"
 

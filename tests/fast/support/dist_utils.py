@@ -34,8 +34,6 @@ from types import TracebackType
 from typing import Any
 from unittest import mock
 
-import frozen_guard
-
 DEFAULT_TIMEOUT_S = 280.0  # The first process imports torch and megatron-core, possibly on a busy machine.
 # After one rank fails, the others have this long to report their own, possibly clearer, errors.
 GRACE_S = 2.0
@@ -303,7 +301,6 @@ def _serve(
     env: dict[str, str],
     backend: str,
 ) -> None:
-    frozen_guard.watch()
     os.setpgid(0, 0)
     die_with_parent(os.getppid())
     # The file stays open, because faulthandler writes to it from a signal handler.
@@ -318,7 +315,7 @@ def _serve(
     import torch.distributed as dist
     from torch.distributed import distributed_c10d
 
-    from megatron_rollout.patches.process_groups import SharedGloo, bind_groups_to_own_gpu
+    from megatron_rollout.distributed.process_groups import SharedGloo, bind_groups_to_own_gpu
     from megatron_rollout.patches.storage_pickles import repair_storage_pickles
 
     torch.set_num_threads(1)

@@ -8,7 +8,7 @@ import torch
 import triton
 import triton.language as tl
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.engine.speculation import suffix_table

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from megatron_ranks import build_rank, drain
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 BLOCK = EngineConfig().block_size_tokens

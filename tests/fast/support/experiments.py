@@ -12,6 +12,7 @@ import torch
 from trainer_hooks import run_base
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import Step
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track, tracked
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
@@ -19,7 +20,6 @@ from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.log import read_events
 
 
 @pytest.fixture(autouse=True)

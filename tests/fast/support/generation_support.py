@@ -11,7 +11,8 @@ import torch
 from frontend_support import byte_level_tokenizer
 from tiny_models import make_model
 
-from megatron_rollout.config import EngineConfig, RolloutConfig, Timeouts
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.rollout import RolloutConfig, Timeouts
 
 WAIT_S = 120.0
 
@@ -28,7 +29,7 @@ def model_with_tokenizer(directory: Path) -> Path:
 def local_ray(num_cpus: int) -> Iterator[None]:
     import ray
 
-    from megatron_rollout.placement import start_ray
+    from megatron_rollout.runtime.placement import start_ray
 
     start_ray(num_cpus=num_cpus, object_store_memory=100 * 2**20)
     try:

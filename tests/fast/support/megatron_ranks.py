@@ -14,7 +14,7 @@ def use_layout(tp: int = 1, pp: int = 1, cp: int = 1) -> None:
 
     warnings.filterwarnings("ignore")
     logging.getLogger("megatron").setLevel(logging.ERROR)
-    from megatron_rollout import device
+    from megatron_rollout.runtime import device
 
     device.setup_process(local_rank=int(os.environ.get("LOCAL_RANK", device.device().index or 0)))
     from megatron.core import parallel_state
@@ -49,7 +49,7 @@ def build_rank(
     **engine: Any,
 ) -> Any:
     """Build a `RolloutRank` on `checkpoint`. `engine` holds fields of its `EngineConfig`."""
-    from megatron_rollout.config import EngineConfig
+    from megatron_rollout.config.engine import EngineConfig
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import RolloutSpec
 

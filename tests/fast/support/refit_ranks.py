@@ -184,8 +184,8 @@ def load_scaled(shard: Any, checkpoint: str, factor: float) -> None:
 
 def rollout_spec(checkpoint: str, layout: Layout, dtype: str = "float32", *, load: bool = False, **engine: Any) -> Any:
     """Return a `RolloutSpec` for a tiny model."""
-    from megatron_rollout.config import EngineConfig
-    from megatron_rollout.device import on_gpu
+    from megatron_rollout.config.engine import EngineConfig
+    from megatron_rollout.runtime.device import on_gpu
     from megatron_rollout.types import RolloutSpec
 
     options: dict[str, Any] = dict(max_sequence_length=128, max_requests=16, buffer_size_gb=0.02, dtype=dtype) | engine

@@ -11,8 +11,8 @@ from megatron_ranks import build_rank, drain
 from refit_payloads import _payload
 from tiny_models import load_reference, logprobs, random_prompts
 
-from megatron_rollout import device
 from megatron_rollout.distributed import parallel
+from megatron_rollout.runtime import device
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 

@@ -10,12 +10,12 @@ from typing import Any
 
 from cells_threads import Threads, gradient_of, split, stepped
 
-from megatron_rollout.ray_utils import get
+from megatron_rollout.runtime.ray_utils import get
 from trainer_hooks.cells.quorum import Arbiter, Step
 from trainer_hooks.cells.supervision.fleet import RestartPolicy
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.events.log import EventLog, read_events
 
 QUICK = CellTimeouts(heartbeat_s=0.02, heartbeat_misses=15, transfer_stall_s=5.0, attempt_s=60.0)
 # Tests that stop no process allow for missed heartbeats on a busy machine.

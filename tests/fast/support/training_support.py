@@ -11,7 +11,7 @@ def _batch(samples: int, *, per_token: bool) -> dict[str, Any]:
     """Return a batch with uneven lengths, one empty response and one fully masked sample."""
     import random
 
-    from megatron_rollout.sharding import normalisation
+    from megatron_rollout.sharding.split import normalisation
     from trainer_hooks.trainer.step.losses import loss_weights
 
     rng = random.Random(3)

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks import log
+from trainer_hooks.events import log
 from trainer_hooks.frameworks.launcher import run_facts
-from trainer_hooks.zero_advantages import HAS_OMITTED
+from trainer_hooks.samples.zero_advantages import HAS_OMITTED
 
 #: Each free text of the written trial has all of these.
 SECRET, PROMPT, HOST, PATH = "sk-7f3a9c", "What is the airspeed", "gpu-node-17", "/mnt/private"

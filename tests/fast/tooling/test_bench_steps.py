@@ -12,7 +12,7 @@ from benchmarks.image import bench_steps
 from benchmarks.image.jobs import Run
 from benchmarks.image.sample_log import log_samples
 from benchmarks.image.step_figures import headline, read_steps, summary
-from trainer_hooks.log import Event
+from trainer_hooks.events.log import Event
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 

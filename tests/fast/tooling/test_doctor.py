@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from megatron_rollout import __version__
-from trainer_hooks import report
 from trainer_hooks.doctor import cli
 from trainer_hooks.frameworks.releases.installed import OPTIONS
+from trainer_hooks.report import trial_report as report
 
 COMMON = dict(plugin="1", torch="2.11.0", cuda="13.0", nccl=22809, nccl_backend="nccl-legacy", gpus=8, cuda_works=True)
 HEALTHY = {

@@ -13,7 +13,7 @@ from benchmarks import RESULTS, ROOT
 from benchmarks.image import bench_steps
 from benchmarks.image.jobs import Run
 from benchmarks.image.sample_log import log_samples
-from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.events.log import EventLog, read_events
 
 
 @pytest.fixture

@@ -7,17 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from megatron_rollout.compat import moved as rollout_moved
-from trainer_hooks.compat import moved as trainer_moved
-
 ROOT = Path(__file__).parents[3]
 #: Lowest layer first. A module may import from its own layer and from those before it.
 LAYERS = {
     "megatron_rollout": [
-        "seeds reasoning_tags lazy_exports patches types device directories ray_utils threads tracing "
-        "fault_injection process stacks flags version",
-        "distributed placement",
-        "config engine_config partitioning sharding packing",
+        "seeds reasoning_tags lazy_exports version patches types",
+        "runtime",
+        "distributed",
+        "config sharding",
         "kernels",
         "model",
         "engine",
@@ -28,13 +25,14 @@ LAYERS = {
         "generation nemo_rl serve",
     ],
     "trainer_hooks": [
-        "formats log_schema log failures ledger run_health log_summary stored_samples sample_digest arguments ahead "
-        "zero_advantages",
-        "cells faults response_end",
-        "audit view control run_base",
+        "migrations",
+        "events samples",
+        "failures arguments",
+        "cells",
+        "audit view run_base",
         "trainer frameworks",
         "slime miles",
-        "chaos compare doctor report run_report __main__",
+        "compare doctor report __main__",
     ],
 }
 #: The folders of `trainer_hooks.frameworks`, lowest first. The modules beside them come before all.
@@ -72,7 +70,7 @@ def level(path):
 
 
 def test_every_module_has_a_layer(modules):
-    assert [name for name in modules if not level(name) and name.split(".")[1] not in ("__init__", "compat")] == []
+    assert [name for name in modules if not level(name) and name.split(".")[1] != "__init__"] == []
 
 
 def test_no_import_runs_upward(modules):
@@ -93,16 +91,15 @@ def test_no_import_runs_upward_among_the_folders_of_the_framework_adapters(modul
 
 
 def test_no_imports_form_a_cycle(modules):
-    """Imports for types count too. `compat` does not, because its adapters and what they adapt import each other on use."""
+    """Imports for types count too."""
 
     def module_of(path):
         return path if path in modules else path.rpartition(".")[0]
 
-    current = {name: tree for name, tree in modules.items() if ".compat." not in name}
     graph = {
-        name: {module_of(path) for _, path in imports(tree, with_types=True)} - {name} for name, tree in current.items()
+        name: {module_of(path) for _, path in imports(tree, with_types=True)} - {name} for name, tree in modules.items()
     }
-    assert len(list(graphlib.TopologicalSorter(graph).static_order())) >= len(current)
+    assert len(list(graphlib.TopologicalSorter(graph).static_order())) >= len(modules)
 
 
 def test_no_two_classes_of_the_framework_adapters_share_a_name(modules):
@@ -118,10 +115,9 @@ def test_a_framework_imports_nothing_from_the_other(modules, own, other):
     assert [pair for pair in pairs if pair[1].startswith(f"trainer_hooks.frameworks.{other}.")] == []
 
 
-def test_source_imports_no_test_code_and_no_deprecated_path(modules):
-    banned = {"tests", "unittest", "pytest"} | {path.stem for path in (ROOT / "tests").rglob("*.py")}
-    for table in (rollout_moved, trainer_moved):
-        banned |= {*table.MODULES, *(f"{module}.{name}" for module, names in table.NAMES.items() for name in names)}
+def test_source_imports_no_test_code(modules):
+    top_level = (path for path in (ROOT / "tests").rglob("*.py") if not path.with_name("__init__.py").exists())
+    banned = {"tests", "unittest", "pytest"} | {path.stem for path in top_level}
     prefixes = tuple(f"{path}." for path in banned)
     pairs = [(name, path) for name, tree in modules.items() for _, path in imports(tree)]
     assert [(name, path) for name, path in pairs if f"{path}.".startswith(prefixes)] == []
@@ -154,6 +150,4 @@ def test_unchecked_patch_is_detected():
 def test_other_packages_are_patched_only_through_the_checked_mechanism(modules):
     found = [(name, target) for name, tree in modules.items() for target in unchecked_patches(tree)]
     settings = ("triton.knobs.", "torch.backends.")
-    # The chaos testbed adds these names because an older megatron-core lacks them, so there is no target to check.
-    added = ("moe_utils.te_general_gemm", "utils.InferenceMode")
-    assert [(name, target) for name, target in found if not target.startswith(settings + added)] == []
+    assert [(name, target) for name, target in found if not target.startswith(settings)] == []

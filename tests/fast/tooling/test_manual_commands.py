@@ -14,8 +14,8 @@ import httpx
 import pytest
 from chat_model import make_chat_model
 
-from megatron_rollout.threads import wait_until
-from trainer_hooks.log import read_events
+from megatron_rollout.runtime.threads import wait_until
+from trainer_hooks.events.log import read_events
 
 ROOT = Path(__file__).parents[3]
 LIMIT_S = 1200

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.threads import wait_until
 
 ROOT = Path(__file__).parents[3]
 sys.path.insert(0, str(ROOT / "tests/release"))

@@ -15,7 +15,7 @@ import pytest
 
 from trainer_hooks.audit.staleness import AheadRules
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
-from trainer_hooks.log import Event, EventLog, read_events
+from trainer_hooks.events.log import Event, EventLog, read_events
 from trainer_hooks.trainer import loop
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.checkpoint_files import complete

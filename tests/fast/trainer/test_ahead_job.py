@@ -6,7 +6,7 @@ import pytest
 from job_support import DEADLINE_S, run
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 pytestmark = pytest.mark.timeout(3 * DEADLINE_S)
 SMALL = """--max-rollouts-ahead 2 --warmup-steps 1 --rollout-batch-size 4 --n-samples-per-prompt 4 --num-steps-per-rollout 2

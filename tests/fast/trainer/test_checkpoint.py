@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import torch
 
-from megatron_rollout.fault_injection import InjectedFault, arm_fault
+from megatron_rollout.runtime.fault_injection import InjectedFault, arm_fault
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot, read_state
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
-from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.events.log import EventLog, read_events
 from trainer_hooks.trainer.checkpoint import Checkpoints, RunLost, complete
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import parse_args
@@ -194,7 +194,9 @@ def test_a_recovery_returns_only_to_the_checkpoint_that_the_run_was_told_to_load
 def test_a_failed_save_is_retried_and_three_failures_end_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("megatron_rollout.fault_injection._armed", {})  # Otherwise the last fault would stay armed.
+    monkeypatch.setattr(
+        "megatron_rollout.runtime.fault_injection._armed", {}
+    )  # Otherwise the last fault would stay armed.
     run = Run(tmp_path, save_interval=4)
     for rollout_id in range(3):
         run.rollout(rollout_id)

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from megatron_rollout.directories import lock
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.weights import hf_shapes
-from megatron_rollout.sharding import forward_flops
+from megatron_rollout.runtime.directories import lock
+from megatron_rollout.sharding.split import forward_flops
 from trainer_hooks.trainer.__main__ import main
 from trainer_hooks.trainer.options import build_parser, parse_args, validate
 from trainer_hooks.trainer.setup import add_dimensions, prepare, read_prompts, read_tokenizer, train_spec

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from megatron_rollout.directories import STAGING, claim, publish, replacing, stage
+from megatron_rollout.runtime.directories import STAGING, claim, publish, replacing, stage
 
 
 def save(directory: Path, **files: str) -> None:

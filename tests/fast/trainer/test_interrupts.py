@@ -17,11 +17,11 @@ from generation_support import local_ray
 from job_support import _COMMAND, _end
 from test_checkpoint import Run
 
-import trainer_hooks.chaos.testbed
-from trainer_hooks import log
+import tests.chaos.testbed
+from tests.chaos.testbed.fork_servers import fork_servers
 from trainer_hooks.audit.cli import main as audit
 from trainer_hooks.cells.quorum import NoLiveCells
-from trainer_hooks.chaos.testbed.fork_servers import fork_servers
+from trainer_hooks.events import log
 from trainer_hooks.trainer import checkpoint, loop
 
 
@@ -133,7 +133,7 @@ _TINY = "--num-trainer-cells 1 --colocate --warmup-steps 0 --rollout-batch-size 
 @pytest.fixture
 def ray_address(ctrl_c, monkeypatch):
     """Start a Ray node for all jobs. Drivers and workers are forks of a process that has done the imports."""
-    site = Path(trainer_hooks.chaos.testbed.__file__).with_name("site")
+    site = Path(tests.chaos.testbed.__file__).with_name("site")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(site), *sys.path]))
     monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # Otherwise drivers replace the loopback address.
     with fork_servers({sys.executable: _MODULES}, {}) as servers:

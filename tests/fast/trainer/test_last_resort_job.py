@@ -7,7 +7,7 @@ import pytest
 from job_support import DEADLINE_S, run
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(DEADLINE_S)]

@@ -14,7 +14,7 @@ import pytest
 from job_support import _COMMAND, DEADLINE_S, _end, _left_behind, learned, run, run_to_end
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 

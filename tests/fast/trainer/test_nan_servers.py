@@ -6,7 +6,7 @@ from job_support import DEADLINE_S, run, run_to_end
 from safetensors.torch import load_file, save_file
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(DEADLINE_S)]

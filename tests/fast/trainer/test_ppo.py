@@ -17,7 +17,7 @@ from job_support import DEADLINE_S, learned, run
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.log import Event, EventLog, read_events
+from trainer_hooks.events.log import Event, EventLog, read_events
 from trainer_hooks.trainer.options import parse_args, validate
 from trainer_hooks.trainer.setup import count_cells
 from trainer_hooks.trainer.step.advantages import freeze_columns

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from megatron_rollout.directories import set_aside
-from trainer_hooks.log import EventLog
+from megatron_rollout.runtime.directories import set_aside
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.trainer.checkpoint_files import STATE, check_checkpoints, goes_on, shards
 from trainer_hooks.trainer.report import Report
 

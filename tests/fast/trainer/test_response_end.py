@@ -6,7 +6,7 @@ from argparse import Namespace
 import pytest
 from chat_model import EOS, chat_tokenizer
 
-from trainer_hooks.response_end import ResponseEnd
+from trainer_hooks.samples.response_end import ResponseEnd
 
 
 @pytest.mark.parametrize("generation", [None, {"eos_token_id": [8, 9]}])

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from trainer_hooks.log import EventLog
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.trainer.options import parse_args
 from trainer_hooks.trainer.setup import prepare
 

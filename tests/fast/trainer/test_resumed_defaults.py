@@ -19,7 +19,7 @@ def prepared(*argv):
 
 @pytest.mark.parametrize(("given", "kind"), [((), "k1"), (("--kl-loss-type", "low_var_kl"), "low_var_kl")])
 def test_a_run_that_began_with_k1_keeps_it_and_is_warned(tmp_path, monkeypatch, caplog, given, kind):
-    with tarfile.open(Path(__file__).parents[1] / "compat/stored_runs/31bfec3.tar.xz") as archive:
+    with tarfile.open(Path(__file__).parents[1] / "migrations/stored_runs/31bfec3.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)

@@ -9,13 +9,13 @@ from job_support import DEADLINE_S, metrics_of, run_to_end
 from training_support import TOLERANCE, _trainer
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
+from trainer_hooks.samples.zero_advantages import SHARE, SKIP
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import parse_args, validate
 from trainer_hooks.trainer.rollout import convert_samples_to_train_data, freeze, optimizer_steps, zero_advantages
 from trainer_hooks.trainer.setup import train_spec
 from trainer_hooks.trainer.step.driver import SKIPPED, metrics_of_trained, split_batch
-from trainer_hooks.zero_advantages import SHARE, SKIP
 
 #: Two groups make a step, and the second step has no signal. The mean of three times 0.1 is not 0.1.
 REWARDS = [[0.1] * 3, [0, 1, 1], [1] * 3, [0] * 3, [0, 0.5, 1], [0] * 3]

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from megatron_rollout.packing import first_fit_decreasing, pack_sequences
+from megatron_rollout.sharding.packing import first_fit_decreasing, pack_sequences
 from trainer_hooks.trainer.step.logprobs import token_logprobs_and_entropy
 from trainer_hooks.trainer.step.losses import (
     KL_LOSS_TYPES,

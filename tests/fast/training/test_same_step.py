@@ -17,7 +17,7 @@ def _cells_case(rank: int, world: int, checkpoint: str, samples: int, cuts: list
     from argparse import Namespace
     from dataclasses import replace
 
-    from megatron_rollout.sharding import split_train_data_by_dp
+    from megatron_rollout.sharding.split import split_train_data_by_dp
 
     trainer = _trainer(checkpoint)
     spec = trainer.spec

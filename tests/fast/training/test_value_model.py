@@ -146,7 +146,7 @@ def _cut_case(rank: int, world: int, checkpoint: str, layout: dict[str, Any], ro
     from argparse import Namespace
     from dataclasses import replace
 
-    from megatron_rollout.sharding import split_train_data_by_dp
+    from megatron_rollout.sharding.split import split_train_data_by_dp
 
     trainer = build(checkpoint, role, **layout)
     objective, loss_name = ("value", "value_loss") if role == "critic" else ("policy", "loss")

@@ -73,7 +73,7 @@ os.register_at_fork(after_in_child=set_host_id)
 HOOKS = {
     "torch": use_first_gpu,
     "sglang.srt.server_args": start_sglang_on_first_gpu,
-    "megatron_rollout.device": replace("gpu_count", lambda: GPUS),
+    "megatron_rollout.runtime.device": replace("gpu_count", lambda: GPUS),
     "megatron_rollout.serve.supervisor": replace("_check_gpus", lambda needed: None),
 }
 after_import(HOOKS)

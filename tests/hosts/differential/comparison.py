@@ -16,7 +16,7 @@ from torch.distributed.checkpoint import FileSystemReader
 from trial_runs import Job, State
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 #: The metrics that cover all samples even with --skip-zero-advantages, whose other means cover only the trained ones.
 _OF_ALL_SAMPLES = re.compile(

@@ -13,7 +13,7 @@ from megatron.core import parallel_state as mpu
 from unrounded_gradient import use_unfused_cross_entropy
 from worlds import TrainActor, tracking_module
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 
 class InspectedActor(TrainActor):

@@ -25,7 +25,7 @@ def main() -> None:
 
     use_testbed()
     use_transformer_engine()
-    from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # isort: skip
+    from tests.chaos.testbed.no_gpu import FRAMEWORK  # isort: skip
 
     from comparison import compare
     from drawn_options import draw

@@ -9,7 +9,7 @@ import pytest
 import torch
 from drawn_options import RESTART, Trial, draw
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 pytestmark = pytest.mark.transformer_engine
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.threads import wait_until
 
 pytestmark = pytest.mark.transformer_engine
 

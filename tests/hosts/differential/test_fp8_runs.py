@@ -7,7 +7,7 @@ import pytest
 from drawn_options import OPTIONS, Trial
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 pytestmark = pytest.mark.transformer_engine
 

@@ -27,8 +27,8 @@ from moe_job import make_moe_job
 from worlds import Harness, other_models
 
 from megatron_rollout.distributed.ports import bind_socket
-from trainer_hooks.chaos.testbed import job
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed import job
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.launcher import launch
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
@@ -39,7 +39,7 @@ _ANSWERS = 3
 #: Half of the first step and of the last one, and all of the third.
 _EQUAL_GROUPS = (0, 4, 5, 7)
 _TIMEOUT_S = 60.0
-_LOCAL_LAYERS = "--transformer-impl local --spec trainer_hooks.chaos.testbed.layers spec"
+_LOCAL_LAYERS = "--transformer-impl local --spec tests.chaos.testbed.layers spec"
 _WITHOUT_FUSIONS = ("--no-rope-fusion", "--no-bias-swiglu-fusion", "--no-gradient-accumulation-fusion")
 # With a smaller epsilon, Adam turns the rounding of a tiny gradient into a whole step.
 _COMMON = (

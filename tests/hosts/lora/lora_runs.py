@@ -21,11 +21,11 @@ from lora_scripts import CHECKOUT, SEPARATE, with_script
 from moe_job import make_moe_job
 from safetensors.torch import load_file, save_file
 
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.no_gpu import on_gpu
-from trainer_hooks.chaos.testbed.nodes import local_nodes
-from trainer_hooks.chaos.testbed.train_host import live_options
-from trainer_hooks.log import read_events
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.no_gpu import on_gpu
+from tests.chaos.testbed.nodes import local_nodes
+from tests.chaos.testbed.train_host import live_options
+from trainer_hooks.events.log import read_events
 
 RANK, ALPHA = 4, 8
 # A micro-batch holds two to four samples. With a smaller epsilon, Adam turns the rounding of a tiny gradient into a

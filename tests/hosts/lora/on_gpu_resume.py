@@ -19,7 +19,7 @@ use_testbed()
 if Path(sys.prefix, "transformer-engine").is_dir():
     use_transformer_engine()
 
-from trainer_hooks.chaos.testbed.no_gpu import on_gpu  # noqa: E402
+from tests.chaos.testbed.no_gpu import on_gpu  # noqa: E402
 
 from lora_runs import Run, make_model  # noqa: E402  # isort: skip
 

@@ -17,7 +17,7 @@ from environment import ROOT
 from framework_runs import PLAIN_PYTHON
 from safetensors.torch import load_file, save_file
 
-from trainer_hooks.chaos.testbed.train_host import outside
+from tests.chaos.testbed.train_host import outside
 
 pytestmark = [pytest.mark.slow, pytest.mark.transformer_engine, pytest.mark.only("miles-0.1")]
 SUPPORT = ROOT / "tests/fast/support"

@@ -11,9 +11,9 @@ from test_agents import TEMPLATE, TOOL
 from tokenizers import Tokenizer, decoders
 from tokenizers.pre_tokenizers import ByteLevel, Sequence
 
+from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 #: The trainer starts from random weights, so grammars write the turns.
 TURNS = [r'<tool_call>\{"name": "add", "arguments": \{"a": 2, "b": 40\}\}</tool_call>', r"It is 42\."]

@@ -26,8 +26,8 @@ from framework_runs import PYTHON
 from ray import cloudpickle
 
 from megatron_rollout.distributed.ports import bind_socket
-from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.chaos.testbed.train_host import live_options, servers
+from tests.chaos.testbed.job import make_job, options
+from tests.chaos.testbed.train_host import live_options, servers
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.router_fields import check_router
 from trainer_hooks.miles import _use_servers_as_workers

@@ -10,10 +10,10 @@ import pytest
 import torch
 from framework_runs import LIMIT_S, break_in_update, breakable, running, wait_until
 
+from tests.chaos.slime import DISTANCE, MOVED, distance, weights
+from tests.chaos.testbed.job import ROLLOUTS, make_job
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.slime import DISTANCE, MOVED, distance, weights
-from trainer_hooks.chaos.testbed.job import ROLLOUTS, make_job
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 def train(job: Path, output: Path, *more: str) -> list[dict[str, Any]]:

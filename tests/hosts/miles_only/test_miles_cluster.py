@@ -6,10 +6,10 @@ import pytest
 import torch
 from framework_runs import LIMIT_S, PYTHON, running
 
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.no_gpu import PACKAGED
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
-from trainer_hooks.log import iter_events
+from trainer_hooks.events.log import iter_events
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
 

@@ -8,12 +8,12 @@ import pytest
 import torch
 from framework_runs import LIMIT_S, forks
 
+from tests.chaos.slime import DISTANCE, MOVED
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.no_gpu import PACKAGED
+from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.slime import DISTANCE, MOVED
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
-from trainer_hooks.chaos.testbed.nodes import local_nodes
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 #: A cell of each role dies and is healed. Then all cells of the critic die, and the run restarts.
 FAULTS = ("after_step:SIGKILL:critic:1@0", "before_vote:SIGKILL:trainer:0@1")

@@ -17,9 +17,9 @@ from framework_modules import framework_module
 from scripts import alone
 
 from megatron_rollout.serve import args as serve_args
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.train_host import live_options
 from trainer_hooks import miles
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
 
 pytestmark = pytest.mark.only("miles")

@@ -7,7 +7,7 @@ from argparse import Namespace
 import pytest
 from scripts import alone
 
-from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
+from tests.chaos.testbed.no_gpu import PACKAGED
 
 
 def targets_of_the_managers_processes():

@@ -9,7 +9,7 @@ from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngin
 from framework_runs import LIMIT_S, breakable, running, wait_until
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 @pytest.mark.only("miles-rl")

@@ -6,9 +6,9 @@ import pytest
 from framework_modules import framework_module
 from scripts import alone
 
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.train_host import live_options
 from trainer_hooks import miles
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
 
 pytestmark = pytest.mark.only("miles-0.1", "miles-rl")

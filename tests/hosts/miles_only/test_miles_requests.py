@@ -18,7 +18,7 @@ from framework_runs import LIMIT_S, PYTHON, running, versions
 from moe_job import make_moe_job
 from transformers import AutoModelForCausalLM
 
-from trainer_hooks.chaos.testbed.train_host import servers
+from tests.chaos.testbed.train_host import servers
 
 pytestmark = pytest.mark.only("miles")
 

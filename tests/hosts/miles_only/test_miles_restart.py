@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from framework_runs import LIMIT_S, forks
 
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.nodes import local_nodes
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 @pytest.mark.only("miles", "miles-0.1")

@@ -15,11 +15,11 @@ from server_deaths import kill_a_server, pause_for_the_death
 from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
-from trainer_hooks import view
+from tests.chaos.testbed.job import make_job
+from tests.chaos.testbed.train_host import WORDS
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.train_host import WORDS
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
+from trainer_hooks.view import dashboard
 
 sys.path.append(str(Path(__file__).parents[3] / "docs/recipes"))
 HARD = WORDS[::2]
@@ -82,11 +82,11 @@ def test_right_answers_get_the_full_reward_although_a_server_dies(tmp_path):
     events = read_events(output / "events.jsonl")
     assert audit(events).problems == []
     assert [event["side"] for event in events if event.kind == "cell_dead"] == ["rollout"]
-    dashboard = TestClient(Starlette(routes=view.routes(output)))
-    assert dashboard.get("/samples").json() == [1, 0]
+    client = TestClient(Starlette(routes=dashboard.routes(output)))
+    assert client.get("/samples").json() == [1, 0]
     for rollout in range(2):
         samples = torch.load(saved / f"{rollout}.pt", weights_only=False)["samples"]
-        shown = [json.loads(line) for line in dashboard.get(f"/samples/{rollout}").text.splitlines()]
+        shown = [json.loads(line) for line in client.get(f"/samples/{rollout}").text.splitlines()]
         assert len(samples) == 16
         assert {sample["prompt"] in HARD for sample in samples} == {False, True}
         for sample, line in zip(samples, shown, strict=True):

@@ -7,7 +7,7 @@ import pytest
 import torch
 import worlds
 
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 pytestmark = pytest.mark.only("slime")
 

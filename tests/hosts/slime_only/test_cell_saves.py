@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import worlds
 from cells import cells_of, whole_batch
 
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import directories
-from trainer_hooks.log import read_events
 
 
 def train(group, rollout):

@@ -9,7 +9,7 @@ from framework_runs import LIMIT_S, PLAIN_PYTHON, running
 from tiny_vlms import PAD, START, VIDEO, make_vlm, picture
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import iter_events
+from trainer_hooks.events.log import iter_events
 
 
 def make_job(job):

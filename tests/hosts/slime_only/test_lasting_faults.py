@@ -8,9 +8,9 @@ import torch
 import worlds
 from framework_runs import LIMIT_S, running
 
+from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 ROLLOUTS = 24
 

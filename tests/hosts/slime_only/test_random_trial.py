@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
-from trainer_hooks.chaos.schedules import Mishap, Schedule
-from trainer_hooks.chaos.testbed import random_trial
+from tests.chaos.schedules import Mishap, Schedule
+from tests.chaos.testbed import random_trial
 
 
 def test_the_last_rollout_waits_until_the_run_has_noticed_the_death_of_a_killed_replacement(monkeypatch, tmp_path):

@@ -7,9 +7,9 @@ import pytest
 import torch
 from framework_runs import LIMIT_S, PLAIN_PYTHON, running, versions
 
+from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 ROOT = Path(__file__).parents[3]
 ROLLOUTS = 3

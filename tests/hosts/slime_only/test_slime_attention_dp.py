@@ -11,7 +11,7 @@ from framework_runs import LIMIT_S, PYTHON, job_processes, running, versions, wa
 from moe_job import make_moe_job
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 ROLLOUTS = 3
 

@@ -14,11 +14,11 @@ import torch
 from framework_runs import LIMIT_S, PYTHON, running
 from moe_job import make_moe_job
 
-from megatron_rollout.ray_utils import send_signal
+from megatron_rollout.runtime.ray_utils import send_signal
+from tests.chaos.testbed.nodes import session_commands
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.nodes import session_commands
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.log import read_events
 
 LENGTH, SAMPLES = 200, 16
 

@@ -8,7 +8,7 @@ import pytest
 import torch.distributed as dist
 from fake_engines import ManagerWithoutSpares, RecordingEngine
 
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 pytestmark = pytest.mark.only("slime")
 

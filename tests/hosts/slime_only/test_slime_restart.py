@@ -9,10 +9,10 @@ import pytest
 import torch
 from framework_runs import LIMIT_S, forks
 
+from tests.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options
+from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options
-from trainer_hooks.chaos.testbed.nodes import local_nodes
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):

@@ -3,9 +3,9 @@
 import pytest
 from framework_runs import LIMIT_S, PYTHON, running
 
+from tests.chaos.testbed.job import make_job
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 @pytest.mark.every_release

@@ -4,7 +4,7 @@ import pytest
 from framework_runs import LIMIT_S, PYTHON, running, trained_samples
 
 from trainer_hooks.audit import audit
-from trainer_hooks.log import read_events
+from trainer_hooks.events.log import read_events
 
 
 @pytest.mark.every_release

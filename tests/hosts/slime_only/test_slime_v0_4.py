@@ -10,7 +10,7 @@ import pytest
 import ray
 from scripts import alone
 
-from trainer_hooks.chaos.testbed import timing
+from tests.chaos.testbed import timing
 from trainer_hooks.frameworks.launcher import launch as launcher
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.manager import WatchingManager

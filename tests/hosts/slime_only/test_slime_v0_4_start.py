@@ -8,8 +8,8 @@ import pytest
 from conftest import HERE
 from installed_framework import Start
 
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.train_host import live_options
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.train_host import live_options
 
 pytestmark = pytest.mark.only("slime")
 

@@ -13,11 +13,11 @@ from pathlib import Path
 
 from framework_runs import LIMIT_S, PYTHON, wait_until
 
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.ray_node import add_node
-from trainer_hooks.chaos.testbed.train_host import live_options
-from trainer_hooks.log import read_events
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.ray_node import add_node
+from tests.chaos.testbed.train_host import live_options
+from trainer_hooks.events.log import read_events
 
 ECC = "CUDA error: uncorrectable ECC error encountered"
 BUSY = "CUDA error: CUDA-capable device(s) is/are busy or unavailable"

@@ -61,9 +61,9 @@ def before_step(args, *_):
 
 
 def main(job, checkout, output, fault, rollouts):
-    from trainer_hooks.chaos.testbed.job import options
-    from trainer_hooks.chaos.testbed.nodes import local_nodes
-    from trainer_hooks.log import read_events
+    from tests.chaos.testbed.job import options
+    from tests.chaos.testbed.nodes import local_nodes
+    from trainer_hooks.events.log import read_events
 
     def await_events(is_due):
         log = Path(output, "events.jsonl")

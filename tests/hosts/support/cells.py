@@ -29,16 +29,16 @@ from worlds import (
     other_models,
 )
 
+from tests.chaos.testbed.job import ROLLOUTS
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.testbed.job import ROLLOUTS
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.options.args import TRUST_STEP, add_launcher_arguments, smallest_cell
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.rank.train_actor import cell_actor
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport
-from trainer_hooks.log import read_events
-from trainer_hooks.zero_advantages import LEAN, SKIP
+from trainer_hooks.samples.zero_advantages import LEAN, SKIP
 
 
 @dataclass

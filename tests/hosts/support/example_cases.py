@@ -19,7 +19,7 @@ import httpx
 from framework_modules import framework_module as module
 from PIL import Image
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 
 IS_SLIME = FRAMEWORK == "slime"
 CHECKOUT = Path(module("utils").__path__[0]).parents[1]

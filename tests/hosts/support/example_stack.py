@@ -27,7 +27,7 @@ from framework_modules import framework_module
 from framework_runs import PYTHON
 
 from megatron_rollout.types import FIELDS_PROBE
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.servers.router import HttpRouter, extend_retries
 
 #: Seconds after which a dead worker leaves sglang-router. The supervisor takes up to 2 s.

@@ -9,7 +9,7 @@ from cells import Engine, Manager
 from framework_modules import framework_module
 from worlds import TrainActor
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.servers.control import entry_of
 from trainer_hooks.frameworks.servers.states import ServerEvent
 

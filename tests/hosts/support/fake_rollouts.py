@@ -17,15 +17,15 @@ import numpy as np
 import pytest
 from framework_modules import framework_module
 
+from tests.chaos.testbed.job import options
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit.staleness import AheadRules
-from trainer_hooks.chaos.testbed.job import options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.train_host import live_options
+from trainer_hooks.events.log import Event
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.log import Event
 
 AHEAD = "--max-rollouts-ahead 2 --use-tis"
 FILTERED = f"{AHEAD} --over-sampling-batch-size 6 --dynamic-sampling-filter-path {__name__}.keeps_some"
@@ -177,7 +177,7 @@ class Run:
             monkeypatch.setattr(module, "load_processor", lambda *_, **__: None)
         self.module.GenerateState(args).tokenizer = Bytes()
         monkeypatch.setattr(
-            "trainer_hooks.response_end.checkpoint_eos", lambda _: ()
+            "trainer_hooks.samples.response_end.checkpoint_eos", lambda _: ()
         )  # It has other tokens than these.
         self.servers = Servers()
         client = httpx.AsyncClient(transport=httpx.MockTransport(self.servers.answer))

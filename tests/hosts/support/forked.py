@@ -27,14 +27,14 @@ from unittest import mock
 import ray
 from ray import cloudpickle
 
-from megatron_rollout.ray_utils import forbid_automatic_start
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from megatron_rollout.runtime.ray_utils import forbid_automatic_start
+from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 
 _MILES_CELLS = "miles.rollout_manager." + ("pypi" if PACKAGED else "v0_1")
 CELLS_MODULE = "trainer_hooks.frameworks." + {"slime": "slime.cells", "miles": _MILES_CELLS}[FRAMEWORK]
 # The fork server imports the framework's modules once for all actors.
 _PRELOAD = [
-    "trainer_hooks.chaos.testbed.no_gpu",
+    "tests.chaos.testbed.no_gpu",
     f"{FRAMEWORK}.backends.megatron_utils.actor",
     CELLS_MODULE,
 ]

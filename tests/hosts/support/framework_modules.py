@@ -3,7 +3,7 @@
 import importlib
 from typing import Any
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 
 def framework_module(name: str) -> Any:

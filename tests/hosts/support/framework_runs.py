@@ -18,9 +18,9 @@ from typing import Any
 import psutil
 import torch
 
-from trainer_hooks.chaos.random_trials import _SERVER_MODULES
-from trainer_hooks.chaos.testbed.fork_servers import ForkServers, fork_servers
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
+from tests.chaos.random_trials import _SERVER_MODULES
+from tests.chaos.testbed.fork_servers import ForkServers, fork_servers
+from tests.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
 
 LIMIT_S = 900.0
 #: The interpreter of the rollout servers, and a wrapper of it that saves their ranks' imports.
@@ -29,7 +29,7 @@ PYTHON = str(Path(__file__).with_name("forking_python"))
 _PR_SET_CHILD_SUBREAPER = 36
 #: The slow imports of the driver and of Ray's workers. They still import the framework and the plugin themselves.
 _LIBRARIES = [
-    "trainer_hooks.chaos.testbed.job",
+    "tests.chaos.testbed.job",
     "ray",
     *["wandb"] * bool(importlib.util.find_spec("wandb")),
     "megatron.core",
@@ -69,7 +69,7 @@ def running(
     command = [
         sys.executable,
         "-m",
-        module or f"trainer_hooks.chaos.testbed.{program}",
+        module or f"tests.chaos.testbed.{program}",
         str(job),
         str(checkout),
         *options,

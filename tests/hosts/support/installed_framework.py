@@ -10,8 +10,8 @@ import tempfile
 import traceback
 from typing import NamedTuple
 
-from megatron_rollout.config import ConfigError
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from megatron_rollout.config.flags import ConfigError
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
 from trainer_hooks.frameworks.options.lean_steps import use_lean_steps

@@ -9,18 +9,18 @@ from pathlib import Path
 from environment import ROOT
 from framework_runs import PLAIN_PYTHON
 
-from trainer_hooks.chaos.random_trials import _SERVER_MODULES
-from trainer_hooks.chaos.testbed import forks
-from trainer_hooks.chaos.testbed.fork_servers import fork_servers
+from tests.chaos.random_trials import _SERVER_MODULES
+from tests.chaos.testbed import forks
+from tests.chaos.testbed.fork_servers import fork_servers
 
 SUPPORT = ROOT / "tests/fast/support"
 SITE = """
-from trainer_hooks.chaos.testbed.forks import hand_over
+from tests.chaos.testbed.forks import hand_over
 hand_over()
 from true_on_policy import use_interpreter
 use_interpreter()
 import os
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.rollout import EngineConfig
 for_device = EngineConfig.for_device
 dtype = lambda: {"dtype": "bfloat16"} if os.environ.get("TESTBED_BFLOAT16") else {}
 EngineConfig.for_device = lambda kind, **given: for_device(kind, **given | dtype())

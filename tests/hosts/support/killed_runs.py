@@ -17,12 +17,12 @@ from pathlib import Path
 import torch
 from framework_runs import LIMIT_S, wait_until
 
-from megatron_rollout import threads
-from megatron_rollout.ray_utils import process_stat, send_signal
-from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from megatron_rollout.runtime import threads
+from megatron_rollout.runtime.ray_utils import process_stat, send_signal
+from tests.chaos.testbed.job import ANSWERS, PROMPTS, options
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, path_of
-from trainer_hooks.log import read_events
 
 GENERATE_S = 0.7
 #: A checkpoint has some hundred items.

@@ -8,7 +8,7 @@ import torch
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running
 
-from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
+from tests.chaos.testbed.no_gpu import PACKAGED
 
 PROTECTED = f"--rollout-http-token auto --custom-rm-path {__name__}.reward_if_protected"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from trainer_hooks.chaos.testbed.experts import replace_by_experts
-from trainer_hooks.chaos.testbed.job import make_job
+from tests.chaos.testbed.experts import replace_by_experts
+from tests.chaos.testbed.job import make_job
 
 
 def make_moe_job(directory: Path, *, experts: int = 8, **options: Any) -> Path:

@@ -18,8 +18,8 @@ use_testbed()
 
 from slow_writes import differing, reloaded, save_while_training  # noqa: E402
 
+from tests.chaos.testbed.job import make_job  # noqa: E402
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged  # noqa: E402
-from trainer_hooks.chaos.testbed.job import make_job  # noqa: E402
 
 OPTIONS = ["--optimizer-cpu-offload", "--overlap-cpu-optimizer-d2h-h2d", "--use-precision-aware-optimizer"]
 OPTIONS += ["--distributed-backend", "nccl"]

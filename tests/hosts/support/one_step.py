@@ -15,8 +15,8 @@ import torch
 from unrounded_gradient import use_unfused_cross_entropy
 from worlds import Harness, TrainActor, World, answers, call, without_failures
 
-from trainer_hooks.chaos.testbed import job as jobs
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed import job as jobs
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.args import add_launcher_arguments, smallest_cell
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.rank.process import gradients

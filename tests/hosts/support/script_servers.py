@@ -55,7 +55,7 @@ def options_of_server(args):
 def on_hopper(memory):
     """Let the server's option code see a GPU of so many bytes, and an MTP head if the model's family has one."""
     with (
-        mock.patch.multiple("megatron_rollout.device", on_gpu=lambda: True, total_memory=lambda: memory),
+        mock.patch.multiple("megatron_rollout.runtime.device", on_gpu=lambda: True, total_memory=lambda: memory),
         mock.patch("megatron_rollout.engine.speculation.support.HFReader"),
         mock.patch("megatron_rollout.model.weights.MTPWeightMap.shapes", return_value={}),
     ):

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 
 from script_servers import on_hopper, options_of_server
 
-from megatron_rollout.config import ConfigError, EngineConfig
+from megatron_rollout.config.engine import EngineConfig
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import _SGLANG_FRACTION, make_spec

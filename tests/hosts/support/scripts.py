@@ -36,10 +36,11 @@ if __name__ == "__main__":
 from framework_modules import framework_module  # noqa: E402
 from script_tables import Example, estimate_memory, render  # noqa: E402
 
-from megatron_rollout.config import ConfigError, EngineConfig  # noqa: E402
+from megatron_rollout.config.engine import EngineConfig  # noqa: E402
+from megatron_rollout.config.flags import ConfigError  # noqa: E402
 from megatron_rollout.model.families import FAMILIES  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
+from tests.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
 from trainer_hooks.frameworks.options.args import trainer_cell_problems  # noqa: E402
 from trainer_hooks.frameworks.options.lean_steps import needs_of  # noqa: E402

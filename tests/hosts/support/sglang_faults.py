@@ -12,7 +12,7 @@ from pathlib import Path
 
 import wrapt
 
-from megatron_rollout import fault_injection
+from megatron_rollout.runtime import fault_injection
 
 VARIABLE = "SGLANG_FAULTS"
 #: The processes of a server, in the order of their starts. The first is the parent of the others.

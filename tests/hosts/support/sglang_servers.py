@@ -13,8 +13,8 @@ from pathlib import Path
 import httpx
 import sglang_on_cpu
 
-from megatron_rollout.threads import wait_until
-from trainer_hooks.chaos.testbed.fork_servers import ForkServers, fork_servers
+from megatron_rollout.runtime.threads import wait_until
+from tests.chaos.testbed.fork_servers import ForkServers, fork_servers
 
 START_S = 300.0
 #: SGLang's flags for a tiny model on a CPU, and the same for slime, Miles and `compare`.

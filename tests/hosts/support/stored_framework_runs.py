@@ -6,8 +6,8 @@ import torch
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, running
 
-from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS
-from trainer_hooks.chaos.testbed.no_gpu import PACKAGED
+from tests.chaos.testbed.job import ANSWERS, PROMPTS
+from tests.chaos.testbed.no_gpu import PACKAGED
 
 STORED = Path(__file__).parents[1] / "stored"
 #: The run ends in its third rollout, with checkpoints of the first two.

@@ -26,21 +26,21 @@ use_testbed()
 
 import torch  # noqa: E402
 
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402  # isort: skip
+from tests.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402  # isort: skip
 
 import launched  # noqa: E402
 from framework_runs import LIMIT_S, running  # noqa: E402
 from installed_framework import installed, start, use_omissions  # noqa: E402
 from scripts import alone  # noqa: E402
 
+from tests.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options  # noqa: E402
+from tests.chaos.testbed.train_host import live_options  # noqa: E402
 from trainer_hooks.audit import audit  # noqa: E402
-from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options  # noqa: E402
-from trainer_hooks.chaos.testbed.train_host import live_options  # noqa: E402
+from trainer_hooks.events.log import read_events  # noqa: E402
 from trainer_hooks.frameworks.options.args import add_launcher_arguments  # noqa: E402
 from trainer_hooks.frameworks.rank.step_lines import STEPS_FOLDER  # noqa: E402
 from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
 from trainer_hooks.frameworks.releases.needs import Feature  # noqa: E402
-from trainer_hooks.log import read_events  # noqa: E402
 
 ROLLOUTS = 4
 KILL = "before_vote:SIGKILL:trainer:1@1"

@@ -19,10 +19,10 @@ import psutil
 import sglang_servers
 from framework_runs import PLAIN_PYTHON, PYTHON, forks
 
-from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.nodes import local_nodes
-from trainer_hooks.chaos.testbed.train_host import WORDS
+from tests.chaos.testbed.job import make_job, options
+from tests.chaos.testbed.no_gpu import FRAMEWORK
+from tests.chaos.testbed.nodes import local_nodes
+from tests.chaos.testbed.train_host import WORDS
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 
 CHECKOUT = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).parent

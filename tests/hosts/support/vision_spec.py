@@ -8,7 +8,7 @@ from megatron.core.tensor_parallel.layers import ColumnParallelLinear
 from slime_plugins.models import qwen3_5_vl
 from transformers import AutoConfig
 
-from trainer_hooks.chaos.testbed import layers
+from tests.chaos.testbed import layers
 
 
 class ZeroCenteredNormedLinear(layers.NormedLinear):

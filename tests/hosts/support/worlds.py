@@ -30,9 +30,9 @@ import ray
 import torch
 from framework_modules import framework_module
 
-from trainer_hooks.chaos.slime import distance as distance
-from trainer_hooks.chaos.testbed.job import ROLLOUTS, options
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.slime import distance as distance
+from tests.chaos.testbed.job import ROLLOUTS, options
+from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 
 #: Miles v0.1.0 has other signatures than miles-rl, and builds its batches in functions instead of its manager.
 IS_MILES_RELEASE = FRAMEWORK == "miles" and not PACKAGED

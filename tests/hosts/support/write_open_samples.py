@@ -16,11 +16,11 @@ use_testbed()
 
 import pytest  # noqa: E402
 
-from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401
+from tests.chaos.testbed import no_gpu  # noqa: E402, F401
 
 import fake_rollouts  # noqa: E402  # isort: skip
 from fake_rollouts import AHEAD, FILTERED, PARTIAL, Run  # noqa: E402  # isort: skip
-from trainer_hooks.chaos.testbed.job import make_job  # noqa: E402  # isort: skip
+from tests.chaos.testbed.job import make_job  # noqa: E402  # isort: skip
 
 MODES = {"ahead": AHEAD, "filtered": FILTERED, "partial": PARTIAL}
 

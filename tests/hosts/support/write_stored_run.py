@@ -24,7 +24,7 @@ use_testbed()
 if sys.argv[1] == "lora":
     use_transformer_engine()
 
-from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401
+from tests.chaos.testbed import no_gpu  # noqa: E402, F401
 
 from stored_framework_runs import (  # noqa: E402  # isort: skip
     INTERRUPTED,
@@ -36,7 +36,7 @@ from stored_framework_runs import (  # noqa: E402  # isort: skip
     continue_lora,
     launch,
 )
-from trainer_hooks.chaos.testbed.job import make_job  # noqa: E402  # isort: skip
+from tests.chaos.testbed.job import make_job  # noqa: E402  # isort: skip
 
 
 def write_slime(root):

@@ -14,11 +14,9 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.distributed.parallel import serve_store
 from trainer_hooks.cells.ranks.link import GlooLink, GroupError, Link, NcclLink
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.compat import _adapters as _old
 
 __all__ = ["CrossCellGroup", "GroupError", "StoreServer"]
 
@@ -59,7 +57,6 @@ class CrossCellGroup:
     #: Tensors are transferred in pieces of this size.
     piece_bytes = 16 << 20
 
-    @adapted(_old.backend_and_bucket_bytes)
     def __init__(
         self,
         role: str,

@@ -12,7 +12,7 @@ from typing import Any
 from torch.distributed import Store
 
 from megatron_rollout.patches import Original, wrapper_of
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.threads import wait_until
 
 #: Seconds that a rank waits for the other ranks to hear of the failure. After that, the cell finishes the step and
 #: votes.

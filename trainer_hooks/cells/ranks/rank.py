@@ -18,10 +18,11 @@ import ray
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.device import synchronize
-from megatron_rollout.fault_injection import InjectedFault, fault_point
-from megatron_rollout.process import CellProcess
-from megatron_rollout.stacks import is_compiling
+from megatron_rollout.runtime.device import synchronize
+from megatron_rollout.runtime.fault_injection import InjectedFault, fault_point
+from megatron_rollout.runtime.process import CellProcess
+from megatron_rollout.runtime.stacks import is_compiling
+from trainer_hooks.cells.faults import sketch
 from trainer_hooks.cells.quorum import Ballot, Discarded, Position, StepAlreadyApplied, Vote
 from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.collectives import CrossCellGroup, GroupError
@@ -31,7 +32,6 @@ from trainer_hooks.cells.ranks.state import replicated_weights
 from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.health import CellTimeouts, Phase, first_line
-from trainer_hooks.faults import sketch
 
 #: The Ray concurrency groups of a rank's actor. Heartbeats, aborts and votes are served while it trains.
 #: A call whose connection has broken keeps its thread until the next vote.

@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
-from megatron_rollout.fault_injection import fault_point
-from trainer_hooks.compat.stored_runs import migrate_rank_state
+from megatron_rollout.runtime.fault_injection import fault_point
+from trainer_hooks.migrations.built_in import migrate_rank_state
 
 
 class CheckpointDamaged(RuntimeError):

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from megatron_rollout.ray_utils import get, ray
-from megatron_rollout.threads import Threads
+from megatron_rollout.runtime.ray_utils import get, ray
+from megatron_rollout.runtime.threads import Threads
 from trainer_hooks.cells.quorum import Vote
 from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.fleet import Cell

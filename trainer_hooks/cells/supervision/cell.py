@@ -9,7 +9,7 @@ from enum import Enum
 from threading import Thread
 from typing import Any
 
-from megatron_rollout import ray_utils
+from megatron_rollout.runtime import ray_utils
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.health import DeathCause, Heartbeat, Identity
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits

@@ -8,9 +8,9 @@ import os
 import re
 from pathlib import Path
 
-from megatron_rollout import ray_utils
 from megatron_rollout.patches import require
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime import ray_utils
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.nodes import run_on_node
 
 #: The description of a process's exit when Ray has only seen its connection close.

@@ -17,9 +17,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NoReturn
 
-from megatron_rollout import ray_utils
-from megatron_rollout.compat._adapters import old_arguments, old_members
-from megatron_rollout.threads import Threads
+from megatron_rollout.runtime import ray_utils
+from megatron_rollout.runtime.threads import Threads
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.cell import Cell as Cell
 from trainer_hooks.cells.supervision.cell import State as State
@@ -33,8 +32,7 @@ from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import PATIENCE_S, Relocation
 from trainer_hooks.cells.supervision.restarts import RestartBudget
 from trainer_hooks.cells.supervision.restarts import RestartPolicy as RestartPolicy
-from trainer_hooks.compat._adapters import own_exclusions
-from trainer_hooks.log import EventLog
+from trainer_hooks.events.log import EventLog
 
 logger = logging.getLogger(__name__)
 
@@ -42,8 +40,6 @@ logger = logging.getLogger(__name__)
 OF_LINKS = DeathKind.FAILED_HEAL, DeathKind.CUT_OFF
 
 
-@old_arguments(consumed=["trials"], finish=own_exclusions)
-@old_members("recovery:FleetMembers", "moving", "report_exclusion")
 class Fleet:
     """Starts, monitors, kills and replaces all cells of one side ("trainer" or "rollout") and role.
 

@@ -15,9 +15,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.ray_utils import ray
-from trainer_hooks.ledger import Gpu, GpuSet
+from megatron_rollout.runtime.ray_utils import ray
+from trainer_hooks.events.ledger import Gpu, GpuSet
 
 logger = logging.getLogger(__name__)
 
@@ -25,11 +24,8 @@ logger = logging.getLogger(__name__)
 _REFRESH_S = 2.0
 #: Seconds for which a node counts as new. Ray needs five health checks of up to 13 s to notice that another is lost.
 _NEW_S = 70.0
-#: The methods with which earlier releases excluded GPUs.
-_EXCLUDING = "exclude", "exclude_nodes", "readmit"
 
 
-@old_members("recovery:HardwareMembers", *_EXCLUDING)
 class Hardware:
     """Tells a fleet which nodes and GPUs its cells run on. Without a `table`, the hardware never changes."""
 
@@ -59,7 +55,6 @@ class Hardware:
         return self.table is not None and self.table.known_faulty(cell)
 
 
-@old_members("recovery:SharedMembers", *_EXCLUDING)
 class SharedHardware(Hardware):
     """One role's view of GPUs that several roles share. What one role excludes is excluded for all.
 
@@ -100,7 +95,6 @@ class Slot:
         return ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(self.group, self.bundle)
 
 
-@old_members("recovery:TableMembers", *_EXCLUDING)
 class SlotTable(Hardware):
     """Maps every rank to its current slot, and follows Ray's changes to the nodes. Thread-safe.
 

@@ -14,8 +14,8 @@ from enum import Enum, StrEnum
 from typing import Any
 
 from megatron_rollout.patches import require
-from megatron_rollout.ray_utils import local_pids, process_stat, ray
-from megatron_rollout.stacks import COMPILE_S
+from megatron_rollout.runtime.ray_utils import local_pids, process_stat, ray
+from megatron_rollout.runtime.stacks import COMPILE_S
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis
 from trainer_hooks.cells.supervision.exits import VANISHED, describe_exit, how_it_ended
 from trainer_hooks.cells.supervision.hardware import live_nodes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.ray_utils import ray
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 
-from megatron_rollout import ray_utils
-from megatron_rollout.ray_utils import get
+from megatron_rollout.runtime import ray_utils
+from megatron_rollout.runtime.ray_utils import get
 from trainer_hooks.cells.supervision.cell import Cell
 from trainer_hooks.cells.supervision.hardware import Hardware
 from trainer_hooks.cells.supervision.health import DeathKind

@@ -16,8 +16,8 @@ from trainer_hooks.cells.supervision.hardware import (
     has_lost_node,
     is_placed,
 )
-from trainer_hooks.ledger import GpuSet, Ledger, Owner, owner_of
-from trainer_hooks.log import EventLog
+from trainer_hooks.events.ledger import GpuSet, Ledger, Owner, owner_of
+from trainer_hooks.events.log import EventLog
 
 logger = logging.getLogger(__name__)
 

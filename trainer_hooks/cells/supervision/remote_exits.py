@@ -8,8 +8,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from megatron_rollout import ray_utils
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime import ray_utils
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.health import Identity
 from trainer_hooks.cells.supervision.nodes import run_on_node
 from trainer_hooks.cells.supervision.stacks import stacks_of

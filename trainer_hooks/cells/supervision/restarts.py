@@ -6,7 +6,6 @@ import math
 from collections import Counter
 from dataclasses import dataclass, field
 
-from megatron_rollout.compat._adapters import old_members
 from trainer_hooks.cells.supervision.limits import SLOWEST as SLOWEST
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 
@@ -14,7 +13,6 @@ from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 MAX_STALLS = 2
 
 
-@old_members("recovery:PolicyMembers", "retry_delay_s")
 @dataclass(frozen=True)
 class RestartPolicy:
     """Limits how often and how quickly a cell is restarted.

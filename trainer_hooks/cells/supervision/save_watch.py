@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import wait
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from megatron_rollout.threads import in_daemon_thread
+from megatron_rollout.runtime.threads import in_daemon_thread
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.calls import Call, finished_calls, outcome
 from trainer_hooks.cells.supervision.cell import Cell

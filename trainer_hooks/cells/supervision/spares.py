@@ -29,7 +29,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from megatron_rollout.patches import patch
-from megatron_rollout.process import CellProcess
+from megatron_rollout.runtime.process import CellProcess
 from trainer_hooks.cells.supervision import idle_imports
 from trainer_hooks.cells.supervision.hardware import live_nodes
 from trainer_hooks.cells.supervision.health import first_line
@@ -340,7 +340,7 @@ def _problem() -> str:
     The reasons are that it holds GPU memory, or that its node is low on CPU memory.
     """
     if "torch" in sys.modules:
-        from megatron_rollout.device import holds_gpu_memory
+        from megatron_rollout.runtime.device import holds_gpu_memory
 
         if holds_gpu_memory():
             return "one of its imports allocated GPU memory"

@@ -8,9 +8,9 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from megatron_rollout import ray_utils
-from megatron_rollout.ray_utils import ray
-from megatron_rollout.stacks import StackFile, take_stacks
+from megatron_rollout.runtime import ray_utils
+from megatron_rollout.runtime.ray_utils import ray
+from megatron_rollout.runtime.stacks import StackFile, take_stacks
 from trainer_hooks.cells.supervision.health import Identity
 from trainer_hooks.cells.supervision.nodes import run_on_node
 

@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TypedDict
 
-from megatron_rollout.directories import write_atomically
-from trainer_hooks.formats import ADAPTER_STATE_FORMAT, check_format
+from megatron_rollout.runtime.directories import write_atomically
+from trainer_hooks.events.formats import ADAPTER_STATE_FORMAT, check_format
 from trainer_hooks.frameworks.checkpoints.directories import ADAPTER_MARK
 from trainer_hooks.frameworks.settings import Settings
 

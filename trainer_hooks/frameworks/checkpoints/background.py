@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 
 from megatron_rollout.patches import Original, wrapper_of
-from megatron_rollout.process import end_with_parent
+from megatron_rollout.runtime.process import end_with_parent
 
 
 def isolate_writer() -> None:

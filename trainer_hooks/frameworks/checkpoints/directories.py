@@ -13,8 +13,8 @@ from concurrent.futures import wait
 from pathlib import Path
 from typing import NamedTuple
 
-from megatron_rollout.directories import write_atomically
-from megatron_rollout.threads import in_daemon_thread
+from megatron_rollout.runtime.directories import write_atomically
+from megatron_rollout.runtime.threads import in_daemon_thread
 
 #: Megatron truncates and rewrites this file after a checkpoint is complete.
 TRACKER = "latest_checkpointed_iteration.txt"

@@ -8,7 +8,6 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from megatron_rollout.compat._adapters import old_members
 from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout
@@ -17,7 +16,6 @@ from trainer_hooks.frameworks.checkpoints.roles import options_by_role, overwrit
 from trainer_hooks.frameworks.settings import option
 
 
-@old_members("history:HistoryMembers", "explain_loss")
 class History(LogReplay):
     """Matches the checkpoints on disk with a run's event log. It reads each directory once, when it is first asked.
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.cells.quorum import Position
-from trainer_hooks.ledger import Ledger
-from trainer_hooks.log import Event, iter_events
+from trainer_hooks.events.ledger import Ledger
+from trainer_hooks.events.log import Event, iter_events
 
 
 class LogReplay:

@@ -16,13 +16,13 @@ from typing import Any
 
 import torch
 
-from megatron_rollout.directories import replacing
-from trainer_hooks.ahead import OpenRollouts, Response
-from trainer_hooks.compat.open_samples import migrate_open_samples
+from megatron_rollout.runtime.directories import replacing
+from trainer_hooks.events.formats import OPEN_SAMPLES_FORMAT, check_format
 from trainer_hooks.failures import optional_file
-from trainer_hooks.formats import OPEN_SAMPLES_FORMAT, check_format
 from trainer_hooks.frameworks.checkpoints.retention import delete_unused_open_samples
 from trainer_hooks.frameworks.settings import Settings, load_function, option
+from trainer_hooks.migrations.open_samples import migrate_open_samples
+from trainer_hooks.samples.ahead import OpenRollouts, Response
 
 logger = logging.getLogger(__name__)
 

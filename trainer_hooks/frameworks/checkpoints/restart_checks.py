@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.restart_state import RestartState

@@ -11,8 +11,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from megatron_rollout.config import ConfigError
-from megatron_rollout.directories import set_aside, write_atomically
+from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.runtime.directories import set_aside, write_atomically
+from trainer_hooks.events.log import EventLog, LogCorrupt, LogInUse
 from trainer_hooks.frameworks.checkpoints import directories, load_options
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, position_file
 from trainer_hooks.frameworks.checkpoints.history import History
@@ -23,7 +24,6 @@ from trainer_hooks.frameworks.checkpoints.restart_checks import note_checkpoint,
 from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
 from trainer_hooks.frameworks.restart_state import RestartState, options_digest
 from trainer_hooks.frameworks.settings import Settings, option
-from trainer_hooks.log import EventLog, LogCorrupt, LogInUse
 
 logger = logging.getLogger(__name__)
 

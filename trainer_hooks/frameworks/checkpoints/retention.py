@@ -34,13 +34,13 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.directories import write_atomically
-from megatron_rollout.threads import in_daemon_thread
+from megatron_rollout.runtime.directories import write_atomically
+from megatron_rollout.runtime.threads import in_daemon_thread
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout
 from trainer_hooks.frameworks.settings import Settings, option
-from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from ray import ObjectRef
 from ray.actor import ActorHandle
 
-from megatron_rollout.directories import set_aside
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.directories import set_aside
+from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.supervision.fleet import Cell

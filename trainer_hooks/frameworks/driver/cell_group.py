@@ -23,7 +23,6 @@ import ray
 from ray import ObjectRef
 from ray.actor import ActorHandle
 
-from megatron_rollout.compat._adapters import renamed_method
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Position, Step
 from trainer_hooks.cells.supervision.fleet import Cell, RestartPolicy, State
@@ -52,8 +51,6 @@ from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
 
 
-@renamed_method(old="start_host", new="start_actors")
-@renamed_method(old="cut", new="build_micro_batches")
 class FrameworkCells:
     """Presents trainer cells to the training script as one train group. Each framework has a subclass.
 

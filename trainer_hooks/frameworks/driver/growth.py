@@ -1,6 +1,6 @@
 """How a run that has resumed on too few GPUs asks for more. `restart/resize.py` chooses its size."""
 
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.ray_utils import ray
 
 
 class MoreGpus(RuntimeError):

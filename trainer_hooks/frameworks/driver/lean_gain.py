@@ -10,8 +10,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from statistics import median
 
-from trainer_hooks.log import Event
-from trainer_hooks.zero_advantages import LEAN, SAVED_RATIO, SAVED_TIME, StepTimes
+from trainer_hooks.events.log import Event
+from trainer_hooks.samples.zero_advantages import LEAN, SAVED_RATIO, SAVED_TIME, StepTimes
 
 #: A launch's first rollouts compile kernels, and are not counted.
 _WARM_UP = 3

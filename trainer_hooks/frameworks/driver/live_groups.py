@@ -6,13 +6,13 @@ from argparse import Namespace
 from typing import Protocol
 
 from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.events.log import iter_events
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.settings import option, roles_in
-from trainer_hooks.log import iter_events
 
 
 class SavingCells(Protocol):

@@ -16,9 +16,9 @@ from trainer_hooks.cells.supervision.health import Identity
 from trainer_hooks.cells.supervision.limits import Stopwatch
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.stacks import stacks_of
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks import timeouts
 from trainer_hooks.frameworks.settings import option
-from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 

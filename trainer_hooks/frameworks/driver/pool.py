@@ -14,20 +14,20 @@ from typing import Any
 import ray
 from ray.actor import ActorHandle
 
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.supervision.calls import failed_calls
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.relocation import Relocation
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.driver.manager_watch import ManagerWatch
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerControl, ServerReport
 from trainer_hooks.frameworks.servers.states import EXIT_S, START_FAILED
 from trainer_hooks.frameworks.timeouts import command_limit
-from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
 from trainer_hooks.frameworks.options.rules import GROUP_ESTIMATORS
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import Batch
-from trainer_hooks.zero_advantages import SignalStreak, cause_of_equal_rewards
+from trainer_hooks.samples.zero_advantages import SignalStreak, cause_of_equal_rewards
 
 
 class RewardSignal(SignalStreak):

@@ -17,6 +17,8 @@ from ray.actor import ActorHandle
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.events.ledger import Ledger
+from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints.advice import Advisor
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.history import History
@@ -28,8 +30,6 @@ from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.ledger import Ledger
-from trainer_hooks.log import EventLog
 from trainer_hooks.run_base import RunBase
 
 logger = logging.getLogger(__name__)

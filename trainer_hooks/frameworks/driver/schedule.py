@@ -6,7 +6,7 @@ import copy
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 
-from megatron_rollout.packing import pad_length
+from megatron_rollout.sharding.packing import pad_length
 from trainer_hooks.frameworks.cell_data import CellData
 from trainer_hooks.frameworks.stored_batch import StoredSamples
 from trainer_hooks.frameworks.trainer_protocols import BuildDpSchedule, DpSchedule

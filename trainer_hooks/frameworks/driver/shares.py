@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import chain
 from statistics import fmean
 
-from megatron_rollout.sharding import PARTITION, STEP_ROWS, split_train_data_by_dp
+from megatron_rollout.sharding.split import PARTITION, STEP_ROWS, split_train_data_by_dp
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
 from trainer_hooks.cells.train_group import Share
 from trainer_hooks.frameworks.cell_data import CellData

@@ -21,7 +21,7 @@ from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.stored_batch import MASK_SUMS, STORED
 from trainer_hooks.frameworks.trainer_protocols import Batch
-from trainer_hooks.zero_advantages import LEAN, SKIP
+from trainer_hooks.samples.zero_advantages import LEAN, SKIP
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, Work
 from trainer_hooks.frameworks.options.trainer_memory import can_keep_activations
 from trainer_hooks.frameworks.rank.gpu_memory import GpuMemory
 from trainer_hooks.frameworks.settings import option
-from trainer_hooks.zero_advantages import LEAN, Saving, StepTimes
+from trainer_hooks.samples.zero_advantages import LEAN, Saving, StepTimes
 
 KEEP_ACTIVATIONS = "--recompute-method block --recompute-num-layers 0"
 STAY_ON_GPU = "--no-offload-train"

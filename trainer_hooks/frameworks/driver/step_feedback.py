@@ -13,7 +13,7 @@ from trainer_hooks.frameworks.driver.step_advice import StepSavings
 from trainer_hooks.frameworks.options.args import script_is_asynchronous
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import Batch
-from trainer_hooks.zero_advantages import HAS_OMITTED, SavingAdvice, StepTimes
+from trainer_hooks.samples.zero_advantages import HAS_OMITTED, SavingAdvice, StepTimes
 
 logger = logging.getLogger(__name__)
 

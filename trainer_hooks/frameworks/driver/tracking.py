@@ -15,12 +15,12 @@ from contextlib import suppress
 from typing import Any
 
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.events.log import Event, EventLog
+from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.frameworks.phases import PHASES, TRAINER_TIMES
 from trainer_hooks.frameworks.server_status import ServerStatus
 from trainer_hooks.frameworks.servers.actors import failures
-from trainer_hooks.log import Event, EventLog
-from trainer_hooks.run_health import RunHealth
-from trainer_hooks.zero_advantages import SHARE, StepTimes
+from trainer_hooks.samples.zero_advantages import SHARE, StepTimes
 
 logger = logging.getLogger(__name__)
 

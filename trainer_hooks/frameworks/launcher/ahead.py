@@ -7,7 +7,6 @@ from argparse import Namespace
 from collections.abc import Iterator
 
 from trainer_hooks.arguments import ahead_problems
-from trainer_hooks.compat._adapters import with_is_tested
 from trainer_hooks.frameworks.options.args import raise_if, script_is_asynchronous
 from trainer_hooks.frameworks.options.rules import AHEAD, rule_problems
 from trainer_hooks.frameworks.releases.miles_version import is_package
@@ -29,7 +28,6 @@ def _problems(args: Namespace) -> Iterator[str]:
         yield "it needs a weight update after each rollout; use train.py"
 
 
-@with_is_tested
 def use_rollouts_ahead(framework: str, args: Namespace) -> None:
     """Make the framework use the rollout function of `--max-rollouts-ahead`. Raise ConfigError for unsupported options."""
     raise_if(list(_problems(args)), f"--max-rollouts-ahead {args.max_rollouts_ahead}")

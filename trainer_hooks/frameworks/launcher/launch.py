@@ -28,12 +28,10 @@ from types import ModuleType
 from typing import Any
 
 from megatron_rollout import __version__
-from megatron_rollout.compat._adapters import adapted
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.patches import Original, PatchError, wrapper_of
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
-from trainer_hooks.compat._adapters import host_keyword
 from trainer_hooks.failures import needed_directory, reject, reject_usage, suggestion
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
@@ -66,7 +64,7 @@ from trainer_hooks.frameworks.servers.drafts import announce_speculation
 from trainer_hooks.frameworks.servers.interpreter import check_version
 from trainer_hooks.frameworks.servers.nccl import check_nccl
 from trainer_hooks.frameworks.settings import Settings, option
-from trainer_hooks.zero_advantages import SKIP
+from trainer_hooks.samples.zero_advantages import SKIP
 
 logger = logging.getLogger(__name__)
 
@@ -131,7 +129,6 @@ class Framework:
         return any(tested[:12] in version for tested in (self.tested, *self.also_tested))
 
 
-@adapted(host_keyword)
 def launch(framework: Framework, argv: Sequence[str]) -> None:
     """Run the script `argv[0]` with the remaining arguments. Raises SystemExit if it is missing or unsupported."""
     if list(argv) == ["--version"]:
@@ -179,7 +176,6 @@ def _is_command(framework: Framework) -> bool:
     return ("-m", f"trainer_hooks.{framework.name}") in itertools.pairwise(sys.orig_argv)
 
 
-@adapted(host_keyword)
 def install(framework: Framework) -> None:
     """Patch the framework's `parse_args` to accept and apply our options."""
     module = importlib.import_module(framework.arguments)
@@ -267,7 +263,6 @@ def _check_start(framework: str, installed: Installed, args: argparse.Namespace,
             check.install(framework)
 
 
-@adapted(host_keyword)
 def refuse_unknown(
     argv: Sequence[str], args: argparse.Namespace, parsers: Iterable[argparse.ArgumentParser], framework: str
 ) -> None:
@@ -281,7 +276,6 @@ def refuse_unknown(
         raise ConfigError([problem + suggestion(unknown, known)])
 
 
-@adapted(host_keyword)
 def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     """Enable trainer cells, and resume the run in --output-dir if there is one. Raises ConfigError."""
     problems = trainer_cell_problems(args)
@@ -331,7 +325,6 @@ def _explained(framework: Framework, feature: Feature | None = None) -> Iterator
         raise ConfigError([problem]) from error
 
 
-@adapted(host_keyword)
 def framework_version(framework: Framework) -> str:
     """Return the framework's name with its version and commit, where known."""
     words = [framework.name]

@@ -8,7 +8,7 @@ from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
 
-from megatron_rollout.config import raise_if
+from megatron_rollout.config.flags import raise_if
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import layout

@@ -19,9 +19,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from megatron_rollout.config import ConfigError
-from megatron_rollout.directories import write_atomically
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
 from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name

@@ -19,9 +19,9 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.distributed.ports import base_url
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.imported_names import replace_everywhere
 from trainer_hooks.frameworks.releases.installed import Installed

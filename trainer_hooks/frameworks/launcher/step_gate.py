@@ -8,7 +8,7 @@ from argparse import Namespace
 from trainer_hooks.frameworks.options.args import TRUST_STEP
 from trainer_hooks.frameworks.releases.installed import Installed
 from trainer_hooks.frameworks.releases.needs import Feature
-from trainer_hooks.zero_advantages import LEAN, SKIP
+from trainer_hooks.samples.zero_advantages import LEAN, SKIP
 
 logger = logging.getLogger(__name__)
 

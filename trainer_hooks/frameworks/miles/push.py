@@ -9,8 +9,8 @@ from typing import Any
 
 from ray.actor import ActorHandle
 
-from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.runtime.fault_injection import fault_point
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.rank.engine_guard import EngineGuard, EngineLost, EngineProxy
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank

@@ -12,8 +12,7 @@ import re
 import sys
 from typing import TYPE_CHECKING, Any
 
-from megatron_rollout.config import ConfigError
-from megatron_rollout.flags import count, natural, option_group, positive
+from megatron_rollout.config.flags import ConfigError, count, natural, option_group, positive
 from megatron_rollout.model.hf_config import Architecture, read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
@@ -21,7 +20,7 @@ from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, ad
 from trainer_hooks.frameworks.auth import NO_TOKEN, token_of
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, option, roles
-from trainer_hooks.zero_advantages import LEAN
+from trainer_hooks.samples.zero_advantages import LEAN
 
 if TYPE_CHECKING:
     from trainer_hooks.frameworks.server_protocols import ServerGroupConfig

@@ -20,7 +20,7 @@ from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.options.zero_advantages import skip_obstacles, trainer_functions
 from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.settings import Settings, option
-from trainer_hooks.zero_advantages import LEAN, OF_TRAINED, SKIP
+from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SKIP
 
 #: One in so many rollouts is complete. It must stay below `limits.MEMORY`, so that the hang timeouts remember one.
 COMPLETE_EVERY = 10

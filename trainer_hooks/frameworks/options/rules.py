@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from trainer_hooks.frameworks.settings import option
-from trainer_hooks.zero_advantages import SKIP
+from trainer_hooks.samples.zero_advantages import SKIP
 
 ROLLOUTS = "--rollout-backend megatron"
 CELLS = "--num-trainer-cells"

@@ -22,9 +22,9 @@ import torch
 import torch.distributed as dist
 from ray.actor import ActorHandle
 
-from megatron_rollout.device import release_cached_memory
 from megatron_rollout.distributed.cross_world import abort_group, in_thread, outlives_peers, start_abandonable
 from megatron_rollout.patches import Original, patch, patched, wrapper_of
+from megatron_rollout.runtime.device import release_cached_memory
 
 #: Seconds within which a rank that waits for engines notices that its update was ended.
 _POLL_S = 1.0

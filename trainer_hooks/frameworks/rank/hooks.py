@@ -21,9 +21,9 @@ from megatron.core import parallel_state as mpu
 from torch import Tensor
 from torch.nn import Module
 
+from megatron_rollout.distributed.process_groups import bind_groups_to_own_gpu
 from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
-from megatron_rollout.patches.process_groups import bind_groups_to_own_gpu
 from trainer_hooks.frameworks.checkpoints.background import isolate_writer
 from trainer_hooks.frameworks.checkpoints.loading import load_chosen_checkpoint
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord

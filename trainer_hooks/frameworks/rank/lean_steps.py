@@ -14,7 +14,7 @@ from trainer_hooks.frameworks.init_hooks import expose_to_patches
 from trainer_hooks.frameworks.options.lean_steps import Work, is_lean, needs_of, omitted
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.frameworks.trainer_protocols import Batch
-from trainer_hooks.zero_advantages import named_of_trained
+from trainer_hooks.samples.zero_advantages import named_of_trained
 
 _PATCHED_METHODS = ("train_actor", "_train_actor", "_switch_model", "compute_log_prob", "_compute_log_prob")
 #: Miles' metrics that compare the old logprobs with those of the training pass.

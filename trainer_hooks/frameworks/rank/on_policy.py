@@ -19,12 +19,12 @@ from megatron.core import parallel_state as mpu
 from megatron.core.utils import unwrap_model
 from torch import Tensor
 
-from megatron_rollout.device import device
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.model.exact.replicas import keep_replicas_equal
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.rope_tables import use_checkpoint_rope
 from megatron_rollout.patches import Original, wrapper_of
+from megatron_rollout.runtime.device import device
 from megatron_rollout.types import GREEDY_BELOW
 from trainer_hooks.frameworks.rank.low_memory import SealedLogits
 from trainer_hooks.frameworks.rank.process import keep_router_biases_in_float32

@@ -17,7 +17,7 @@ import torch
 from megatron.core import parallel_state as mpu
 
 from megatron_rollout.patches import Original, wrapper_of
-from megatron_rollout.sharding import BATCH_WIDE
+from megatron_rollout.sharding.split import BATCH_WIDE
 from trainer_hooks.frameworks.cell_data import Metric
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.frameworks.trainer_protocols import Batch

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from ray.actor import ActorHandle
 
-from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.runtime.fault_injection import fault_point
 from trainer_hooks.cells.memory import RankMemory, measure_rank
 from trainer_hooks.cells.ranks.collectives import CrossCellGroup
 from trainer_hooks.cells.ranks.rank import CellRank

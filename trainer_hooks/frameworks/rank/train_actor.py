@@ -22,10 +22,9 @@ from megatron.core.transformer.multi_token_prediction import MTPLossLoggingHelpe
 from megatron.core.utils import get_model_config
 from ray import ObjectRef
 
-from megatron_rollout.compat._adapters import renamed_method
-from megatron_rollout.device import preload, synchronize
 from megatron_rollout.distributed.cross_world import survive_peer_failures
-from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.runtime.device import preload, synchronize
+from megatron_rollout.runtime.fault_injection import fault_point
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.supervision.health import Phase
@@ -42,7 +41,7 @@ from trainer_hooks.frameworks.rank.state import StatefulRank
 from trainer_hooks.frameworks.rank.tracking import RankTracker, finish_wandb
 from trainer_hooks.frameworks.stored_batch import without_filler_reward
 from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
-from trainer_hooks.zero_advantages import means_of_trained
+from trainer_hooks.samples.zero_advantages import means_of_trained
 
 #: The sums in Megatron's tracker of MTP metrics, with the loss first. Newer releases also count accepted tokens.
 _MTP_SUMS = ["values"]
@@ -65,8 +64,6 @@ class CriticValues:
         return [by_row[row] for row in self._rank.rows]
 
 
-@renamed_method(old="passed", new="skipped_result")
-@renamed_method(old="pass_over", new="skip_step")
 class FrameworkRank(StatefulRank):
     """A mixin that precedes the framework's train actor. A subclass's `install(rank)` applies its patches."""
 
@@ -82,7 +79,6 @@ class FrameworkRank(StatefulRank):
     in_step = False
     #: Whether the current step is skipped, because an earlier attempt committed it.
     skipped = False
-    passes_over = property(lambda self: self.skipped)  # Its released name.
     data: CellData | None = None
     #: The critic's values for this attempt, and whether the framework's `train` takes them as an argument.
     values: CriticValues | None = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from dataclasses import dataclass
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.releases.needs import NEEDS, Feature, Layout
 from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.releases.training_step import differing_files

@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout.patches import Original, require, wrapper_of
-from megatron_rollout.ray_utils import ray
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.ray_utils import ray
+from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.supervision.hardware import live_nodes
+from trainer_hooks.events.ledger import MEMORY_S, Ledger
+from trainer_hooks.events.log import Event
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
-from trainer_hooks.ledger import MEMORY_S, Ledger
-from trainer_hooks.log import Event
 
 logger = logging.getLogger(__name__)
 

@@ -8,13 +8,13 @@ import re
 from argparse import Namespace
 from pathlib import Path
 
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.health import first_line, node_of_actor
+from trainer_hooks.events.log import LogInUse
 from trainer_hooks.frameworks.checkpoints.log_replay import readable_events
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.restart.losses import StartFailed, is_refusal, names_an_option
 from trainer_hooks.frameworks.restart_state import RestartState
-from trainer_hooks.log import LogInUse
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ import traceback
 from argparse import Namespace
 from collections.abc import Iterator
 
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
 from trainer_hooks.cells.supervision.health import first_line

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import NoReturn
 
 from megatron_rollout.patches import require
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.failures import save_traceback
 from trainer_hooks.frameworks.restart import pause
 from trainer_hooks.frameworks.restart.losses import failure_of

@@ -13,8 +13,8 @@ from argparse import Namespace
 from dataclasses import dataclass
 from fractions import Fraction
 
-from megatron_rollout.placement import connected_ray
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.placement import connected_ray
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.frameworks.driver.growth import GpuRequest
 from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.settings import Settings, option, roles

@@ -20,7 +20,7 @@ from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.rollouts.staleness import ahead_records
 from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
 from trainer_hooks.frameworks.settings import Settings, load_function, option
-from trainer_hooks.response_end import ResponseEnd
+from trainer_hooks.samples.response_end import ResponseEnd
 
 if TYPE_CHECKING:
     from slime.utils.types import Sample

@@ -10,10 +10,10 @@ from numbers import Real
 from pathlib import Path
 from typing import Any
 
+from trainer_hooks.events.stored_samples import store_samples
 from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings
-from trainer_hooks.stored_samples import store_samples
 
 #: Episodes are long, so only this many of a rollout are stored, and they share one budget of characters.
 _SHOWN = 256

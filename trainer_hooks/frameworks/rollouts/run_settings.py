@@ -15,9 +15,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.config import ENGINE_FLAGS
+from megatron_rollout.config.engine import ENGINE_FLAGS
+from trainer_hooks.events.formats import RUN_SETTINGS_FORMAT
 from trainer_hooks.failures import optional_file
-from trainer_hooks.formats import RUN_SETTINGS_FORMAT
 from trainer_hooks.frameworks.options.path_options import TURNED_OFF, WRITTEN, listed_name
 from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings, load_function, option

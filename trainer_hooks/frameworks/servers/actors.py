@@ -19,8 +19,8 @@ import httpx
 import ray
 from ray.actor import ActorHandle
 
-from megatron_rollout import ray_utils
-from megatron_rollout.threads import Background
+from megatron_rollout.runtime import ray_utils
+from megatron_rollout.runtime.threads import Background
 from trainer_hooks.cells.supervision.hardware import Slot, describe_gpus
 from trainer_hooks.cells.supervision.health import Identity, first_line
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits

@@ -8,7 +8,7 @@ import subprocess
 from argparse import Namespace
 
 from megatron_rollout import __version__
-from megatron_rollout.config import raise_if
+from megatron_rollout.config.flags import raise_if
 from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from megatron_rollout.process import CellProcess
+from megatron_rollout.runtime.process import CellProcess
 from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.rollouts.eval_scores import keep_scores, take_scores

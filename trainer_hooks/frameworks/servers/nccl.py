@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.frameworks.servers.interpreter import ask_python
 from trainer_hooks.frameworks.settings import option
 
@@ -52,7 +52,7 @@ def check_nccl(args: Namespace) -> None:
     python = option(args, "rollout_python")
     if not python or option(args, "rollout_external_engine_addrs") or not always_broadcasts(args):
         return
-    from megatron_rollout.device import nccl_backend, nccl_version  # The framework must import torch first.
+    from megatron_rollout.runtime.device import nccl_backend, nccl_version  # The framework must import torch first.
 
     if not (trainer_version := nccl_version()):
         return

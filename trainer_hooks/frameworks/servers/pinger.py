@@ -15,7 +15,7 @@ from argparse import Namespace
 from concurrent.futures import Future, wait
 from urllib.parse import urlsplit
 
-from megatron_rollout.threads import in_daemon_thread
+from megatron_rollout.runtime.threads import in_daemon_thread
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.servers.states import SILENCE_S, Silence
 from trainer_hooks.frameworks.settings import option

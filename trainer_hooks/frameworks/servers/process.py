@@ -21,9 +21,9 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.config import ENGINE_FLAGS
+from megatron_rollout.config.engine import ENGINE_FLAGS
+from megatron_rollout.config.flags import server_words
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
-from megatron_rollout.flags import server_words
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.patches import patch, require
 from megatron_rollout.serve.exits import NOT_FINITE
@@ -109,7 +109,7 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
     Different versions or backends of NCCL cannot connect. That is an error if the framework's options `args` broadcast
     every weight update, and otherwise a warning.
     """
-    from megatron_rollout.device import nccl_backend, nccl_version  # The framework must import torch first.
+    from megatron_rollout.runtime.device import nccl_backend, nccl_version  # The framework must import torch first.
 
     headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
     answer = httpx.get(f"{url}/server_info", headers=headers, timeout=30.0, trust_env=False)

@@ -7,7 +7,7 @@ import os
 from urllib.parse import urlsplit
 
 from megatron_rollout.distributed.ports import base_url
-from megatron_rollout.ray_utils import ray
+from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import live_nodes
 from trainer_hooks.frameworks.servers.process import refuses
 

@@ -18,7 +18,7 @@ import httpx
 
 from megatron_rollout.distributed.ports import base_url
 from megatron_rollout.patches import Original, wrapper_of
-from megatron_rollout.threads import Background
+from megatron_rollout.runtime.threads import Background
 from trainer_hooks.frameworks.auth import token_of, uses_miles_router
 from trainer_hooks.frameworks.settings import option
 

@@ -16,7 +16,7 @@ import httpx
 import ray
 from ray.actor import ActorHandle
 
-from megatron_rollout.threads import Background
+from megatron_rollout.runtime.threads import Background
 from trainer_hooks.cells.supervision.calls import failed_calls
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout

@@ -14,10 +14,10 @@ from ray.actor import ActorHandle
 from slime.utils.distributed_utils import get_gloo_group
 from slime.utils.routing_replay import RoutingReplay
 
-from megatron_rollout.device import preload
-from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches import Original, patch, wrapper_of
 from megatron_rollout.refit.checksums import tensor_checksum
+from megatron_rollout.runtime.device import preload
+from megatron_rollout.runtime.fault_injection import fault_point
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.imported_names import home_of
 from trainer_hooks.frameworks.rank import hooks

@@ -9,7 +9,7 @@ import asyncio
 from argparse import Namespace
 
 from megatron_rollout.patches import Original, wrapper_of
-from megatron_rollout.threads import wait_until
+from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
 from trainer_hooks.frameworks.servers.service import ServerService

@@ -11,8 +11,8 @@ from typing import Any, Literal
 
 import numpy as np
 
-from megatron_rollout.ray_utils import get, start_actors
-from megatron_rollout.sharding import BATCH_WIDE, split_train_data_by_dp
+from megatron_rollout.runtime.ray_utils import get, start_actors
+from megatron_rollout.sharding.split import BATCH_WIDE, split_train_data_by_dp
 from megatron_rollout.types import RolloutSpec
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
@@ -20,8 +20,8 @@ from trainer_hooks.cells.supervision.fleet import Cell, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 from trainer_hooks.cells.supervision.save_watch import await_writes
 from trainer_hooks.cells.train_group import NoCellCanGoOn, Share, TrainGroup
+from trainer_hooks.samples.zero_advantages import means_of_trained
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
-from trainer_hooks.zero_advantages import means_of_trained
 
 #: The batch column that marks the samples that `--skip-zero-advantages` leaves out. The space in its name prevents a
 #: collision with a sample's custom attributes.

@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from megatron.core.pipeline_parallel import get_forward_backward_func
 
-from megatron_rollout.device import device
 from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.model.layers.moe import Router
+from megatron_rollout.runtime.device import device
 from trainer_hooks.trainer.step.microbatches import MicroBatch
 from trainer_hooks.trainer.step.objectives import OBJECTIVES
 

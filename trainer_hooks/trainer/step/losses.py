@@ -4,7 +4,7 @@ Every loss is sum(weight * token loss), where the weights from `loss_weights` co
 Losses and metrics are therefore *additive*: their sum over micro-batches, CP ranks and cells is the value for the whole
 step. A rank without tokens contributes an exact, differentiable zero.
 
-All per-token tensors in a call have the same shape and use predictor positions (see `megatron_rollout.packing`).
+All per-token tensors in a call have the same shape and use predictor positions (see `megatron_rollout.sharding.packing`).
 Positions with weight 0 are ignored, even if they contain NaN.
 """
 

@@ -12,8 +12,8 @@ import torch.distributed as dist
 from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 
-from megatron_rollout.device import device
-from megatron_rollout.packing import (
+from megatron_rollout.runtime.device import device
+from megatron_rollout.sharding.packing import (
     PackedBatch,
     first_fit_decreasing,
     length_sorted_bins,

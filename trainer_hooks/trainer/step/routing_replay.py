@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from megatron_rollout.device import device
 from megatron_rollout.model.layers.moe import Router
-from megatron_rollout.packing import PackedBatch
+from megatron_rollout.runtime.device import device
+from megatron_rollout.sharding.packing import PackedBatch
 from trainer_hooks.trainer.step.driver import TrainSpec
 
 #: A cell's part of a batch: columns by name.

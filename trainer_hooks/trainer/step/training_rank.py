@@ -23,7 +23,6 @@ from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.transformer.module import Float16Module
 from megatron.core.transformer.transformer_config import TransformerConfig
 
-from megatron_rollout.device import device
 from megatron_rollout.model.build import build_model, transformer_config
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.model.exact.replicas import equalize_replica_gradients
@@ -31,6 +30,7 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.layers.rope import rotate_packs_at_once
 from megatron_rollout.model.weights import WeightMap, load_hf, save_hf
 from megatron_rollout.refit.checksums import hf_checksums
+from megatron_rollout.runtime.device import device
 from trainer_hooks.cells.ranks.state import (
     live_optimizer_state,
     load_optimizer_state,

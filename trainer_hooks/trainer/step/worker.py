@@ -16,13 +16,13 @@ import ray
 import torch
 import torch.distributed as dist
 
-from megatron_rollout import device
 from megatron_rollout.distributed.parallel import init_megatron, second_layout
-from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
 from megatron_rollout.rank.worker import RolloutWorker
 from megatron_rollout.refit.checksums import combined
-from megatron_rollout.tracing import span
+from megatron_rollout.runtime import device
+from megatron_rollout.runtime.fault_injection import fault_point
+from megatron_rollout.runtime.tracing import span
 from megatron_rollout.types import RolloutSpec
 from trainer_hooks.cells.memory import RankMemory, measure_rank
 from trainer_hooks.cells.quorum import Step

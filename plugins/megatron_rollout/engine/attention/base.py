@@ -10,8 +10,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.block_table import WindowTable
 from megatron_rollout.engine.cache.kv_cache import KVCache
@@ -58,7 +57,6 @@ class Context:
         return self._shared[key]
 
 
-@old_members("recurrent:_AttentionMembers", "commit")
 class Attention(ABC):
     """The attention of one layer, or its recurrent mixer. It is built once, and owns the layer's part of the cache.
 

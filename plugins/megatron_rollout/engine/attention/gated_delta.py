@@ -8,17 +8,13 @@ from collections.abc import Sequence
 import numpy as np
 from torch import Tensor
 
-from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.device import on_gpu
 from megatron_rollout.engine.attention.plan import plan_chunked
 from megatron_rollout.engine.attention.recurrent import RecurrentAttention, side_by_side
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
+from megatron_rollout.runtime.device import on_gpu
 
-GatedDeltaAttention = RecurrentAttention  # The name in earlier releases.
 
-
-@old_members("recurrent:_FusedGatedDeltaMembers", "advance")
 class FusedGatedDeltaAttention(RecurrentAttention):
     """Gated DeltaNet with Triton kernels.
 

@@ -8,9 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megatron_rollout.compat._adapters import adapted, old_members
-from megatron_rollout.compat._adapters.recurrent import load_without_plan
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.attention.base import Attention, Context, Rope
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.kernels.recurrent_plan import REQUEST_ROW_WIDTH, RING_ROW_WIDTH, recurrent_plan
@@ -29,7 +27,6 @@ def side_by_side(config: EngineConfig, tokens: int, *, prefill: bool) -> int:
     return min(tokens, config.max_requests, max(-(-tokens // width), _FILL_THE_GPU))
 
 
-@old_members("recurrent:_RecurrentMembers", "advance")
 class RecurrentAttention(Attention):
     """Runs a `RecurrentLayer` in a generation step, in plain torch.
 
@@ -52,7 +49,6 @@ class RecurrentAttention(Attention):
         sizes = {"state_requests": REQUEST_ROW_WIDTH * requests, "ring_rows": RING_ROW_WIDTH * requests}
         return sizes | {"request_count": 1, "decode_count": 1, "token_rows": tokens}
 
-    @adapted(load_without_plan)
     def arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         assert batch.stored is not None
         sources, targets, snapshots, snapshot_after = batch.states.T

@@ -17,8 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import device
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.attention_dp.draft_length import SharedDraftLength
 from megatron_rollout.engine.attention_dp.placement import Placement
 from megatron_rollout.engine.attention_dp.reports import Report, exchange
@@ -30,6 +29,7 @@ from megatron_rollout.engine.runner import StepShape
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.layers.moe import SparseMLP
+from megatron_rollout.runtime.device import device
 from megatron_rollout.types import GenerationOutput, GenerationRequest, TokenDelta
 
 

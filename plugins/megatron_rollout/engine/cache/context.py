@@ -13,7 +13,7 @@ from megatron.core.inference.inference_request import DynamicInferenceRequest
 from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.transformer.transformer_config import TransformerConfig
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cache.prefix_cache import BlockAllocator, StateSnapshots

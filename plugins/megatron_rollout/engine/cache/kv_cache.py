@@ -9,19 +9,17 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.config import MAX_DRAFT_TOKENS
-from megatron_rollout.device import device, on_gpu, synchronize
+from megatron_rollout.config.engine import MAX_DRAFT_TOKENS
 from megatron_rollout.engine.cache.fp8 import FP8
 from megatron_rollout.engine.cache.memory import StaticMemory, free_pinned_memory
 from megatron_rollout.engine.cache.state_ring import StateRing
 from megatron_rollout.engine.cache.state_writes import RingSize
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.runtime.device import device, on_gpu, synchronize
 
 _ALIGNMENT = 1024
 
 
-@old_members("recurrent:_CacheMembers", "unverified")
 class KVCache:
     """The cache of one rank. On a GPU it keeps its address when it is released, so CUDA graphs stay valid.
 

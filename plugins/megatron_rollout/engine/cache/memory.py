@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from megatron_rollout.device import device, on_gpu, release_cached_memory
+from megatron_rollout.runtime.device import device, on_gpu, release_cached_memory
 
 
 def _checked(result: tuple[Any, ...]) -> Any:

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.cache.cache_size import CacheSize
 
 #: Admission reserves this fraction of the pages that running requests will need until their responses fill their windows.

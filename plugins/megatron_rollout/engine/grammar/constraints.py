@@ -16,11 +16,11 @@ import torch.distributed as dist
 from megatron.core.process_groups_config import ProcessGroupCollection
 from torch import Tensor
 
-from megatron_rollout.device import device, to_device, to_host
 from megatron_rollout.engine.grammar.compiler import Grammars
 from megatron_rollout.engine.grammar.response import ConstrainedResponse
 from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.sample import Sample
+from megatron_rollout.runtime.device import device, to_device, to_host
 
 if TYPE_CHECKING:
     from llguidance import LLExecutor

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megatron_rollout.device import to_host
 from megatron_rollout.engine.sampler.memory import rows_at_once
+from megatron_rollout.runtime.device import to_host
 
 
 @dataclass

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 
 #: The temporary tensors of one slice of rows take at most so many bytes.
 _SLICE_BYTES = 1 << 28

@@ -11,9 +11,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.device import to_device
 from megatron_rollout.engine.sampler.memory import power_of_two
+from megatron_rollout.runtime.device import to_device
 from megatron_rollout.types import SamplingParams
 
 _NO_PENALTY = 1.0, 0.0, 0.0
@@ -40,7 +39,6 @@ class PenalizedRows(NamedTuple):
     ends: Tensor
 
 
-@old_members("sampling:_PenaltiesMembers", "apply")
 class Penalties:
     """The penalties of the running samples, by slot. A sample without any costs nothing.
 

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from megatron_rollout.device import to_device
 from megatron_rollout.engine.sampler.memory import rows_at_once
 from megatron_rollout.engine.sampler.penalties import PenalizedRows, Penalties
+from megatron_rollout.runtime.device import to_device
 from megatron_rollout.types import SamplingParams
 
 

@@ -20,12 +20,11 @@ from typing import NamedTuple
 import torch
 from megatron.core.inference.sampling.base import Sampling
 
-from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.device import to_device, to_host
 from megatron_rollout.engine.sampler.draws import Draws, Nuclei
 from megatron_rollout.engine.sampler.memory import BYTES_PER_TOP_LOGPROB, rows_at_once
 from megatron_rollout.engine.sampler.penalties import Penalties
 from megatron_rollout.engine.sampler.pieces import Needs, Piece, divide
+from megatron_rollout.runtime.device import to_device, to_host
 from megatron_rollout.types import SamplingParams
 
 #: If this environment variable is 0, torch's operators also sample on a GPU.
@@ -110,8 +109,6 @@ class Chains(NamedTuple):
 
 
 @Sampling.register
-@old_members("sampling:_SamplerMembers", "sample_kernel", "log_probs_kernel", "take_logprobs", "invariant_logprobs")
-@old_members("sampling:_SamplerMembers", "commit")
 class RequestSampler:
     """Samples each row with the parameters and the generator of its request, which is known by its slot.
 

@@ -16,8 +16,7 @@ import torch.distributed as dist
 from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.transformer.transformer_config import TransformerConfig
 
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import device
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.distributed.parallel import engine_groups
 from megatron_rollout.engine.attention_dp.draft_length import SharedDraftLength
 from megatron_rollout.engine.batch import Batch
@@ -25,6 +24,7 @@ from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cache.context import PagedContext
 from megatron_rollout.engine.speculation.timed_length import TimedDraftLength
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.runtime.device import device
 
 
 def _slowest(groups: Sequence[dist.ProcessGroup], seconds: float) -> float:

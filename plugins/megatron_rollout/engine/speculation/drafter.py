@@ -8,10 +8,10 @@ from typing import Protocol
 
 from torch import Tensor
 
-from megatron_rollout.device import on_gpu
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import CudaGraphs
 from megatron_rollout.engine.sample import Sample
+from megatron_rollout.runtime.device import on_gpu
 
 DRAFT_KERNELS_VARIABLE = "MEGATRON_ROLLOUT_DRAFT_KERNELS"
 

@@ -13,13 +13,13 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from megatron_rollout.device import device
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs
 from megatron_rollout.engine.forward import Forward, output_logits
 from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.engine.speculation.drafter import Verified
 from megatron_rollout.model.mtp import MTPHead
+from megatron_rollout.runtime.device import device
 
 
 class MTPDrafter:

@@ -12,14 +12,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import device
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import CudaGraphs
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.engine.speculation.drafter import Verified, uses_draft_kernels
 from megatron_rollout.engine.speculation.suffix_table import CANDIDATES, SUFFIX, SuffixTable
+from megatron_rollout.runtime.device import device
 
 #: The most tokens of a request's text that are indexed at its start.
 _PROMPT = 4096

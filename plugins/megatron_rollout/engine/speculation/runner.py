@@ -13,7 +13,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megatron_rollout.device import device, to_device
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.runner import ModelRunner
@@ -23,6 +22,7 @@ from megatron_rollout.engine.speculation.mtp import MTPDrafter
 from megatron_rollout.engine.speculation.ngram import NgramDrafter
 from megatron_rollout.kernels.recurrent_plan import RING_ROW_WIDTH
 from megatron_rollout.model.mtp import MTPHead
+from megatron_rollout.runtime.device import device, to_device
 
 
 class SpeculativeRunner(ModelRunner):

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megatron_rollout.device import device, to_device
+from megatron_rollout.runtime.device import device, to_device
 
 if TYPE_CHECKING:
     from megatron_rollout.kernels.suffix_table import Likeliest, Table

@@ -24,7 +24,7 @@ from statistics import median
 
 import numpy as np
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 
 #: Observations of acceptance fade by this factor per step. Once they have faded, drafts are tried again.
 _DECAY = 0.995

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
-from megatron_rollout.config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.families import Activation
 from megatron_rollout.model.layer_types import NO_ROPE

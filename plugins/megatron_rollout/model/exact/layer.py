@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megatron_rollout.config import INVARIANT_TILE
+from megatron_rollout.config.engine import INVARIANT_TILE
 from megatron_rollout.kernels.exact.attention import apply_gates, attend, plan_attention, prefill_rows
 from megatron_rollout.kernels.exact.norms import add_norm, rotate_and_cache
 from megatron_rollout.kernels.exact.products import expert_outputs, product, sliced_product, weighted_sum
@@ -27,7 +27,7 @@ from megatron_rollout.model.exact.delta import DeltaHeads
 from megatron_rollout.model.exact.ranks import Group, Ranks
 from megatron_rollout.model.exact.weights import Experts, Mlp, RecurrentWeights, Weights
 from megatron_rollout.model.rope_tables import frequencies
-from megatron_rollout.packing import zigzag_indices
+from megatron_rollout.sharding.packing import zigzag_indices
 
 #: The most tokens that pass through an MLP at once, which bounds the memory for a long prompt.
 _MLP_TOKENS = 32768

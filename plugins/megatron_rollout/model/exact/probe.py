@@ -12,7 +12,6 @@ import torch
 import triton
 from torch import Tensor
 
-from megatron_rollout.device import device, on_gpu
 from megatron_rollout.kernels.exact import attention
 from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 from megatron_rollout.kernels.exact.products import expert_outputs, probed_product, product, tiles
@@ -23,6 +22,7 @@ from megatron_rollout.model.exact.delta import DeltaHeads
 from megatron_rollout.model.exact.layer import ExactLayer, Step, rope_tables
 from megatron_rollout.model.exact.ranks import Ranks
 from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
+from megatron_rollout.runtime.device import device, on_gpu
 
 
 def _digest(*tensors: Tensor) -> str:

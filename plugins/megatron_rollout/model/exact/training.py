@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from megatron_rollout.config import raise_if
+from megatron_rollout.config.flags import raise_if
 from megatron_rollout.kernels.exact.products import product
 from megatron_rollout.model.architecture import Architecture, MoEConfig
 from megatron_rollout.model.exact.coverage import exact_problems

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.model.architecture import Architecture, MoEConfig
 from megatron_rollout.model.exact.delta import DeltaHeads, heads_of_whole_layer
 
@@ -28,7 +28,7 @@ _CLASSES = {
     "torch": "RMSNorm ModuleList",
     "megatron_rollout": """RMSNorm CoreAttention GatedAttention PairedAttention YarnAttention NormedProjection SparseMLP
         Router GatedDelta""",
-    "trainer_hooks": "NormedLinear GroupedLinear Experts",  # The testbed's fakes of Transformer Engine.
+    "tests": "NormedLinear GroupedLinear Experts",  # The testbed's fakes of Transformer Engine.
 }
 #: The further classes within the frameworks' own Gated DeltaNet layers.
 _DELTA_CLASSES = {

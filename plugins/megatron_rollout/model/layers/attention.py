@@ -34,7 +34,7 @@ from megatron_rollout.model.architecture import ATTENTION_VARIANTS, AttentionCon
 from megatron_rollout.model.layers.chunked_attention import chunked_attention
 from megatron_rollout.model.layers.norm import RMSNorm, WeightlessNorm
 from megatron_rollout.model.layers.rope import deinterleave
-from megatron_rollout.packing import zigzag_indices
+from megatron_rollout.sharding.packing import zigzag_indices
 
 _WIDEST_FLASH_HEAD = 256
 

@@ -10,9 +10,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from megatron_rollout.device import on_gpu
 from megatron_rollout.model.families import Activation
 from megatron_rollout.model.layers.exact_forward import ExactForward
+from megatron_rollout.runtime.device import on_gpu
 
 
 def gelu(x: Tensor) -> Tensor:

@@ -6,8 +6,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from megatron_rollout.device import runs_triton
 from megatron_rollout.model.quantization import FP8_BLOCK, Fp8Matrix
+from megatron_rollout.runtime.device import runs_triton
 
 
 class Fp8Weight(torch.nn.Parameter):

@@ -17,17 +17,15 @@ from megatron.core.transformer.transformer_layer import get_transformer_layer_of
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
-from megatron_rollout.compat._adapters import old_members
-from megatron_rollout.device import device
 from megatron_rollout.model.layers.attention import padded_lengths
 from megatron_rollout.model.layers.recurrent import Carried, RecurrentLayer, StateUpdate, sharded_parameter
 from megatron_rollout.model.recurrent_config import GatedDeltaNetConfig
+from megatron_rollout.runtime.device import device
 
 #: The chunk length of the chunkwise-parallel delta rule.
 _CHUNK = 64
 
 
-@old_members("dynamic_engine:_GatedDeltaMembers", "_generate")
 class GatedDelta(RecurrentLayer):
     """A Gated DeltaNet layer with megatron-core's attention interface: [S, B, H] to ([S, B, H], None)."""
 

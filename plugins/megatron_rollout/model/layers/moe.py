@@ -20,14 +20,13 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 from torch.nn.utils import skip_init
 
-from megatron_rollout.compat._adapters import renamed_fields
-from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import MoEConfig
 from megatron_rollout.model.layers.elementwise import gated
 from megatron_rollout.model.layers.expert_exchange import ExpertExchange
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.lora import LowRank, adapter_of, add_lora, lora_linear
 from megatron_rollout.model.layers.norm import RMSNorm, WeightlessNorm
+from megatron_rollout.runtime.device import device, on_gpu
 
 # These layers replace megatron-core's `MoELayer`, whose experts need Transformer Engine. Whole experts are sharded
 # across the TP ranks. Every rank sees all tokens, and the outputs are all-reduced as in a dense layer. The optimizer
@@ -39,7 +38,6 @@ def _by_kernels(tokens: Tensor) -> bool:
     return InferenceMode.is_active() and on_gpu() and tokens.dtype == torch.bfloat16
 
 
-@renamed_fields(overruled="routing_mismatch")
 class Router(torch.nn.Module):
     """Map tokens [T, H] to float32 routing weights [T, top_k] and expert indices [T, top_k].
 

@@ -8,8 +8,8 @@ import torch
 import torch.nn.functional as F
 from megatron.core.inference.utils import InferenceMode
 
-from megatron_rollout.device import on_gpu
 from megatron_rollout.model.layers.exact_forward import ExactForward
+from megatron_rollout.runtime.device import on_gpu
 
 
 class RMSNorm(torch.nn.Module):

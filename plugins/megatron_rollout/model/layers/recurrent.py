@@ -10,7 +10,7 @@ from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinea
 from megatron.core.transformer.module import MegatronModule
 from torch import Tensor
 
-from megatron_rollout.device import device
+from megatron_rollout.runtime.device import device
 
 #: What a sequence carries along: the convolution's last inputs [window - 1, channels], and the float32 states [heads,
 #: key dimensions, outputs per head].

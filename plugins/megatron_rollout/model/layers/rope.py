@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from megatron.core.models.common.embeddings import rope_utils
 
-from megatron_rollout.device import on_gpu
 from megatron_rollout.patches import patch
+from megatron_rollout.runtime.device import on_gpu
 
 
 def deinterleave(x: torch.Tensor) -> torch.Tensor:

@@ -11,11 +11,11 @@ from safetensors import SafetensorError
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from megatron_rollout.device import device
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.vision.cache import ImageCache
 from megatron_rollout.model.vision.config import VisionConfig, read_vision_config
 from megatron_rollout.model.vision.processor import placeholder_runs
+from megatron_rollout.runtime.device import device
 from megatron_rollout.types import PromptImage
 
 logger = logging.getLogger(__name__)

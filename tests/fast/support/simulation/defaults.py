@@ -3,7 +3,7 @@
 import argparse
 import functools
 
-from trainer_hooks.frameworks.launcher.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.args import add_launcher_arguments
 
 #: The options that may differ from the README's in a schedule with the default timeouts, each with its reason.
 DIFFERENCES = {

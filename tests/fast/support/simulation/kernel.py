@@ -353,7 +353,7 @@ class Thread:
 
 
 class Threads:
-    """Replaces `megatron_rollout.threads.Threads`."""
+    """Replaces `megatron_rollout.runtime.threads.Threads`."""
 
     def __init__(self, workers=None):
         self._futures = []

@@ -1,31 +1,16 @@
-"""The launcher's steps around the training script. `compare_recovery.py` also runs them on the last release."""
+"""The launcher's steps around the training script."""
 
+from trainer_hooks.frameworks import restart_state
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.driver import cell_group, run
+from trainer_hooks.frameworks.driver.growth import MoreGpus
+from trainer_hooks.frameworks.restart import failed_nodes, relaunch
+from trainer_hooks.frameworks.restart.failed_start import note_failed_start
+from trainer_hooks.frameworks.restart.last_save import save_live_state
+from trainer_hooks.frameworks.restart.losses import fatal_loss
+from trainer_hooks.frameworks.server_losses import NoLiveEngines
 
-try:
-    from trainer_hooks.frameworks import restart_state
-except ImportError:  # These are the modules of 50edc53b.
-    from trainer_hooks.frameworks.checkpoints import restart as relaunch
-    from trainer_hooks.frameworks.checkpoints import start_over
-    from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
-    from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, fatal_loss
-    from trainer_hooks.frameworks.driver.last_save import save_live_state
-    from trainer_hooks.frameworks.launcher import failed_nodes
-    from trainer_hooks.frameworks.launcher.failed_nodes import note_failed_start
-
-    ENVIRONMENT_READERS = relaunch, start_over
-    _PROCESS_STATE = [start_over._initial_weights]
-else:
-    from trainer_hooks.frameworks.driver.growth import MoreGpus
-    from trainer_hooks.frameworks.restart import failed_nodes, relaunch
-    from trainer_hooks.frameworks.restart.failed_start import note_failed_start
-    from trainer_hooks.frameworks.restart.last_save import save_live_state
-    from trainer_hooks.frameworks.restart.losses import fatal_loss
-    from trainer_hooks.frameworks.server_losses import NoLiveEngines
-
-    ENVIRONMENT_READERS = (restart_state,)
-    _PROCESS_STATE = []
+ENVIRONMENT_READERS = (restart_state,)
 
 __all__ = ["MoreGpus", "NoLiveEngines", "fatal_loss", "note_failed_start", "relaunch", "save_live_state"]
 
@@ -36,8 +21,6 @@ def forget_process():
     run.Run.current = None
     resume._resumed.clear()
     cell_group.live_groups.clear()
-    for state in _PROCESS_STATE:
-        state.clear()
 
 
 def reserve_gpus(args, gpus, create):

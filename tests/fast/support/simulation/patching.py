@@ -12,15 +12,16 @@ from unittest import mock
 
 import ray
 
-from megatron_rollout import ray_utils
 from megatron_rollout.distributed import cross_world
-from megatron_rollout.threads import Threads
+from megatron_rollout.runtime import ray_utils
+from megatron_rollout.runtime.threads import Threads
 from simulation import cluster, kernel, launcher, links, servers
-from trainer_hooks import log, run_base
+from trainer_hooks import run_base
 from trainer_hooks.cells import membership
 from trainer_hooks.cells.ranks import rank
 from trainer_hooks.cells.supervision import exits, health, remote_exits, save_watch, stacks
 from trainer_hooks.cells.supervision.fleet import Fleet
+from trainer_hooks.events import log
 from trainer_hooks.frameworks import actor_start
 from trainer_hooks.frameworks.driver import cell_group, pool
 from trainer_hooks.frameworks.rank import engine_guard
@@ -69,8 +70,13 @@ def _watcher_failed(message, *args):
 def simulated(verbose=False):
     """Return the context in which `world.simulate` can be called."""
     real = {"time": time, "threading": threading, "queue": queue}
-    packages = ("trainer_hooks.cells", "trainer_hooks.frameworks", "trainer_hooks.log", "trainer_hooks.run_health")
-    packages += ("megatron_rollout.threads", cross_world.__name__)
+    packages = (
+        "trainer_hooks.cells",
+        "trainer_hooks.frameworks",
+        "trainer_hooks.events.log",
+        "trainer_hooks.events.run_health",
+    )
+    packages += ("megatron_rollout.runtime.threads", cross_world.__name__)
     with contextlib.ExitStack() as stack:
 
         def replace(owner, **values):

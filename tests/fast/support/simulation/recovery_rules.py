@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from simulation import kernel
 from simulation.plan import FOLLOWING, SHARED
-from trainer_hooks.ledger import Ledger
+from trainer_hooks.events.ledger import Ledger
 
 #: After a fault, the run is at full size within this time or two rollouts. After a failed attempt to replace a cell,
 #: the next attempt is due within ten times its cost, and that replacement joins with the first step after its start.

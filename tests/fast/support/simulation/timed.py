@@ -19,9 +19,9 @@ from simulation.defaults import readme_options
 from simulation.launcher import NoLiveEngines
 from simulation.plan import Plan
 from simulation.world import World
-from trainer_hooks import log
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.health import Phase
+from trainer_hooks.events import log
 from trainer_hooks.frameworks.driver import manager_watch, pool
 from trainer_hooks.frameworks.servers import service
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples

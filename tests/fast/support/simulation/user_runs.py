@@ -25,9 +25,9 @@ from simulation.plan import Fault, Plan
 from simulation.stall_rules import is_last_resort
 from simulation.timed import run_directory
 from simulation.world import World
-from trainer_hooks import log
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.fleet import State
+from trainer_hooks.events import log
 from trainer_hooks.frameworks import actor_start
 from trainer_hooks.frameworks.driver import pool
 from trainer_hooks.frameworks.servers import service

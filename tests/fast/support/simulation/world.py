@@ -14,7 +14,7 @@ from unittest import mock
 
 from ray.exceptions import RayActorError, RayError
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from simulation import cluster, faults, kernel, launcher, patching, ranks, servers
 from simulation.launcher import MoreGpus, fatal_loss, note_failed_start, relaunch, save_live_state
 from simulation.patching import Restart
@@ -23,10 +23,10 @@ from simulation.recovery_rules import RecoveryRules
 from simulation.rules import Rules
 from simulation.stall_rules import StallRules, is_last_resort
 from simulation.storage import InjectedError, Storage
-from trainer_hooks import log
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import StepFailed
+from trainer_hooks.events import log
 from trainer_hooks.frameworks import timeouts
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin

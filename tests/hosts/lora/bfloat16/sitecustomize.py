@@ -2,6 +2,6 @@
 
 import functools
 
-from megatron_rollout.engine_config import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 
 EngineConfig.for_device = functools.partial(EngineConfig.for_device, dtype="bfloat16")

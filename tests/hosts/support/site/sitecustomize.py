@@ -4,11 +4,11 @@ import importlib.util
 import runpy
 from pathlib import Path
 
-runpy.run_path(str(Path(__file__).parents[4] / "trainer_hooks/chaos/testbed/site/sitecustomize.py"))
+runpy.run_path(str(Path(__file__).parents[4] / "tests/chaos/testbed/site/sitecustomize.py"))
 
 if importlib.util.find_spec("miles"):  # Both frameworks' environments have it. The rollout servers' does not.
     import miles_exit  # noqa: F401
     import sglang_faults  # noqa: F401
     import sglang_on_cpu  # noqa: F401
 
-    from trainer_hooks.chaos.testbed import call_logs  # noqa: F401
+    from tests.chaos.testbed import call_logs  # noqa: F401

@@ -12,8 +12,8 @@ import torch
 from miles.ray import actor_group, rollout
 from ray.actor import ActorHandle
 
-from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
 from megatron_rollout.patches import Original, patch, require, wrapper_of
+from megatron_rollout.sharding.packing import first_fit_decreasing, schedule_micro_batches
 from trainer_hooks.cells.supervision.hardware import Hardware
 from trainer_hooks.frameworks.cell_data import CellData, Metric
 from trainer_hooks.frameworks.driver.schedule import Schedule

@@ -21,7 +21,7 @@ from miles.utils.workers.ray_worker_manager import RayWorkerManager
 from miles.utils.workers.worker_spec import MASTER_PORT_NAME
 from ray.actor import ActorHandle
 
-from megatron_rollout.config import ConfigError
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.ranks.rank import CONCURRENCY

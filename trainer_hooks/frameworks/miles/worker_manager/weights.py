@@ -19,9 +19,9 @@ from miles.backends.megatron_utils.update_weight.update_weight_from_distributed 
 from miles.ray.rollout.inference_controller import UpdatableEngines
 from miles.utils import async_utils
 
-from megatron_rollout.device import on_gpu, release_cached_memory
 from megatron_rollout.distributed.cross_world import abort_group, outlives_peers, survive_peer_failures
 from megatron_rollout.patches import patch, wrapper_of
+from megatron_rollout.runtime.device import on_gpu, release_cached_memory
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.rank.engine_guard import rotating_once
 from trainer_hooks.frameworks.servers.process import one_ends

@@ -1,0 +1,1 @@
+"""The settings of engines and rollout cells, and the flags that set them."""

@@ -1,0 +1,1 @@
+"""What every process needs from its surroundings: the device, Ray, threads, directories and diagnostics."""

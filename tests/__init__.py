@@ -1,0 +1,1 @@
+"""This file makes `tests.chaos` importable also where Miles' own package `tests` is on the path."""

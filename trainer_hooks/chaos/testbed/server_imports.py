@@ -1,6 +1,0 @@
-"""Importing this module imports what the rank of a rollout server needs. It is for the fork server in `forks.py`."""
-
-from megatron_rollout import device
-from megatron_rollout.serve.rank_process import RANK_MODULES
-
-device.preload(*RANK_MODULES)

@@ -1,0 +1,322 @@
+"""The append-only event log of a run: one JSON object per line, chained by checksums.
+
+    {"sum":"<32 hex>","seq":17,"time":1722.25,"kind":"decision",…}
+
+`sum` is the BLAKE2b-128 hash of the previous line's sum and the rest of this line, so an edited, moved, repeated or
+removed line breaks the chain. The chain detects damage. It is not a signature.
+
+Each line is written before `append` returns, so it survives a crash of the driver. Durable kinds are also fsynced, so
+they and all earlier events survive a crash of the machine. A crash can leave a torn last line, which readers ignore.
+While the disk fails, a run keeps its events in memory instead (`EventLog(outlast_failures=True)`).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import logging
+import os
+import re
+import threading
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from trainer_hooks.events.formats import EVENT_LOG_FORMAT, check_format
+from trainer_hooks.events.log_schema import KINDS, EventError, check
+from trainer_hooks.migrations.built_in import migrate_event
+
+__all__ = ["KINDS", "Event", "EventError", "EventLog", "LogCorrupt", "LogInUse", "iter_events", "read_events"]
+
+logger = logging.getLogger(__name__)
+
+
+class LogCorrupt(ValueError):
+    """The log is damaged. The message names the file, the line and the problem."""
+
+
+class LogInUse(RuntimeError):
+    """Another process writes this log."""
+
+
+@dataclass(frozen=True)
+class Event:
+    """A logged event. `event[name]` reads one of its fields.
+
+    Attributes:
+        seq: The event's position in the log, starting at 0.
+        time: Seconds since the epoch.
+        kind: A key of `KINDS`, which describes the fields of each kind.
+        fields: The event's data, as JSON values.
+    """
+
+    seq: int
+    time: float
+    kind: str
+    fields: Mapping[str, Any]
+
+    def __getitem__(self, name: str) -> Any:
+        return self.fields[name]
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return the field `name`, or `default` if the event does not have it."""
+        return self.fields.get(name, default)
+
+    def __str__(self) -> str:
+        return f"event {self.seq} ({self.kind})"
+
+
+class EventLog:
+    """The thread-safe writer of an event log. A file lock ensures that each log has only one writer.
+
+    An existing log is verified and continued, after a torn last line has been removed.
+
+    Args:
+        outlast_failures: Keep the events that cannot be written, and write them with a later event or `flush`.
+            Otherwise `append` raises. The file is always a prefix of the events.
+
+    Raises:
+        LogInUse: Another process is writing the log.
+        LogCorrupt: The existing log is damaged.
+        UnsupportedFormat: A newer release wrote the existing log.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], *, outlast_failures: bool = False) -> None:
+        self.path = Path(path)
+        self._outlasts_failures = outlast_failures
+        #: Called with each event after it is written, on the writer's thread. Listeners must not raise.
+        self.listeners: list[Callable[[Event], None]] = []
+        self._lock = threading.Lock()
+        self._broken: BaseException | None = None
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        self._fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            reader = LogReader(self.path)
+            for _ in reader.read():
+                pass
+            self._seq, self._end, self._sum = reader.count, reader.offset, reader.checksum
+            os.ftruncate(self._fd, self._end)
+            _sync_directory(self.path.parent)
+        except BaseException as error:
+            os.close(self._fd)
+            if isinstance(error, BlockingIOError):
+                raise LogInUse(f"{self.path} is being written by another process") from None
+            raise
+        self._recovered = self._seq
+        # The file is on disk up to `_synced`, and written up to `_end`. `_unsynced` has all lines after `_synced`.
+        self._synced = self._end
+        self._unsynced = bytearray()
+        self._needs_sync = False
+        self._failing = False
+        self._may_be_torn = False  # Whether the file may extend beyond `_end`, after a failure or an interrupt.
+
+    @property
+    def recovered(self) -> Iterator[Event]:
+        """The events that the log already had when it was opened. They are read from the file again."""
+        return islice(iter_events(self.path), self._recovered)
+
+    def append(self, kind: str, **fields: Any) -> Event:
+        """Write an event and return it.
+
+        Raises:
+            EventError: The fields do not match the kind. Nothing is written.
+            OSError: The log is closed, or the write failed without `outlast_failures`. If the partial line could not be
+                removed, all later calls fail too.
+        """
+        check(kind, fields)
+        with self._lock:
+            if self._broken is not None:
+                raise OSError(f"{self.path} is unusable after a failed write") from self._broken
+            event = Event(self._seq, time.time(), kind, fields)
+            line, chained = _encode(event, self._sum)
+            if self._outlasts_failures:
+                self._needs_sync |= KINDS[kind].durable
+                self._unsynced += line
+            else:
+                self._write(line)
+                self._end += len(line)
+            self._seq += 1
+            self._sum = chained
+            if self._outlasts_failures:
+                self._catch_up()  # The event has been counted, so Ctrl-C during the write cannot break the chain.
+            elif KINDS[kind].durable:
+                self._sync()
+        for listener in self.listeners:
+            listener(event)
+        return event
+
+    def flush(self) -> bool:
+        """Try to write the events that failed writes have left in memory. Return whether none is left."""
+        with self._lock:
+            if self._failing and self._fd >= 0:
+                self._catch_up()
+            return not self._failing
+
+    def close(self) -> None:
+        """Flush the log to disk and release the lock. Calling this again has no effect."""
+        with self._lock:
+            if self._fd < 0:
+                return
+            try:
+                if self._outlasts_failures:
+                    self._needs_sync = True
+                    self._catch_up()
+                else:
+                    os.fsync(self._fd)
+            finally:
+                os.close(self._fd)
+                self._fd = -1
+                self._broken = ValueError("the log was closed")
+
+    def __enter__(self) -> EventLog:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _catch_up(self) -> None:
+        """Write the buffered lines that the file lacks. After an I/O error, the next call rewrites what may be lost."""
+        try:
+            if self._may_be_torn:
+                os.ftruncate(self._fd, self._end)
+            self._may_be_torn = True
+            while self._end < self._synced + len(self._unsynced):
+                written = self._end - self._synced
+                self._end += os.write(self._fd, self._unsynced[written : written + _WRITE_BYTES])
+            if self._needs_sync:
+                end = self._end
+                self._end = self._synced  # A failed fsync may have dropped anything since the last one.
+                os.fsync(self._fd)
+                self._synced = self._end = end
+                self._unsynced.clear()
+                self._needs_sync = False
+        except OSError as error:
+            if not self._failing:
+                logger.warning(
+                    "Cannot write %s: %s. The run continues, and keeps its events in memory.", self.path, error
+                )
+            self._failing = True
+        else:
+            if self._failing:
+                logger.warning("%s is writable again, and now has the events that were kept in memory.", self.path)
+            self._failing = self._may_be_torn = False
+
+    def _write(self, line: bytes) -> None:
+        written = 0
+        try:
+            while written < len(line):
+                written += os.write(self._fd, line[written:])
+        except BaseException as cause:
+            try:
+                os.ftruncate(self._fd, self._end)
+            except OSError:
+                self._broken = cause
+            raise
+
+    def _sync(self) -> None:
+        try:
+            os.fsync(self._fd)
+        except OSError as cause:
+            # After a failed fsync the contents on disk are unknown, and a retry would falsely report success.
+            self._broken = cause
+            raise
+
+
+class LogReader:
+    """Reads and verifies a log that may still be growing.
+
+    Attributes:
+        count: The number of events read so far.
+        offset: Their size in bytes.
+        checksum: The checksum of the last one.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.path = Path(path)
+        self.count, self.offset, self.checksum = 0, 0, _FIRST
+        self._format = EVENT_LOG_FORMAT
+
+    def read(self) -> Generator[Event, None, None]:
+        """Yield the events that no earlier call has yielded. See `iter_events` for the errors."""
+        with open(self.path, "rb", buffering=1 << 20) as file:
+            if self.offset:  # A pipe cannot seek.
+                file.seek(self.offset)
+            for line in file:
+                if not line.endswith(b"\n"):
+                    return
+                yield self._parse(line)
+
+    @property
+    def _where(self) -> str:
+        return f"{self.path}, line {self.count + 1}"
+
+    def _parse(self, line: bytes) -> Event:
+        match = _LINE_START.match(line)
+        if match is None:
+            raise LogCorrupt(f"{self._where}: does not begin with a checksum")
+        written, body = match[1].decode(), line[match.end() : -1]
+        if written != (expected := _chain(self.checksum, body)):
+            raise LogCorrupt(
+                f"{self._where}: checksum {written} does not follow from this line and the one before (expected "
+                f"{expected}): edited, moved, repeated, or lines before it are missing"
+            )
+        fields = json.loads("{" + body.decode())
+        kind = fields.pop("kind")
+        if kind == "run_started":
+            self._format = fields.pop("format", 1)
+            check_format(self._format, EVENT_LOG_FORMAT, self._where)
+        if self._format == 1:
+            fields = migrate_event(kind, fields)
+        self.count, self.offset, self.checksum = self.count + 1, self.offset + len(line), written
+        return Event(fields.pop("seq"), fields.pop("time"), kind, fields)
+
+
+def iter_events(path: str | os.PathLike[str]) -> Iterator[Event]:
+    """Yield the events of a log one at a time, migrated to the current format. A torn last line is ignored.
+
+    Raises:
+        LogCorrupt: The log is damaged. The message names the file and the line.
+        UnsupportedFormat: A newer release wrote the log.
+        OSError: The file cannot be read.
+    """
+    return LogReader(path).read()
+
+
+def read_events(path: str | os.PathLike[str]) -> list[Event]:
+    """Read all events of a log into memory. See `iter_events`."""
+    return list(iter_events(path))
+
+
+# Limits what each append copies while a long backlog cannot be written.
+_WRITE_BYTES = 1 << 20
+# The first line is chained to this checksum.
+_FIRST = "0" * 32
+_LINE_START = re.compile(rb'\{"sum":"([0-9a-f]{32})",')
+
+
+def _encode(event: Event, previous: str) -> tuple[bytes, str]:
+    """Return the event's line and its checksum."""
+    payload = {"seq": event.seq, "time": event.time, "kind": event.kind, **event.fields}
+    if event.kind == "run_started":
+        payload["format"] = EVENT_LOG_FORMAT
+    body = json.dumps(payload, separators=(",", ":"), allow_nan=False).encode()[1:]
+    chained = _chain(previous, body)
+    return b'{"sum":"%s",%s\n' % (chained.encode(), body), chained
+
+
+def _chain(previous: str, body: bytes) -> str:
+    return hashlib.blake2b(previous.encode() + body, digest_size=len(_FIRST) // 2).hexdigest()
+
+
+def _sync_directory(directory: Path) -> None:
+    """Fsync `directory`, so that a new file in it survives a power failure."""
+    fd = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

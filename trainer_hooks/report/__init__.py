@@ -1,0 +1,1 @@
+"""One shareable page about a trial or a run."""

@@ -1,0 +1,8 @@
+"""The entry point of `python -m trainer_hooks.report`."""
+
+import sys
+
+from trainer_hooks.report.trial_report import main
+
+if __name__ == "__main__":
+    sys.exit(main())

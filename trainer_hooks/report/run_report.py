@@ -1,0 +1,155 @@
+"""Describe one run from its --output-dir, for `megatron-rollout report`.
+
+The text is meant to be published, so it takes only numbers, versions and fixed names from the run's files.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from megatron_rollout import __version__
+from trainer_hooks.audit import audit
+from trainer_hooks.cells.supervision.health import DeathKind
+from trainer_hooks.events.log import Event, iter_events
+from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE
+from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME, SHARE
+
+UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError)
+DEATHS = ("cell_dead", "manager_dead")
+#: The cause of a server's death is free text. The page shows only these phrases of it, which Troubleshoot explains.
+SERVER_CAUSES = (
+    "its server has exited",
+    "it has answered no request for",
+    "it has generated nothing for",
+    "it failed the framework's health check",
+    "it holds weight version",
+    "its GPUs were lost or excluded",
+    "it did not answer within",
+    "failed in a weight update",
+    "it did not start within",
+    "it hangs while it copies weights",
+    "it hangs while it moves its GPU memory",
+)
+_SYMPTOMS = (
+    "NonFiniteLogits",
+    "out of memory",
+    "CUDA error",
+    "ActorDiedError",
+    "SIGKILL",
+    "SIGSEGV",
+    "SIGABRT",
+    "SIGBUS",
+)
+#: The metrics whose course the page shows, with their titles.
+_CURVES = {
+    "rollout/reward": "Reward",
+    "train/train_rollout_logprob_abs_diff": "Logprob difference",
+    SHARE: "Fraction of tokens without an advantage",
+    "perf/goodput": "Goodput",
+}
+
+type _Row = dict[str, float]
+
+
+def facts_of(run: Path) -> dict[str, Any]:
+    """Return what a run has recorded about its setup, or {} if that cannot be read."""
+    with suppress(*UNREADABLE):
+        return dict(json.loads((run / FACTS_FILE).read_text()))
+    return {}
+
+
+def describe_setup(run: Path, layout_title: str = "Layout") -> list[str]:
+    """Return the lines about the versions, the GPUs, the model and the layout, or none if the run lacks them."""
+    facts = facts_of(run)
+    try:
+        gpus = "; ".join(f"{count} x {gpu}" for gpu, count in Counter(facts["gpus"]).items())
+        model, layout = (", ".join(f"{k} {v}" for k, v in facts[part].items()) for part in ("model", "layout"))
+        versions = ", ".join(facts["versions"])
+    except UNREADABLE:
+        return []
+    return [
+        f"- Versions: {versions}",
+        f"- GPUs of the driver's node: {gpus or 'none'}",
+        f"- Model: {model or 'unknown'}",
+        f"- {layout_title}: {layout}",
+    ]
+
+
+def describe_deaths(deaths: Sequence[Event]) -> str:
+    """Return who has died how often, and why."""
+    return "; ".join(f"{count} x {cause}" for cause, count in Counter(map(_shared_cause, deaths)).items())
+
+
+def _shared_cause(death: Event) -> str:
+    """Return who has died and why, in fixed names only."""
+    who = {"trainer": "trainer cell", "rollout": "server"}.get(death.get("side"), "rollout manager")
+    text = f"{death['cause']} {death.get('detail', '')}"
+    names = [kind.value for kind in DeathKind if kind.value == death["cause"]]
+    names += [f'"{phrase}"' for phrase in (*SERVER_CAUSES, *_SYMPTOMS) if phrase in text]
+    return f"{who} ({', '.join(names) or 'another cause'})"
+
+
+def rollout_rows(run: Path) -> list[_Row]:
+    """Return the line of `metrics.jsonl` for each trained rollout that was not rolled back."""
+    rows: list[_Row] = []
+    with suppress(FileNotFoundError), (run / "metrics.jsonl").open() as lines:
+        for row in (json.loads(line) for line in lines if line.endswith("\n")):  # A live run may be writing the last.
+            if "eval/reward" not in row:
+                while rows and rows[-1]["rollout_id"] >= row["rollout_id"]:
+                    rows.pop()
+                rows.append(row)
+    return rows
+
+
+def count_lean(rows: Sequence[_Row]) -> int:
+    """Return in how many rollouts --lean-steps has omitted work. In release 0.5.0, only renamed means show that."""
+    return sum(bool(row.get(HAS_OMITTED)) or any(name.endswith(OF_TRAINED) for name in row) for row in rows)
+
+
+def describe_lean_steps(rows: Sequence[_Row]) -> str:
+    """Return how many rollouts were lean, and the latest estimate of what they have saved."""
+    if not (lean := count_lean(rows)):
+        return "no rollout was lean"
+    text = f"{lean} of {len(rows)} rollouts were lean"
+    if not (latest := next((row for row in reversed(rows) if SAVED_TIME in row), None)):
+        return f"{text}; the saving is known after 11 rollouts of one launch"
+    text += f"; the launch of rollout {latest['rollout_id']:.0f} had saved about {latest[SAVED_TIME]:z.1f} s by then"
+    return text + (f", and ran {1 + latest[SAVED_RATIO]:.2f} times as fast" if SAVED_RATIO in latest else "")
+
+
+def markdown_table(rows: Sequence[Sequence[object]]) -> list[str]:
+    """Return the lines of a table whose first row is its header."""
+    return [f"| {' | '.join(map(str, row))} |" for row in (rows[0], ["---"] * len(rows[0]), *rows[1:])]
+
+
+def _findings(run: Path) -> Iterator[tuple[str, str]]:
+    deaths: list[Event] = []
+    has_finished = False
+    for event in iter_events(run / "events.jsonl"):  # A long run's log need not fit in memory.
+        deaths += [event] * (event.kind in DEATHS)
+        has_finished = event.kind == "run_finished"
+    report = audit(iter_events(run / "events.jsonl"), unfinished=not has_finished)
+    counts, rows = Counter(report.counts), rollout_rows(run)
+    state = "finished" if has_finished else "not finished"
+    yield "Progress", f"{state}; launches: {counts['run_started']}, rollouts: {len(rows)}"
+    problems = f"**problems: {len(report.problems)}**; `megatron-rollout audit` lists them"
+    yield "Audit", "clean" if report.clean else problems
+    yield "Samples", f"{counts['samples committed']}, of which {counts['samples skipped']} were omitted"
+    yield "Deaths", describe_deaths(deaths) or "none"
+    yield "Lean steps", describe_lean_steps(rows)
+    for name, title in _CURVES.items():
+        if values := [row[key] for row in rows for key in (name, name + OF_TRAINED) if row.get(key) is not None]:
+            yield title, f"{values[0]:.3g} at first, {values[-1]:.3g} at last, and {fmean(values):.3g} on average"
+
+
+def run_page(run: Path) -> str:
+    """Return the report on the run in this directory. Raises one of `UNREADABLE` if its files are damaged."""
+    setup = describe_setup(run) or [f"- The run has not recorded its setup. This is megatron-rollout {__version__}."]
+    table = markdown_table([("Subject", "Finding"), *_findings(run)])
+    return "\n".join(["# A run with megatron-rollout", "", *setup, "", *table])

@@ -1,0 +1,1 @@
+"""The rules for generated samples that the built-in trainer, slime and Miles share."""

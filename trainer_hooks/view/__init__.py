@@ -1,0 +1,1 @@
+"""The dashboard and the control API of a run."""

@@ -1,0 +1,8 @@
+"""The entry point of `python -m trainer_hooks.view`."""
+
+import sys
+
+from trainer_hooks.view.dashboard import main
+
+if __name__ == "__main__":
+    sys.exit(main())
