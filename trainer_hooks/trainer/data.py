@@ -22,8 +22,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from trainer_hooks.trainer.prompt_files import read_records
-from trainer_hooks.trainer.prompt_values import column_of, decoded, fields_of
+from trainer_hooks.trainer.prompt_files import files_of, read_records
+from trainer_hooks.trainer.prompt_values import Columns, column_of, decoded, fields_of
 
 logger = logging.getLogger(__name__)
 
@@ -145,8 +145,6 @@ class PromptData:
             raise ValueError("--apply-chat-template: the tokenizer of --hf-checkpoint has no chat template")
         self.option = option
         self.path = str(path)
-        #: The number of prompts from each file, in their order.
-        self.counts: Counter[str] = Counter()
         self.n_samples_per_prompt = n_samples_per_prompt
         self.shuffle = shuffle
         self.seed = seed
@@ -157,15 +155,16 @@ class PromptData:
         keys = [input_key, label_key] if label_key else [input_key]
         optional = [metadata_key, tool_key, *(metadata_columns or ())]
         takes_all = metadata_columns is None and not legacy_reading
-        records = read_records(
-            path, option, keys, optional=optional, further=takes_all, legacy=legacy_reading, counts=self.counts
-        )
+        records = read_records(path, option, Columns(keys, optional, further=takes_all, legacy=legacy_reading))
+        #: The number of prompts from each file, in their order.
+        self.counts = Counter(dict.fromkeys(files_of(path), 0))
+        self.counts.update(file for file, _, _ in records)
         for name in metadata_columns or ():
-            if records and not any(name in record for _, record in records):
+            if records and not any(name in record for _, _, record in records):
                 raise ValueError(f"{option} {path}: no record has the column {name!r} (--metadata-columns)")
         if len(records) == 1:
-            _reject_whole_table(*records[0], input_key)
-        for where, record in records:
+            _reject_whole_table(*records[0][1:], input_key)
+        for _, where, record in records:
             value = _value(record, input_key, "--input-key", where)
             label = _value(record, label_key, "--label-key", where) if label_key else None
             metadata = decoded(record.get(metadata_key))

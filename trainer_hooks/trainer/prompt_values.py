@@ -1,13 +1,13 @@
-"""Read the lists and objects in a prompt file, also from text: JSON, or what Python and NumPy print."""
-
-from __future__ import annotations
+"""Find the columns of a prompt file's record, and parse its lists and objects: JSON, or what Python and NumPy print."""
 
 import ast
 import json
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import reduce
 
 #: Strings, which stay as they are, and the parts of NumPy's output that are not Python literals.
 _NUMPY = re.compile(
@@ -21,6 +21,55 @@ _MESSAGES = re.compile(r"""\s*\[\s*\{(?=\s*["']).*?["'](role|content|from)["']\s
 _PROSE_AFTER_LIST = re.compile(r"\}\s*\]\s+\w[^\]]*$")
 
 
+@dataclass(frozen=True)
+class Columns:
+    """The columns to read, in any case. "a.b" is a column of that name, or else the field or list item "b" of "a"."""
+
+    required: Sequence[str]  # They must not be empty, and the first holds the prompt.
+    optional: Sequence[str] = ()
+    further: bool = True  # Whether all other columns are needed too.
+    legacy: bool = False  # Runs of release 31bfec3 keep their prompts, so they skip the later checks and corrections.
+
+    def are_among(self, names: Sequence[str]) -> bool:
+        present = set(map(str.casefold, names))
+        return all({key, column_of(key)} & present for key in map(str.casefold, self.required))
+
+    def to_read(self, types: dict[str, str]) -> list[str]:
+        """Select among Parquet columns by name and type. Binary columns and pandas' index are read only if named."""
+        if not self.are_among(list(types)):
+            return list(types)  # The error will list the columns that there are.
+        named = {name.casefold() for key in (*self.required, *self.optional) for name in (key, column_of(key))}
+        further = {name for name in types if "binary" not in types[name] and not name.startswith("__index_level_")}
+        return [name for name in types if name.casefold() in named or (self.further and name in further)]
+
+    def checked(self, record: object, where: str) -> dict[str, object]:
+        """Return a record that has the value of each key under that key. Raises ValueError if it is invalid."""
+        if not isinstance(record, dict):
+            raise ValueError(f"{where}: a JSON object is needed, got {type(record).__name__}")
+        if self.legacy:
+            return record
+        keys = [*self.required, *self.optional]
+        names = respelled(list(record), [*map(column_of, keys), *keys])
+        if twice := [key for key in keys if names.count(key) > 1]:
+            raise ValueError(f"{where}: two columns are called {twice[0]!r}; rename one")
+        named = dict(zip(names, record.values(), strict=True))
+        for key in keys:
+            with suppress(KeyError):
+                named.setdefault(key, reduce(_field, key.split("."), named))
+        for key in filter(named.__contains__, self.required):
+            if is_empty(named[key]):
+                raise ValueError(f"{where}: the column {key!r} is empty; fill it, or remove the row")
+            if key == self.required[0]:
+                named[key] = conversation(named[key], where)
+        return named
+
+
+def _field(value: object, name: str) -> object:
+    fields = fields_of(value)
+    matches = [field for field in fields if field.casefold() == name.casefold()]
+    return fields[matches[0] if len(matches) == 1 else name]
+
+
 def is_empty(value: object) -> bool:
     """Return whether a value is null, NaN or blank text, which are the ways in which tables store a missing one."""
     if isinstance(value, str):
@@ -29,10 +78,7 @@ def is_empty(value: object) -> bool:
 
 
 def decoded(value: object) -> object:
-    """Parse a string as JSON or as a Python or NumPy literal.
-
-    Return None for an empty value. A value that is no string, or cannot be parsed, is returned unchanged.
-    """
+    """Parse a string as JSON or as a Python or NumPy literal, if it is one. An empty value gives None."""
     if is_empty(value):
         return None
     if isinstance(value, str):
@@ -60,37 +106,18 @@ def fields_of(value: object) -> dict[str, object]:
     return value if isinstance(value, dict) else {}
 
 
-def nested_values(record: dict[str, object], keys: Iterable[str]) -> dict[str, object]:
-    """Look up each dotted key, such as "a.b", in `record`, and return the values that exist. Names match in any case."""
-    values = {}
-    for key in keys:
-        value: object = record
-        for name in key.split("."):
-            fields = fields_of(value)
-            matches = (
-                [name]
-                if name in fields
-                else [candidate for candidate in fields if candidate.casefold() == name.casefold()]
-            )
-            if len(matches) != 1:
-                break
-            value = fields[matches[0]]
-        else:
-            values[key] = value
-    return values
+def respelled(names: Sequence[str], keys: Sequence[str]) -> list[str]:
+    """Spell each of `names` as the key that it matches except for case, unless another name matches that key exactly."""
+    spelling = {key.casefold(): key for key in keys if key not in names}
+    return [name if name in keys else spelling.get(name.casefold(), name) for name in names]
 
 
 def conversation(prompt: object, where: str) -> object:
-    """Parse a prompt that is a list of chat messages written as a string. Return any other prompt unchanged.
-
-    Raises ValueError if the string looks like such a list but cannot be parsed.
-    """
-    if not isinstance(prompt, str) or not _MESSAGES.match(prompt):
+    """Parse a prompt that is a list of chat messages written as a string. Raises ValueError if that list is damaged."""
+    if not isinstance(prompt, str) or not _MESSAGES.match(prompt) or _PROSE_AFTER_LIST.search(prompt):
         return prompt
     if isinstance(messages := decoded(prompt), list):
         return messages
-    if _PROSE_AFTER_LIST.search(prompt):
-        return prompt
     raise ValueError(
         f"{where}: the prompt looks like a list of messages, but is cut off or is neither JSON nor a Python literal "
         f"(it ends in {prompt[-40:]!r}); write it with json.dumps, or save the file as JSONL or Parquet"

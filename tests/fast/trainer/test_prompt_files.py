@@ -162,7 +162,9 @@ REFUSED = {
     "nan.jsonl": (ROW + '{"prompt": "b", "answer": NaN}', "line 2: the column 'answer' is empty"),
     "blank.json": ('[{"prompt": "b", "answer": ""}]', "item 1: the column 'answer' is empty"),
     "twice.jsonl": ('{"prompt": "b", "Answer": 1, "ANSWER": 2}', "line 1: two columns are called 'answer'"),
-    "inch_marks.tsv": (INCH_MARKS, 'line 2: a " begins either a value with tabs, or plain text'),
+    "inch_marks.tsv": (INCH_MARKS, 'the " before .Call me.* begins either a value with tabs, or plain text'),
+    "ragged.tsv": (INCH_MARKS.replace("\t6", "\t6\t"), "either a value with tabs, or plain text"),
+    "workbook.csv": (b"PK\x03\x04\x14\x00\x06\x00\x08\x00\xa4", "Workbooks, .* cannot be read"),
     "no_template.csv": (NUMPY_CHAT, "line 2: .* a conversation needs --apply-chat-template"),
     "cut_chat.csv": (
         "prompt,answer\n\"[{'role': 'user', 'content': 'What i...\",7\n",
@@ -175,10 +177,11 @@ REFUSED = {
         "only object, which has data; .* one object per row",
     ),
     "by_column.json": (pandas.DataFrame([json.loads(ROW)] * 2).to_json(), "only object, .* one object per row"),
-    "pointer.parquet": ("version https://git-lfs.github.com/spec/v1\noid sha256:abc\nsize 12\n", "Git LFS pointer"),
+    "pointer.parquet": ("version https://git-lfs.github.com/spec/v1\noid sha256:abc\nsize 12\n", "git-lfs"),
     "cut.jsonl.gz": (gzip.compress(ROW.encode())[:-9], "the gzip file is damaged or incomplete"),
-    "cut_utf16.jsonl": (ROW.encode("utf-16")[:-1], "not UTF-16 text"),
-    "prompts.jsonl.xz": (lzma.compress(ROW.encode()), "compressed with zstd, bzip2 or xz"),
+    "western.jsonl": ('{"prompt": "Größe?", "answer": 1}'.encode("cp1252"), r"not UTF-8 text at b'.xf6.xdfe.*save it"),
+    "cut_utf16.jsonl": (ROW.encode("utf-16")[:-1], "not UTF-16.* text"),
+    "prompts.jsonl.xz": (lzma.compress(ROW.encode()), "archives other than gzip cannot be read"),
     "digits.jsonl": ('{"prompt": "a", "answer": ' + "9" * 5000 + "}", "line 1: not valid JSON: Exceeds the limit"),
     "table.dat": ("prompt,answer\na,1\n", "line 1: .* must end in .csv or .tsv"),
 }
@@ -191,10 +194,9 @@ def test_other_files_are_refused_with_the_cause(tmp_path, name):
         load(saved(tmp_path, name, data))
 
 
-def test_doubtful_tables_get_a_warning(tmp_path, caplog):
-    assert len(load(saved(tmp_path, "ragged.tsv", INCH_MARKS.replace("\t6", "\t6\t")))) == 2
+def test_two_further_columns_of_one_name_get_a_warning(tmp_path, caplog):
     assert load(saved(tmp_path, "twice.csv", "prompt,answer,x,x\na,1,2,3\n")) == [("a", "1", {"x": "3"})]
-    assert 'ragged.tsv, line 2: a " begins' in caplog.messages[0] and "two columns called 'x'" in caplog.messages[1]
+    assert "two columns called 'x'" in caplog.messages[0]
 
 
 def test_further_columns_can_be_chosen_and_do_not_affect_a_resume(tmp_path):

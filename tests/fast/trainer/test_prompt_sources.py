@@ -34,6 +34,11 @@ def test_files_are_joined_in_the_order_of_their_names(shards, caplog, suffix, ex
     assert prompts(f"{shards}{suffix}") == expected.split() and not caplog.messages
 
 
+def test_an_empty_table_adds_no_prompts(shards):
+    (shards / "b.csv").write_text("\n")
+    assert prompts(shards) == ["a1", "a2", "c1"]
+
+
 def test_a_file_whose_name_looks_like_a_glob_is_that_file(shards):
     (shards / "[a].jsonl").write_text('{"input": "own"}')
     assert prompts(shards / "[a].jsonl") == ["own"]

@@ -9,6 +9,7 @@ import pytest
 
 from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.prompt_files import read_records
+from trainer_hooks.trainer.prompt_values import Columns
 
 KEYS = ["prompt", "answer"]
 PIECES = ["What is", "1,5", "a; b", '"quoted"', "x\ty", "two\nlines", "007", "größe", "€", "a|b", "#"]
@@ -16,7 +17,7 @@ PIECES = ["What is", "1,5", "a; b", '"quoted"', "x\ty", "two\nlines", "007", "gr
 
 def read(tmp_path, data, keys=KEYS, name="prompts.csv"):
     (path := tmp_path / name).write_bytes(data if isinstance(data, bytes) else data.encode())
-    return [[record[key] for key in keys] for _, record in read_records(path, "--prompt-data", keys)]
+    return [[record[key] for key in keys] for *_, record in read_records(path, "--prompt-data", Columns(keys))]
 
 
 @pytest.mark.parametrize("seed", range(100))
@@ -36,7 +37,7 @@ def test_the_records_do_not_depend_on_how_the_table_was_saved(tmp_path, seed):
     quoting = rng.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
     csv.writer(text, delimiter=delimiter, quoting=quoting, lineterminator="\n").writerows(titles + table)
     saved = text.getvalue().replace("\n", rng.choice(["\n", "\r\n", "\r"]))
-    encoding = rng.choice(["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+    encoding = rng.choice(["utf-8", "utf-8-sig", "utf-16", "utf-32"])
     assert read(tmp_path, saved.encode(encoding), keys, rng.choice(["a.csv", "a.TSV", "a.txt"])) == rows
 
 
@@ -63,15 +64,22 @@ def test_the_trainer_gets_labels_and_metadata(tmp_path):
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        ("question,solution\na,1\n", "no column 'prompt' .* has question, solution"),
+        ("question,solution\na,1\n", r"no header row names the columns \['prompt', 'answer'\] .*question,solution"),
         ("prompt,answer\na,1\nb, c,2\n", "line 3: more cells than the 2 columns"),
         ("prompt,answer\na,1\n2 rows\n", "line 3: the column 'answer' is empty"),
-        ('prompt,answer\n"a,1\nb,2\n', "line 2: unexpected end of data"),
+        ('prompt,answer\n"a,1\nb,2\n', "line 2: a quoted value does not end"),
         ("prompt,answer,answer\na,1,2\n", "line 1: two columns are called 'answer'"),
-        ("prompt,answer\nсколько,1\n".encode("cp1251"), "line 2: not UTF-8"),
-        (b"PK\x03\x04", "a workbook"),
     ],
 )
-def test_an_ambiguous_table_is_rejected_with_its_line(tmp_path, data, message):
+def test_an_ambiguous_table_is_rejected_with_the_cause(tmp_path, data, message):
     with pytest.raises(ValueError, match=message):
         read(tmp_path, data)
+
+
+@pytest.mark.parametrize(("label", "encoding"), [("pięć", "cp1250"), ("fünf", "cp1252"), ("пять", "cp1251")])
+def test_another_encoding_is_not_guessed(tmp_path, label, encoding):
+    """Read as Windows-1252, the Polish label would be "piêæ"."""
+    table = f"prompt;answer\nIle to dwa plus trzy?;{label}\n"
+    with pytest.raises(ValueError, match='not UTF-8 text at .* save it as UTF-8 \\("CSV UTF-8" in a spreadsheet'):
+        read(tmp_path, table.encode(encoding))
+    assert read(tmp_path, table.encode("utf-8-sig")) == [["Ile to dwa plus trzy?", label]]
