@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.runtime.ray_utils import proc_file
+from tests.chaos.proc_files import proc_file
 from tests.chaos.trials import Chaos, SessionFailed, Setup, SoakResult, TrainerRun, Trial, Verdict, survived
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.faults import Fault

@@ -27,8 +27,9 @@ from typing import Any
 
 from megatron_rollout.runtime.fault_injection import HOWS
 from megatron_rollout.runtime.process import end_with_parent
-from megatron_rollout.runtime.ray_utils import proc_file, process_stat, send_signal
+from megatron_rollout.runtime.ray_utils import process_stat, send_signal
 from megatron_rollout.runtime.threads import wait_until
+from tests.chaos.proc_files import proc_file
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault, relative_distance
 from trainer_hooks.cells.supervision.restarts import RestartPolicy

@@ -13,10 +13,13 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from pathlib import Path
 
+import psutil
+
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, bind_socket
+from megatron_rollout.runtime.ray_utils import process_stat
 from megatron_rollout.serve.sglang_plugin import VARIABLE as REPLACES_SGLANG
 from trainer_hooks.compare.client import Client, ServerError
 from trainer_hooks.compare.engines import Engine
@@ -83,7 +86,7 @@ class Process:
 
     def members(self) -> list[int]:
         """Return the processes of the session that have not yet exited."""
-        return list(_session(self._process.pid))
+        return [pid for pid in psutil.pids() if (stat := process_stat(pid)) and stat.session == self._process.pid]
 
     def kill(self) -> None:
         """Kill all processes of the session, and wait until they are gone."""
@@ -213,11 +216,3 @@ def _first_free_block(start: int) -> int:
     raise ServerError(
         f"too few ports from {_BLOCKS.start} to {_BLOCKS.stop} are free; stop the programs that have them"
     )
-
-
-def _session(leader: int) -> Iterator[int]:
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError, ValueError):
-            state, _, _, session, *_ = stat.read_text(errors="replace").rpartition(")")[2].split()
-            if int(session) == leader and state != "Z":
-                yield int(stat.parent.name)

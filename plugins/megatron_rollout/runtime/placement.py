@@ -11,8 +11,9 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
+
+import psutil
 
 from megatron_rollout.patches import patched, require
 from megatron_rollout.runtime.ray_utils import ray
@@ -85,11 +86,10 @@ def connected_ray() -> Iterator[None]:
 
 def _kill_ray_children() -> None:
     """Kill the processes that Ray leaves behind after a failed start."""
-    for children in Path("/proc/self/task").glob("*/children"):
-        for pid in children.read_text().split():
-            with contextlib.suppress(OSError):  # The process may have exited already.
-                if b"/ray/" in Path(f"/proc/{pid}/cmdline").read_bytes():
-                    os.kill(int(pid), signal.SIGKILL)
+    for child in psutil.Process().children():
+        with contextlib.suppress(psutil.Error):  # The process may have exited already.
+            if any("/ray/" in word for word in child.cmdline()):
+                child.kill()
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,8 @@ import os
 import signal
 import subprocess
 
+import psutil
+
 from megatron_rollout.runtime.fault_injection import arm_fault
 from megatron_rollout.runtime.ray_utils import own_host
 from megatron_rollout.runtime.stacks import offer_stacks
@@ -51,10 +53,9 @@ class CellProcess:
         with contextlib.suppress(OSError):  # The process is already a group leader.
             os.setpgid(0, 0)
         # Ray takes up to a minute to notice a dead node, and an orphan would hold its GPU memory until then.
-        with open(f"/proc/{os.getppid()}/comm") as parent:
-            if parent.read().strip() == "raylet":
-                end_with_parent()
-                kill_group_on_exit()
+        if psutil.Process(os.getppid()).name() == "raylet":
+            end_with_parent()
+            kill_group_on_exit()
 
     def identity(self) -> tuple[str, int]:
         """Return (hostname, pid), so that a driver on the same machine can watch the process directly."""

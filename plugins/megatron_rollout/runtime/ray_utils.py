@@ -11,7 +11,9 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
+
+import psutil
 
 from megatron_rollout.patches import patch
 
@@ -120,7 +122,7 @@ def kill_actors(actors: Sequence[Any], pids: Sequence[int], timeout_s: float = 1
     while survivors := [member for pid in pids for member in _family(pid)]:
         waited = time.monotonic() - began
         for member in survivors:
-            if waited < _RAY_KILL_GRACE_S and member in pids and not _is_stopped(member):
+            if waited < _RAY_KILL_GRACE_S and member in pids and not is_stopped(member):
                 continue
             send_signal(member, signal.SIGKILL)
         if waited > timeout_s:
@@ -147,38 +149,42 @@ def _family(worker: int) -> list[int]:
     leader = process_stat(worker)
     if leader is not None and not _is_worker(worker):
         return []  # The pid has been reused by another process.
-    members = [int(name) for name in os.listdir("/proc") if name.isdigit()]
-    return [pid for pid in members if (stat := process_stat(pid)) is not None and (pid == worker or stat[1] == worker)]
+    return [pid for pid in psutil.pids() if (stat := process_stat(pid)) and worker in (pid, stat.group)]
 
 
-def _is_stopped(pid: int) -> bool:
-    """Return whether a signal has stopped the process, in which case it cannot respond to Ray."""
-    return (process_stat(pid) or ("",))[0] in ("T", "t")
+def is_stopped(pid: int) -> bool:
+    """Return whether a signal or a debugger has stopped the process."""
+    stat = process_stat(pid)
+    return stat is not None and stat.status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
 
 
 def _is_worker(pid: int) -> bool:
     """Return whether the process is a Ray worker. An exiting process has an empty command line."""
     try:
-        with open(f"/proc/{pid}/cmdline", "rb") as file:
-            command = file.read()
-            return not command or command.startswith(b"ray::")
-    except OSError:
-        return False
+        command = psutil.Process(pid).cmdline()
+    except psutil.Error as error:
+        return isinstance(error, psutil.ZombieProcess)
+    return not command or command[0].startswith("ray::")
 
 
-def proc_file(pid: int, name: str) -> str:
-    """Return the contents of /proc/PID/NAME, or "" if the process is gone."""
-    with contextlib.suppress(OSError), open(f"/proc/{pid}/{name}", errors="replace") as file:
-        return file.read()
-    return ""
+class ProcessStat(NamedTuple):
+    """A live process's status, as psutil names it, and the ids of its OS process group and its session."""
+
+    status: str
+    group: int
+    session: int
 
 
-def process_stat(pid: int) -> tuple[str, int, int] | None:
-    """Return (state, process group, session), or None if the process has exited.
+def process_stat(pid: int) -> ProcessStat | None:
+    """Describe a process, or return None if it has exited.
 
     A zombie with remaining threads counts as alive, because those threads still hold memory and ports.
     """
-    if not (fields := proc_file(pid, "stat").rpartition(")")[2].split()):
+    try:
+        process = psutil.Process(pid)
+        status = process.status()
+        if status in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) and process.num_threads() <= 1:
+            return None
+        return ProcessStat(status, os.getpgid(pid), os.getsid(pid))
+    except (psutil.Error, OSError):
         return None
-    state, group, session, threads = fields[0], int(fields[2]), int(fields[3]), int(fields[17])
-    return None if state in ("Z", "X") and threads <= 1 else (state, group, session)

@@ -15,8 +15,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from megatron_rollout.runtime.process import end_with_parent
-from megatron_rollout.runtime.ray_utils import proc_file
 from megatron_rollout.runtime.threads import wait_until
+from tests.chaos.proc_files import proc_file
 
 #: The variable with the address of the host on which a process runs.
 ADDRESS_VARIABLE = "TESTBED_HOST"

@@ -22,8 +22,9 @@ from typing import Any
 import httpx
 import psutil
 
-from megatron_rollout.runtime.ray_utils import proc_file, process_stat, send_signal
+from megatron_rollout.runtime.ray_utils import process_stat, send_signal
 from megatron_rollout.runtime.threads import wait_until
+from tests.chaos.proc_files import proc_file
 from tests.chaos.testbed import gates, server_faults
 from tests.chaos.testbed.differences import TIME_FACTOR, TIME_VARIABLE
 from tests.chaos.testbed.job import ANSWERS, PROMPTS, options

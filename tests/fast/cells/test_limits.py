@@ -18,7 +18,7 @@ from cells_threads import Threads
 
 from megatron_rollout.runtime.placement import start_ray
 from megatron_rollout.runtime.process import CellProcess
-from megatron_rollout.runtime.ray_utils import own_host, process_stat
+from megatron_rollout.runtime.ray_utils import is_stopped, own_host, process_stat
 from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.cells.supervision import health, save_watch
@@ -246,11 +246,11 @@ def test_the_stacks_of_a_rank_that_holds_the_gil_are_recorded_and_a_stopped_one_
             process.stdout.readline()
         _, stopped, foreign = processes
         stopped.send_signal(signal.SIGSTOP)
-        assert wait_until(lambda: process_stat(stopped.pid)[0] == "T", 60, 0.01)
+        assert wait_until(lambda: is_stopped(stopped.pid), 60, 0.01)
         stacks = stacks_of([(own_host(), process.pid) for process in processes])
         assert f"rank 1:\n  Process {stopped.pid} is stopped" in stacks
         assert "blocked_in_a_kernel" in stacks.partition("rank 0 (most recent call first)")[2]
-        assert process_stat(stopped.pid)[0] == "T" and foreign.poll() is None
+        assert is_stopped(stopped.pid) and foreign.poll() is None
     finally:
         for process in processes:
             process.kill()

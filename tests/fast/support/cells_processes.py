@@ -21,7 +21,7 @@ from typing import Any
 
 from dist_utils import die_with_parent, fork_context, gpu_context, kill_and_reap, wait_for
 
-from megatron_rollout.runtime.ray_utils import process_stat
+from megatron_rollout.runtime.ray_utils import is_stopped, process_stat
 
 # Maps an error message fragment to the reason why the group ended.
 ENDS = {"aborted: ": "aborted", "failed: ": "lost a peer", "was not done after": "late"}
@@ -76,7 +76,7 @@ class Member:
 
     def wait_until_down(self) -> None:
         """Wait until the process is dead or stopped."""
-        wait_for(lambda: (process_stat(self.pid) or "T")[0] == "T", 60)
+        wait_for(lambda: is_stopped(self.pid) or not process_stat(self.pid), 60)
 
     def kill(self) -> None:
         kill_and_reap([self.pid])

@@ -22,9 +22,9 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
+import psutil
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -344,7 +344,7 @@ def _problem() -> str:
 
         if holds_gpu_memory():
             return "one of its imports allocated GPU memory"
-    memory = {words[0]: int(words[1]) for words in map(str.split, Path("/proc/meminfo").read_text().splitlines())}
-    if memory["MemAvailable:"] < _FREE_MEMORY * memory["MemTotal:"]:
+    memory = psutil.virtual_memory()
+    if memory.available < _FREE_MEMORY * memory.total:
         return f"less than {100 * _FREE_MEMORY:g} % of its node's memory is available"
     return ""

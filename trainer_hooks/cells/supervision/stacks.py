@@ -8,6 +8,8 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
+import psutil
+
 from megatron_rollout.runtime import ray_utils
 from megatron_rollout.runtime.ray_utils import ray
 from megatron_rollout.runtime.stacks import StackFile, take_stacks
@@ -70,8 +72,7 @@ def _dump_here(pids: Mapping[int, int]) -> dict[int, str]:
     files: dict[StackFile, int] = {}
     for number, actor in pids.items():
         for pid in _with_descendants(actor):
-            state = (ray_utils.process_stat(pid) or ("",))[0]
-            if state in ("T", "t"):  # Do not resume it, because the run has continued without it.
+            if ray_utils.is_stopped(pid):  # Do not resume it, because the run has continued without it.
                 dumps[number] += f"Thread 0x0\n  Process {pid} is stopped by a signal or a debugger.\n"
             elif file := _stack_file(pid):
                 files[file] = number
@@ -87,17 +88,14 @@ def _with_descendants(pid: int) -> list[int]:
     Forked children are recognized by having their parent's command line.
     """
     family = [pid]
-    parents = {int(name): _parent(int(name)) for name in os.listdir("/proc") if name.isdigit()}
-    for parent in family:
-        command = ray_utils.proc_file(parent, "cmdline")
-        children = [child for child in parents if parents[child] == parent]
-        family += [child for child in children if ray_utils.proc_file(child, "cmdline") != command]
+    for member in family:
+        with contextlib.suppress(psutil.Error):  # The process may have exited.
+            parent = psutil.Process(member)
+            for child in parent.children():
+                with contextlib.suppress(psutil.Error):
+                    if child.cmdline() != parent.cmdline():
+                        family.append(child.pid)
     return family
-
-
-def _parent(pid: int) -> int:
-    fields = ray_utils.proc_file(pid, "stat").rpartition(")")[2].split()
-    return int(fields[1]) if fields else 0
 
 
 def _stack_file(pid: int) -> StackFile | None:
