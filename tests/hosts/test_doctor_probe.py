@@ -14,7 +14,7 @@ pytestmark = pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
 @pytest.mark.every_release
 def test_a_tested_framework_passes():
     facts = run_probe(None, "framework", FRAMEWORK)
-    assert [facts.get(name) for name in ("import", "names", "rollouts", "cells", "true_on_policy")] == [""] * 5, facts
+    assert [facts.get(name) for name in ("import", "rollouts", "cells", "true_on_policy")] == [""] * 4, facts
     assert facts["tested"] and not any(facts["obstacles"].values()) and facts["unread_files"] == [], facts
 
 

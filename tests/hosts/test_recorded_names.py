@@ -1,10 +1,7 @@
 """The record of the names that we use is true for this framework, and a rename in a new release is noticed."""
 
-import json
-import os
+import ast
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import names
@@ -12,19 +9,20 @@ import pytest
 from conftest import HERE_IS
 from framework_modules import framework_module
 from framework_uses import option_uses
+from name_records import read_record
 
-from trainer_hooks.doctor.framework_names import read_record, version_of
-from trainer_hooks.doctor.probe import PREFIX
+from trainer_hooks.doctor.checks import OK, check_framework
+from trainer_hooks.doctor.cli import run_probe
+
+pytestmark = pytest.mark.only("slime", "miles-0.1")
 
 PACKAGE = Path(framework_module("utils").__path__[0]).parent
 #: A function that only the train actor patches, and an option that only a rule reads.
 RENAMES = {"_send_to_colocated_engine": "_send_to_local_engine", "--prefill-num-servers": "--num-prefill-servers"}
 
 
-@pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles")
 def test_the_record_has_the_names_and_signatures_that_we_use():
-    assert version_of(PACKAGE) == HERE_IS
-    assert names.differences(PACKAGE) == [], f"run tests/hosts/support/names.py {PACKAGE.parent} --write"
+    assert names.differences(PACKAGE, HERE_IS) == [], f"run tests/hosts/support/names.py {PACKAGE.parent} --write"
 
 
 @pytest.fixture(scope="module")
@@ -40,16 +38,15 @@ def renamed(tmp_path_factory):
 
 
 def test_the_comparison_names_both_renames_and_does_not_record_them(renamed):
-    gone = [line for line in names.differences(renamed) if line.startswith("-")]
+    gone = [line for line in names.differences(renamed, HERE_IS) if line.startswith("-")]
     assert len(gone) == 2 and all(old in "".join(gone) for old in RENAMES)
     before = read_record(HERE_IS)
     with pytest.raises(SystemExit, match="we use --prefill-num-servers, _send_to_colocated_engine"):
-        names.write(renamed)
+        names.write(renamed, HERE_IS)
     assert read_record(HERE_IS) == before
     assert "prefill_num_servers" in option_uses(HERE_IS).optional - set(before["absent_options"])
 
 
-@pytest.mark.only("slime", "miles-rl", "miles-0.1")
 def test_the_comparison_names_renamed_methods_that_we_override_or_call(monkeypatch):
     """A renamed method that we override would otherwise never run."""
     methods = {
@@ -58,16 +55,39 @@ def test_the_comparison_names_renamed_methods_that_we_override_or_call(monkeypat
     }
     renamed = {
         file: {f"{name}_new" if name in methods else name: parameters for name, parameters in entries.items()}
-        for file, entries in names.defined_names(PACKAGE).items()
+        for file, entries in names.defined_names(PACKAGE, {}).items()
     }
-    monkeypatch.setattr(names, "defined_names", lambda package: renamed)
-    gone = {line.split()[2].partition("(")[0] for line in names.differences(PACKAGE) if line.startswith("-")}
+    monkeypatch.setattr(names, "defined_names", lambda package, recorded: renamed)
+    gone = {line.split()[2].partition("(")[0] for line in names.differences(PACKAGE, HERE_IS) if line.startswith("-")}
     assert gone == methods
 
 
-def test_doctor_names_both_renames(renamed):
-    paths = os.pathsep.join([str(renamed.parent), os.environ["PYTHONPATH"]])
-    command = [sys.executable, "-m", "trainer_hooks.doctor.probe", "framework", renamed.name]
-    output = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": paths}, text=True, timeout=280)
-    found = json.loads(output.rpartition(PREFIX)[2].splitlines()[0])["names"]
-    assert found.startswith("PatchError") and all(old in found for old in RENAMES)
+def findings_of_doctor(package, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(package.parent), prepend=":")
+    return {finding.subject: finding for finding in check_framework(run_probe(None, "framework", package.name))}
+
+
+def test_doctor_names_a_renamed_function_that_only_an_actor_patches(renamed, monkeypatch):
+    assert "_send_to_colocated_engine" in findings_of_doctor(renamed, monkeypatch)["cells"].text
+
+
+@pytest.mark.only("slime")
+def test_a_method_that_has_moved_to_a_base_class_is_not_missed(tmp_path, monkeypatch):
+    package = shutil.copytree(PACKAGE, tmp_path / PACKAGE.name)
+    file = package / "backends/sglang_utils/sglang_engine.py"
+    module = ast.parse(file.read_text())
+    engine = next(node for node in module.body if getattr(node, "name", "") == "SGLangEngine")
+    method = next(node for node in engine.body if getattr(node, "name", "") == "get_url")
+    engine.body.remove(method)
+    file.write_text(ast.unparse(module))
+    (line,) = names.differences(package, HERE_IS)
+    assert line.startswith("- ") and "SGLangEngine.get_url" in line
+
+    (base,) = ast.parse("class HasUrl: pass").body
+    base.body = [method]
+    engine.bases.insert(0, ast.Name("HasUrl"))
+    module.body.insert(module.body.index(engine), base)
+    file.write_text(ast.unparse(module))
+    assert not any(line.startswith("-") for line in names.differences(package, HERE_IS))
+    findings = findings_of_doctor(package, monkeypatch)
+    assert findings["rollouts"].level == OK and "get_url" not in str(findings)

@@ -68,8 +68,6 @@ def check_framework(facts: Facts) -> Iterator[Finding]:
         return
     untested = "" if facts["tested"] else f"{facts['version']} is not a tested version"
     yield _outcome("framework", untested, facts["version"], _VERSIONS, WARNING)
-    if (names := facts.get("names")) is not None:  # A run may not use the feature that needs a name.
-        yield _outcome("names", names, "it has every function and option that the plugin uses", _VERSIONS, WARNING)
     yield from _check_features(facts)
     remedy = "For --control-port, run: pip install starlette uvicorn orjson prometheus-client"
     yield _outcome("dashboard", facts["dashboard"], "its dependencies are installed", remedy, WARNING)

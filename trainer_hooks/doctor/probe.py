@@ -11,7 +11,6 @@ import json
 import sys
 from collections.abc import Callable, Iterable
 from importlib import metadata
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import megatron_rollout
@@ -117,7 +116,7 @@ def framework(name: str) -> dict[str, Any]:
     from trainer_hooks.frameworks.launcher import launch
     from trainer_hooks.frameworks.options.args import add_launcher_arguments
     from trainer_hooks.frameworks.releases.installed import OPTIONS
-    from trainer_hooks.frameworks.releases.needs import Feature, Layout
+    from trainer_hooks.frameworks.releases.needs import Feature
 
     facts = _environment()
     adapters = importlib.import_module(f"trainer_hooks.{name}").FRAMEWORK
@@ -130,8 +129,6 @@ def framework(name: str) -> dict[str, Any]:
         installed = adapters.installed()
         facts["obstacles"] = {feature: installed.obstacle(feature) for feature in OPTIONS}
         facts["unread_files"] = installed.unread_files
-        if installed.layout is not Layout.MILES_0_1_1:  # Its adapter uses only what the launch command needs.
-            facts["names"] = _failure(_check_names, name)
         patches = {
             "rollouts": (Feature.ROLLOUTS, _patch_for_rollouts),
             "cells": (Feature.CELLS, _patch_for_cells),
@@ -141,15 +138,6 @@ def framework(name: str) -> dict[str, Any]:
             facts[fact] = installed.obstacle(feature) or _failure(apply, adapters, args)
     facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.view.control")
     return facts | _backend()
-
-
-def _check_names(name: str) -> None:
-    from megatron_rollout.patches import PatchError
-    from trainer_hooks.doctor.framework_names import defined_names, missing_names, recorded_names, version_of
-
-    package = Path(next(iter(importlib.import_module(name).__path__)))
-    if missing := missing_names(recorded_names(version_of(package)), defined_names(package)):
-        raise PatchError(f"the plugin uses {', '.join(missing)}, which this {name} lacks")
 
 
 def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:

@@ -426,16 +426,16 @@ def test_launcher_runs_the_frameworks_script(fake_host, tmp_path, monkeypatch, c
 OTHER_NAMES = {
     "abort_all_requests": "abort_request", "check_weights": "weights_checker", "get_parallelism_info": "parallelism_config",
 }  # fmt: skip
-NO_REQUESTS = {"get_url", "init", "shutdown", "simulate_crash"}
+NO_REQUESTS = {"get_topology_info", "get_url", "init", "shutdown", "simulate_crash"}
 
 
 def test_every_framework_request_has_an_endpoint():
     """Check against the records that tests/hosts/support/names.py generates."""
-    from trainer_hooks.doctor.framework_names import recorded_names
+    from tests.hosts.support.name_records import recorded_names
 
     calls = [
         re.match(r"SGLang(?:Engine|ApiClient)\.(\w+)", name)
-        for version in ("slime", "miles")
+        for version in ("slime", "miles-0.1")
         for file in recorded_names(version).values()
         for name in file
     ]

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from trainer_hooks.doctor.framework_names import RECORDS, read_record
 from trainer_hooks.frameworks.options import rules
 from trainer_hooks.frameworks.options.rules import RULES, rule_problems
 from trainer_hooks.frameworks.settings import Settings
@@ -18,6 +17,7 @@ ROOT = Path(__file__).parents[3]
 sys.path.insert(0, str(ROOT / "tests/hosts/support"))
 
 from framework_uses import option_uses, options_of  # noqa: E402
+from name_records import RECORDS, read_record  # noqa: E402
 
 VERSIONS = sorted(path.stem for path in RECORDS.glob("*.json"))
 TESTED = [version for version in VERSIONS if "like" not in read_record(version)]
@@ -39,7 +39,7 @@ def calls(function):
 def test_a_version_has_every_option_that_we_read_except_those_that_its_record_lists(version):
     """A renamed option would silently read as None, and its rule would never fire."""
     ours = option_uses(version)
-    assert len(TESTED) == 4 and len(ours.optional) > 50 and len(ours.required) > 50
+    assert len(TESTED) == 2 and len(ours.optional) > 50 and len(ours.required) > 50
     absent = (ours.optional | ours.required) - options_of(version)
     assert sorted(absent) == read_record(version)["absent_options"], f"adapt our code, or edit {version}.json"
 
@@ -117,10 +117,3 @@ def test_settings_are_plain_values_that_copies_do_not_share():
     assert b"trainer_hooks" not in pickle.dumps(other)
     with pytest.raises(AttributeError, match="no setting gpus"):
         Settings(args).gpus = 8
-
-
-def test_settings_read_the_attributes_of_earlier_releases():
-    args = Namespace(dashboard_samples_dir="samples", framework_name="miles", resumes_run=True)
-    Settings(args).resumes_run = False
-    settings = Settings(args)
-    assert (settings.dashboard_samples_dir, settings.framework, settings.resumes_run) == ("samples", "miles", False)

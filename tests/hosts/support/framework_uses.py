@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from trainer_hooks.doctor.framework_names import read_record
+from name_records import read_record
+
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.options.rules import BOTH, RULES
 

@@ -21,9 +21,9 @@ use_testbed()
 
 import ray  # noqa: E402
 from framework_uses import attribute_of  # noqa: E402
+from name_records import read_record, recorded_names  # noqa: E402
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
-from trainer_hooks.doctor.framework_names import read_record, recorded_names  # noqa: E402
 
 
 def _module_name(file):

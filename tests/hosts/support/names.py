@@ -1,32 +1,29 @@
 """Compare a checkout of slime or Miles with the record of the names and signatures that we use in that version.
 
-    python tests/hosts/support/names.py CHECKOUT [--write]
+    python tests/hosts/support/names.py CHECKOUT [--record VERSION] [--write]
 
 It only reads source, so it needs no framework environment. The names are derived from our patches, imports, remote calls and
-options. --write updates the record in trainer_hooks/doctor/records/. It never drops a name that we still use: if a release
+options. --write updates the record in tests/hosts/records/. It never drops a name that we still use: if a release
 has removed one, adapt our code, and then delete that line by hand.
 """
 
 from __future__ import annotations
 
 import argparse
+import ast
 import fnmatch
 import json
+import re
 import sys
 from pathlib import Path
 
 from framework_uses import Uses, uses
+from name_records import ANYWHERE, RECORDS, Names, read_record, recorded_names
 
-from trainer_hooks.doctor.framework_names import (
-    ANYWHERE,
-    RECORDS,
-    Names,
-    defined_names,
-    missing_names,
-    read_record,
-    recorded_names,
-    version_of,
-)
+from trainer_hooks.frameworks.releases.source import Part, Source, _bindings
+
+#: The record of each framework's tested release.
+TESTED = {"slime": "slime", "miles": "miles-0.1"}
 
 # What we use without importing it, such as the classes of objects that we get at run time, and base classes. Of each class
 # that is listed or imported, the methods that our code names are recorded. Class.* records all public methods, for classes
@@ -66,9 +63,9 @@ RELIED_ON = {
         "DistBucketedWeightUpdateMixin",
         "miles/backends/megatron_utils/update_weight/update_weight_from_tensor.py": "UpdateWeightFromTensor",
         "miles/backends/sglang_utils/sglang_api_client.py": "SGLangApiClient.*",
+        "miles/backends/sglang_utils/sglang_engine.py": "SGLangEngine.*",
         "miles/ray/actor_group.py": "RayTrainGroup",
         "miles/ray/ray_actor.py": "RayActor",
-        "miles/ray/rollout.py": "RolloutManager RolloutServer ServerGroup",
         "miles/ray/rollout/inference_controller.py": "InferenceController",
         "miles/ray/rollout/rollout_manager.py": "RolloutManager",
         "miles/ray/rollout/rollout_server.py": "RolloutServer",
@@ -103,6 +100,63 @@ RELIED_ON = {
 MOVING = {"gather_and_reduce_log_dict", "rollout_log_metric_contribution"}
 #: Functions that we patch only for speed, if a tree has them.
 OPTIONAL = {"tensorize_rollout_data_for_training"}
+
+
+def defined_names(package: Path, recorded: Names) -> Names:
+    """Return the names and flags of each file of a package, keyed by its path from the package's parent.
+
+    A file also has those of its `recorded` names that the launcher would find elsewhere, such as in a base class.
+    """
+    source = Source(package)
+    paths = sorted(package.rglob("*.py"))
+    names = {str(path.relative_to(package.parent)): dict(_definitions(source.parse(path))) for path in paths}
+    for file in recorded.keys() & names.keys():
+        module = ".".join(Path(file).with_suffix("").parts[1:]).removesuffix(".__init__")
+        for name, signature in recorded[file].items():
+            if not source.lacks(Part(module, (name,), tuple(re.findall(r"\w+", signature)))):
+                names[file].setdefault(name, signature)
+    names[ANYWHERE] = {name.rpartition(".")[2]: "" for entries in names.values() for name in entries}
+    return names
+
+
+def _definitions(module: ast.Module):
+    for node in ast.walk(module):
+        match node:
+            case ast.Call(ast.Attribute(_, "add_argument"), flags):
+                yield from ((str(flag.value), "") for flag in flags if isinstance(flag, ast.Constant))
+    yield from _members(module, "")
+
+
+def _members(scope: ast.AST, prefix: str):
+    for node in _bindings(scope):
+        match node:
+            case ast.FunctionDef(name, arguments) | ast.AsyncFunctionDef(name, arguments):
+                yield prefix + name, _signature(arguments)
+            case ast.ClassDef(name):
+                yield prefix + name, ""
+                yield from _members(node, f"{prefix}{name}.")
+            case ast.ImportFrom():
+                yield from _members(node, prefix)
+            case ast.alias(name, renamed):
+                yield prefix + (renamed or name.partition(".")[0]), ""
+            case ast.Name(name):
+                yield prefix + name, ""
+
+
+def _signature(arguments: ast.arguments) -> str:
+    named = [parameter.arg for parameter in (*arguments.posonlyargs, *arguments.args, *arguments.kwonlyargs)]
+    starred = [f"*{parameter.arg}" for parameter in (arguments.vararg, arguments.kwarg) if parameter]
+    return f"({', '.join(name for name in named + starred if name not in ('self', 'cls'))})"
+
+
+def missing_names(used: Names, defined: Names) -> list[str]:
+    """Return the names that are used but not defined, each with its file."""
+    return [
+        name if file == ANYWHERE else f"{name} in {file}"
+        for file, entries in used.items()
+        for name in entries
+        if name not in defined.get(file, ())
+    ]
 
 
 def used_names(version: str, defined: Names) -> Names:
@@ -164,18 +218,18 @@ def _lines(names: Names) -> set[str]:
     return {f"{file}: {name}{parameters}" for file, entries in names.items() for name, parameters in entries.items()}
 
 
-def differences(package: Path) -> list[str]:
+def differences(package: Path, version: str) -> list[str]:
     """Return one line per name or signature that a framework's package has removed (-) or added (+)."""
-    version, defined = version_of(package), defined_names(package)
+    defined = defined_names(package, recorded_names(version))
     if "like" in read_record(version):  # Such a record has no signatures.
         return [f"- {name}" for name in missing_names(recorded_names(version), defined)]
     recorded, found = _lines(recorded_names(version)), _lines(used_names(version, defined))
     return [f"- {line}" for line in sorted(recorded - found)] + [f"+ {line}" for line in sorted(found - recorded)]
 
 
-def write(package: Path) -> None:
-    version, defined = version_of(package), defined_names(package)
+def write(package: Path, version: str) -> None:
     record, recorded = read_record(version), recorded_names(version)
+    defined = defined_names(package, recorded)
     if "like" in record:
         sys.exit(f'{version}.json lists differences; to record a checkout, replace "like" with "names": {{}}')
     everything = {file: defined.get(file, {}) | recorded.get(file, {}) for file in {*defined, *recorded}}
@@ -189,15 +243,18 @@ def write(package: Path) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("checkout", type=Path)
+    versions = sorted(path.stem for path in RECORDS.glob("*.json"))
+    parser.add_argument("--record", choices=versions, help="the version to compare with (default: the tested release)")
     parser.add_argument("--write", action="store_true")
     args = parser.parse_args()
     packages = [args.checkout / name for name in RELIED_ON if (args.checkout / name / "utils").is_dir()]
     if not packages:
         parser.error(f"{args.checkout} has no folder slime or miles; give a checkout of one of them")
-    lines = differences(packages[0])
+    version = args.record or TESTED[packages[0].name]
+    lines = differences(packages[0], version)
     print("\n".join(lines))
     if args.write:
-        write(packages[0])
+        write(packages[0], version)
     return int(bool(lines) and not args.write)
 
 

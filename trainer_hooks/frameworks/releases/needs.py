@@ -1,7 +1,7 @@
 """What each feature needs of slime and Miles.
 
 A feature lists only the parts without which it cannot work, whatever the other options are. So a tree that lacks one
-would have failed, or ignored the feature. `doctor/records/` has the wider list of all names that some option uses.
+would have failed, or ignored the feature. `tests/hosts/records/` has the wider list of all names that some option uses.
 """
 
 from __future__ import annotations
