@@ -37,6 +37,8 @@ ROOT = Path(__file__).parents[2]
 SIMULATION = Path("tests/fast/support/simulation")
 sys.path.insert(0, str(ROOT / SIMULATION.parent))
 
+#: The commit of 0.6.0. A clone may lack the tags.
+LAST_RELEASE = "627eff00"
 #: The directories whose code decides a schedule's result.
 PACKAGES = "trainer_hooks", "plugins"
 SOURCES = *PACKAGES, str(SIMULATION)
@@ -65,12 +67,6 @@ def git(*words: str) -> bytes:
     if done.returncode:
         sys.exit(f"error: git {words[0]} failed: {done.stderr.decode().strip()}. Name a checkout with --baseline.")
     return done.stdout
-
-
-def previous_release() -> str:
-    """Return the commit of the newest release that `.ci/release` has recorded."""
-    *_, commit = json.loads((ROOT / "benchmarks/results/release.json").read_text())["releases"].values()
-    return commit[:8]
 
 
 def checkout_of(source: str, scratch: Path) -> Path:
@@ -208,7 +204,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as scratch:
         cache = args.cache or Path(scratch)
         cache.mkdir(parents=True, exist_ok=True)
-        sources = args.baseline or [previous_release()]
+        sources = args.baseline or [LAST_RELEASE]
         checkouts = {Path(source).name: checkout_of(source, Path(scratch)) for source in sources}
         candidate = checkout_of(args.candidate, Path(scratch))
         baselines = {name: results_of(checkout, schedules, cache) for name, checkout in checkouts.items()}

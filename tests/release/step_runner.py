@@ -1,8 +1,4 @@
-"""Run one step of a long check within a time limit, and leave no process behind.
-
-`run_gpu.py` and `.ci/release` share this. It needs only the standard library, because the release check starts before any
-environment exists.
-"""
+"""Run one step of `run_gpu.py` within a time limit, and leave no process behind."""
 
 from __future__ import annotations
 

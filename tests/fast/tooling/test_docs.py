@@ -101,7 +101,7 @@ def test_source_files_named_in_the_design_pages_exist():
 
 
 def test_source_files_named_in_docstrings_and_comments_exist():
-    """A name may be any tail of a path. Only `compat/` may name the files of earlier releases."""
+    """A name may be any tail of a path."""
     sources = [path for folder in ("plugins", "trainer_hooks") for path in (ROOT / folder).rglob("*.py")]
     other_files = [path for folder in ("benchmarks", "docs", "tests") for path in (ROOT / folder).rglob("*.py")]
     paths = [str(path) for path in (*sources, *other_files, *ROOT.glob("*.py"))]
@@ -109,7 +109,6 @@ def test_source_files_named_in_docstrings_and_comments_exist():
     mentions = [
         (source.name, name)
         for source in sources
-        if "compat" not in source.relative_to(ROOT).parts
         for name in re.findall(r"`([\w/]+\.py)`", source.read_text())
         if name not in framework_scripts
     ]

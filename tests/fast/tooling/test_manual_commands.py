@@ -1,7 +1,6 @@
-"""Every command that the manual prints for users runs in a step of `.ci/release`, as written or as a rehearsal."""
+"""The commands that the manual prints for the built-in trainer and a standalone server run as written."""
 
 import contextlib
-import importlib
 import json
 import os
 import re
@@ -19,28 +18,6 @@ from trainer_hooks.events.log import read_events
 
 ROOT = Path(__file__).parents[3]
 LIMIT_S = 1200
-#: The steps that run the commands of each page, or the name that their parts share. The step `manual` is this file.
-STEPS_OF = {
-    "README.md": "manual",
-    "docs/agents.md": "slime-only miles-shared-a-l",
-    "docs/checkpoints.md": "slime-slow miles-slow",
-    "docs/gpu_tests.md": "slime-image miles-image benchmarks-steps",
-    "docs/install.md": "install slime-trial slow-tooling",
-    "docs/long_samples.md": "slime-shared-l-r",
-    "docs/miles.md": "miles-slow",
-    "docs/observability.md": "install",
-    "docs/recipes/math.md": "manual",
-    "docs/recipes/nodes.md": "slow-chaos",  # It starts the nodes and the job without Ray's API server.
-    "docs/recipes/sums.md": "recipe-sums recipe-sums-ppo",
-    "docs/reference/events.md": "manual",
-    "docs/reference/http_api.md": "manual",
-    "docs/reference/installation.md": "install clients",
-    "docs/reference/sampling.md": "manual",
-    "docs/trainer.md": "manual recipe-sums-ppo",
-    "docs/trial.md": "slime-trial miles-trial",
-    "docs/troubleshooting.md": "manual",
-    "docs/zero_advantages.md": "slime-shared-l-r slow-trainer",
-}
 
 
 def blocks(page):
@@ -67,14 +44,6 @@ def in_background(script, directory, **variables):
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGTERM)
-
-
-def test_every_page_with_a_command_names_its_steps(monkeypatch):
-    pages = [ROOT / "README.md", *(page for page in ROOT.glob("docs/**/*.md") if page.parent.name != "design")]
-    assert {str(page.relative_to(ROOT)) for page in pages if blocks(page)} == STEPS_OF.keys()
-    monkeypatch.syspath_prepend(ROOT / "tests/release")
-    steps = {step.name for step in importlib.import_module("release_steps").STEPS}
-    assert set(" ".join(STEPS_OF.values()).split()) <= steps | {re.sub(r"-\w-\w$", "", name) for name in steps}
 
 
 @pytest.fixture
