@@ -82,7 +82,7 @@ def test_a_silent_process_is_found_soon() -> None:
 
 
 def test_pure_modules_import_neither_ray_nor_torch() -> None:
-    cells = ["quorum", "health", "fleet"]
+    cells = ["quorum", "supervision.health", "supervision.fleet"]
     modules = [f"trainer_hooks.cells.{name}" for name in cells]
     modules += [
         "trainer_hooks.events.log",

@@ -3,6 +3,8 @@
 import base64
 import json
 import pickle
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,10 @@ PICKLES = json.loads((Path(__file__).parent / "stored_runs/checkpoint_options.js
 
 @pytest.mark.parametrize("release", PICKLES)
 def test_the_options_of_an_earlier_checkpoint_still_load(release):
-    place = pickle.loads(base64.b64decode(PICKLES[release])).trainer_cell
+    """Megatron's tools load a checkpoint in a process that has imported nothing of the plugin."""
+    reload = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
+    stored = base64.b64decode(PICKLES[release])
+    place = pickle.loads(subprocess.check_output([sys.executable, "-c", reload], input=stored, timeout=60)).trainer_cell
     assert (place.index, place.over_nccl) == (1, False) and place.timeouts.heartbeat_s > 0
 
 

@@ -88,7 +88,7 @@ def simulated(verbose=False):
                     replace(module, **{name: kernel.MODULES[name]})
             if vars(module).get("Threads") is Threads:
                 replace(module, Threads=kernel.Threads)
-        stack.enter_context(mock.patch.dict(Fleet.__init__.__wrapped__.__kwdefaults__, clock=kernel.now))
+        stack.enter_context(mock.patch.dict(Fleet.__init__.__kwdefaults__, clock=kernel.now))
         replace(ray, get=cluster.get, wait=cluster.wait, put=cluster.put, get_gpu_ids=cluster.get_gpu_ids)
         replace(ray, is_initialized=lambda: True, **{name: _of_cluster(name) for name in ("kill", "nodes", "remote")})
         # A simulated actor's ID is that of its node, or the end of it.
