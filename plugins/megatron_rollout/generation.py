@@ -234,10 +234,6 @@ class Generation:
             self._everywhere("drop_prefix_cache")
         elif release_gpu:
             self._requested = State.ASLEEP
-            if self.spec.discard_weights:
-                for cell in list(self.cells.values()):
-                    cell.version = None
-                    cell.reason = "the weights were discarded when the cell went to sleep"
             self._everywhere("release_memory")
         return True
 

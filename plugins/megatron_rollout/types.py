@@ -6,7 +6,7 @@ They hold plain values and can be pickled. This module imports neither torch, Ra
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from numbers import Integral
@@ -52,13 +52,6 @@ class PromptScoring:
     def token_ids_at(self, position: int) -> tuple[int, ...]:
         """Return the chosen tokens to score at a prompt position."""
         return self.token_ids[position if len(self.token_ids) > 1 else 0] if self.token_ids else ()
-
-    def table_size(self, prompt_length: int) -> int:
-        """Return how many logprobs of top tokens and of `token_ids` are computed for a prompt of this length."""
-        positions = max(0, prompt_length - self.start)
-        if len(self.token_ids) > 1:
-            return positions * self.top_k + sum(map(len, self.token_ids[self.start : prompt_length]))
-        return positions * (self.top_k + len(self.token_ids_at(0)))
 
     @cached_property
     def _extremes(self) -> tuple[int, int, int]:
@@ -436,10 +429,7 @@ class RolloutSpec:
         tokenizer_path: The directory of the tokenizer, if it is not the checkpoint's.
         attention_dp: The attention DP groups into which the `tp` ranks of a server are divided. The sizes in `engine`
             are those of one group.
-        initial_version: The weight version of the checkpoint.
-        keep_prefix_cache: Whether prefixes that were cached with older weights stay in use after a refit.
         discard_weights: Whether released weights are discarded instead of offloaded.
-        model_overrides: Fields that replace those of megatron-core's `TransformerConfig`.
     """
 
     hf_checkpoint: str
@@ -453,10 +443,7 @@ class RolloutSpec:
     _: KW_ONLY
     tokenizer_path: str | None = None
     attention_dp: int = 1
-    initial_version: int = field(default=0, compare=False)
-    keep_prefix_cache: bool = field(default=False, compare=False)
-    discard_weights: bool = field(default=False, compare=False)
-    model_overrides: Mapping[str, Any] | None = field(default=None, compare=False)
+    discard_weights: bool = False
 
     @property
     def attention_tp(self) -> int:

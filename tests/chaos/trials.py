@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import random
 import signal
@@ -31,7 +32,7 @@ from megatron_rollout.runtime.ray_utils import process_stat, send_signal
 from megatron_rollout.runtime.threads import wait_until
 from tests.chaos.proc_files import proc_file
 from trainer_hooks.audit import audit
-from trainer_hooks.cells.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault, relative_distance
+from trainer_hooks.cells.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
 from trainer_hooks.events.log import Event, read_events
 
@@ -248,6 +249,11 @@ def survived(trial: Trial, rollout: int, events: Sequence[Event]) -> Verdict:
     if not _commits(events, rollout):
         return Verdict(trial, f"rollout {rollout} was not committed", seconds)
     return Verdict(trial, "", seconds)
+
+
+def relative_distance(a: Sequence[float], b: Sequence[float]) -> float:
+    """Return |a - b| / |b| in the Euclidean norm."""
+    return math.dist(a, b) / math.hypot(*b)
 
 
 def _commits(events: Iterable[Event], rollout: int) -> list[Event]:

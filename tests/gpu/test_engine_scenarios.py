@@ -112,7 +112,8 @@ def test_chunked_and_recurrent_gated_deltanet_agree(make_rank):
     for parts in (chunked, ()):
         torch.manual_seed(0)
         history, states = (torch.randn_like(tensor[:7]) for tensor in cache)
-        out = gated_delta(layer, x, history, states, plan, 4, parts, ring=rank.engine.runner.cache.rings[0])
+        ring, eps = rank.engine.runner.cache.rings[0], layer.config.layernorm_epsilon
+        out = gated_delta(layer, x, history, states, plan, 4, parts, ring=ring, eps=eps)
         results.append([out.float(), *states])
     assert len(chunked) == 3
     for found, expected in zip(*results, strict=True):

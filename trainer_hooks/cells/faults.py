@@ -6,7 +6,6 @@ one of the driver's points fires when the driver reaches it.
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -187,8 +186,3 @@ def sketch(tensors: Iterable[Any], size: int = 64) -> list[float]:
         signs = torch.randint(2, flat.shape, generator=draw) * 2 - 1
         sums.index_add_(0, torch.randint(size, flat.shape, generator=draw), flat * signs)
     return sums.tolist()
-
-
-def relative_distance(a: Sequence[float], b: Sequence[float]) -> float:
-    """Return |a - b| / |b| in the Euclidean norm."""
-    return math.dist(a, b) / math.hypot(*b)

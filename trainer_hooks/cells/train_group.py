@@ -30,8 +30,6 @@ from trainer_hooks.cells.quorum import StepFailed as StepFailed
 from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.retries import Retries
 from trainer_hooks.cells.stragglers import Stragglers
-from trainer_hooks.cells.supervision.calls import Call as Call
-from trainer_hooks.cells.supervision.calls import Failed as Failed
 from trainer_hooks.cells.supervision.calls import Requests, blame, collect
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind

@@ -27,10 +27,8 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.events.formats import EVENT_LOG_FORMAT, check_format
-from trainer_hooks.events.log_schema import KINDS, EventError, check
+from trainer_hooks.events.log_schema import KINDS, check
 from trainer_hooks.migrations.built_in import migrate_event
-
-__all__ = ["KINDS", "Event", "EventError", "EventLog", "LogCorrupt", "LogInUse", "iter_events", "read_events"]
 
 logger = logging.getLogger(__name__)
 

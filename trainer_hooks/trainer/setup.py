@@ -92,7 +92,7 @@ def prepare(args: argparse.Namespace) -> Job:
         check_cells(args)
         add_dimensions(args)
         tokenizer = read_tokenizer(args)
-        prompts, held_out, warmup = _read_prompt_sets(args, tokenizer)
+        prompts, held_out, warmup = read_prompts(args, tokenizer)
         check_checkpoints(args, prompts)
         find_initial_policy(args)
         for data in filter(None, (prompts, held_out)):
@@ -281,22 +281,15 @@ def read_tokenizer(args: argparse.Namespace) -> Any:
     return tokenizer
 
 
-def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, PromptData | None, list[Prompt]]:
+def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, PromptData | None, PromptData | None]:
     """Read the training, evaluation and warm-up prompts. Raise OSError or ValueError for unusable files."""
-    prompts, held_out, warmup = _read_prompt_sets(args, tokenizer)
-    return prompts, held_out, warmup.prompts if warmup else []
-
-
-def _read_prompt_sets(
-    args: argparse.Namespace, tokenizer: Any
-) -> tuple[PromptData, PromptData | None, PromptData | None]:
     read = partial(
         PromptData,
         input_key=args.input_key,
         label_key=args.label_key,
         metadata_key=args.metadata_key,
         tool_key=args.tool_key,
-        metadata_columns=getattr(args, "metadata_columns", None) if args.custom_rm_path else (),
+        metadata_columns=args.metadata_columns if args.custom_rm_path else (),
         legacy_reading=args.load is not None and loaded_state(args)["data"]["legacy_reading"],
         tokenizer=tokenizer if args.apply_chat_template else None,
         template_kwargs=args.apply_chat_template_kwargs,

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import argparse
 import json
-import string
-import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -98,28 +94,3 @@ def _tokenizer(vocabulary: list[str], chat_template: str | None) -> Any:
     fast = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, **_SPECIAL)
     fast.chat_template = chat_template
     return fast
-
-
-def main(argv: Sequence[str] | None = None) -> int:
-    """Write the checkpoint that the command line describes, and return the exit status."""
-    parser = argparse.ArgumentParser(prog="python -m trainer_hooks.trainer.tiny_checkpoint", description=__doc__)
-    parser.add_argument("directory", help="where to write the checkpoint")
-    parser.add_argument("--kind", choices=KINDS, default="qwen3", help="model family (default: %(default)s)")
-    characters = f"{string.digits}{string.ascii_lowercase} +-*=<>:,.?"
-    parser.add_argument("--characters", default=characters, help="the vocabulary, one token per character")
-    parser.add_argument("--seed", type=int, default=0, help="seed of the random weights")
-    sizes = {"layers": 2, "hidden": 64, "heads": 4, "kv-heads": 2, "head-dim": 16, "ffn": 128, "max-positions": 512}
-    for name, size in sizes.items():
-        parser.add_argument(f"--{name}", type=int, default=size, help="default: %(default)s")
-    parser.add_argument("--untied", action="store_true", help="use separate embedding and output matrices")
-    options = vars(parser.parse_args(argv))
-    try:
-        print(make_checkpoint(options.pop("directory"), tied=not options.pop("untied"), **options))
-    except (OSError, ValueError) as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

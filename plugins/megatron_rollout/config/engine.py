@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from dataclasses import KW_ONLY, dataclass, fields, replace
 from typing import Any
 
 from megatron_rollout.config.flags import Flag, Number, count, flags_of, natural, one_of, option, positive, raise_if
@@ -40,7 +40,6 @@ class EngineConfig:
         logprobs_mode: "processed_logprobs" are log_softmax(logits / temperature), "raw_logprobs" are log_softmax(logits).
         async_scheduling: Whether the next step is scheduled while the current one runs. By default it is on a GPU.
         speculative_adaptive: Draft fewer tokens when acceptance is low or the batch is large. `deterministic` turns it off.
-        one_shot_all_reduce: Deprecated. It has no effect, since all-reduces always use NCCL.
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
         draft_defaults: The fields that were set only because speculative decoding is on by default. The engine
             resets them if the GPU has too little memory left for speculative decoding.
@@ -170,9 +169,8 @@ class EngineConfig:
         "With gumbel, more draft tokens are accepted, but a seed gives other tokens of the same distribution.",
         exact=True,
     )
-    one_shot_all_reduce: bool = option(False, None, exact=True)
     _: KW_ONLY
-    use_cuda_graphs_for_non_decode_steps: bool = field(default=True, compare=False, metadata={"exact": True})
+    use_cuda_graphs_for_non_decode_steps: bool = option(True, None, exact=True)
     return_indexer_topk: bool = option(
         False,
         None,

@@ -6,7 +6,7 @@ An invalid configuration raises one `ConfigError` that lists every problem.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 
 from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.config.flags import count, one_of, positive, raise_if
@@ -107,9 +107,6 @@ class RolloutConfig:
         skip_weight_load: Start engines and servers at the first refit instead of loading the checkpoint.
         trust_remote_code: Allow custom tokenizer code from the checkpoint.
         timeouts: The limits on all waits.
-        keep_prefix_cache_on_refit: Keep using prefixes that were cached with older weights.
-        release_weights_on_sleep: What sleep does with a colocated rollout model. "offload" moves it to host memory.
-            "discard" keeps no copy, so the cell is stale until its next refit.
     """
 
     layout: LayoutConfig = field(default_factory=LayoutConfig)
@@ -127,9 +124,6 @@ class RolloutConfig:
     skip_weight_load: bool = False
     trust_remote_code: bool = False
     timeouts: Timeouts = field(default_factory=Timeouts)
-    _: KW_ONLY
-    keep_prefix_cache_on_refit: bool = field(default=False, compare=False)
-    release_weights_on_sleep: str = field(default="offload", compare=False)
 
     def __post_init__(self) -> None:
         raise_if([*self._cell_problems(), *self._refit_problems(), *self._service_problems()])
@@ -173,7 +167,6 @@ class RolloutConfig:
     def _refit_problems(self) -> Iterator[str]:
         transport, backend = self.refit_transport, self.refit_backend
         yield from one_of("refit_transport", transport, REFIT_TRANSPORTS)
-        yield from one_of("release_weights_on_sleep", self.release_weights_on_sleep, ("offload", "discard"))
         if backend is None:
             if transport == "mcore":
                 yield f"refit_transport mcore needs refit_backend (one of {list(REFIT_BACKENDS)}), got None"
@@ -209,6 +202,4 @@ def rollout_spec(config: RolloutConfig, hf_checkpoint: str) -> RolloutSpec:
         load_weights=not (config.skip_weight_load or second_model),
         releasable_weights=second_model,
         trust_remote_code=config.trust_remote_code,
-        keep_prefix_cache=config.keep_prefix_cache_on_refit,
-        discard_weights=second_model and config.release_weights_on_sleep == "discard",
     )

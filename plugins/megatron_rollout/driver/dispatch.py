@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import logging
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
@@ -81,7 +80,6 @@ class Dispatcher:
         self._keep_partial = keep_partial and isinstance(router, Router)
         self._lock = threading.RLock()
         self._samples: dict[str, _Sample] = {}
-        self._completed: Counter[int] = Counter()  # The finished samples of each cell, for `completed`.
         self._closed = False
         self._unseeded = itertools.count()
         for cell in cells:
@@ -254,7 +252,6 @@ class Dispatcher:
             if not self.router.complete(item.request_id, cell.index):
                 return
             sample = self._samples.pop(item.request_id)
-            self._completed[cell.index] += 1
         sample.output.set_result(replace(item, cell=cell.index))
 
     def _no_cells(self) -> str:

@@ -107,12 +107,10 @@ class Batch:
         return replace(self, sampling=n, counts=np.ones(n, np.int32), width=1, lag=self.lag + self.width - 1, **arrays)
 
     @classmethod
-    def dummy(
-        cls, block: int, block_size: int, slot: int, *, prefill: bool, tokens: int = 1, state_slot: int | None = None
-    ) -> Batch:
+    def dummy(cls, block: int, block_size: int, slot: int, *, prefill: bool, tokens: int = 1, state_slot: int) -> Batch:
         """Return a batch of one fake request, for warm-up and idle steps.
 
-        It writes only to the spare KV `block`, request `slot` and `state_slot`, which defaults to `slot`.
+        It writes only to the spare KV `block`, request `slot` and `state_slot`.
         """
         zero = np.zeros(1, np.int32)
         return cls(
@@ -126,6 +124,6 @@ class Batch:
             tokens=zero.repeat(tokens),
             positions=zero.repeat(tokens),
             places=zero.repeat(tokens) + block * block_size,
-            states=np.array([[-1, slot if state_slot is None else state_slot, 0, 0]], np.int32),
+            states=np.array([[-1, state_slot, 0, 0]], np.int32),
             stored=np.zeros((1, 3), np.int32),
         )

@@ -54,9 +54,3 @@ class Counters:
             overdue_turns=self.overdue_turns,
             episodes_that_fit=self.episodes_that_fit,
         )
-
-    @prefill.setter
-    def prefill(self, counts: PrefillCounts) -> None:
-        self.prefill_tokens, self.repeated_prefill_tokens = counts.tokens, counts.repeated_tokens
-        self.held_requests, self.episodes_that_fit = counts.held_requests, counts.episodes_that_fit
-        self.returned_turns, self.overdue_turns = counts.returned_turns, counts.overdue_turns

@@ -158,7 +158,6 @@ def plain_scores(
     temperature: float,
     vocab_size: int,
     groups: Any,
-    padded_to: int = 0,
 ) -> dict[str, Any]:
     """Score a prompt by the forward pass of training, without cache or graphs. Collective over the cell."""
     chunk = ScoredChunk(ids, scoring, range(len(ids)), temperature, vocab_size)
@@ -166,7 +165,7 @@ def plain_scores(
     tokens = torch.tensor(ids, device=device())
     pipeline, length = groups.pp, len(tokens)
     shards = groups.tp.size() if model.config.sequence_parallel else 1
-    padded = torch.nn.functional.pad(tokens, (0, -(-max(length, padded_to) // shards) * shards - length))
+    padded = torch.nn.functional.pad(tokens, (0, -length % shards))
 
     def project(*, hidden_states: torch.Tensor, output_layer: Any, output_weight: Any, **_: Any) -> torch.Tensor:
         sharded, output_layer.sequence_parallel = output_layer.sequence_parallel, False

@@ -14,7 +14,6 @@ from __future__ import annotations
 import bisect
 import heapq
 import itertools
-import math
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 
@@ -35,7 +34,6 @@ from megatron_rollout.engine.images import cache_tokens
 from megatron_rollout.engine.megatron_checks import check_admission, check_allocator, check_names
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.engine.step_costs import StepCosts
-from megatron_rollout.types import PrefillCounts
 
 check_names()
 
@@ -88,23 +86,23 @@ class Scheduler(DynamicInferenceEngine):
         context: PagedContext,
         on_preempt: Callable[[Sample], None],
         *,
-        max_hold_steps: int = 0,
-        max_hold_seconds: float = math.inf,
-        costs: StepCosts | None = None,
-        counters: Counters | None = None,
+        max_hold_steps: int,
+        max_hold_seconds: float,
+        costs: StepCosts,
+        counters: Counters,
     ) -> None:
         super().__init__(TextGenerationController(GPTInferenceWrapper(model, context), tokenizer=None), context)
         self._loop = _NoEventLoop()
         self.samples: dict[int, Sample] = {}
         self.now = 0.0
-        self._counters = counters or Counters()
+        self._counters = counters
         self._count_free_blocks()
         self._on_preempt = on_preempt
         self._ids = itertools.count()
         self._had_images = False
         self._turns = Turns(context.block_size_tokens)
         capacity = context.kv_block_allocator.pool_size * context.block_size_tokens
-        self._rule = HoldRule(self._turns, costs or StepCosts(), cache_tokens=capacity, max_ends=context.max_ends)
+        self._rule = HoldRule(self._turns, costs, cache_tokens=capacity, max_ends=context.max_ends)
         self._max_hold_steps = max_hold_steps
         self._max_hold_seconds = max_hold_seconds
         #: A heap of the first arrival and the id of each sample that has been held.
@@ -119,19 +117,6 @@ class Scheduler(DynamicInferenceEngine):
     def preemptions(self) -> int:
         """How often a sample was preempted because the KV cache was full."""
         return self._counters.preemptions
-
-    @preemptions.setter
-    def preemptions(self, count: int) -> None:
-        self._counters.preemptions = count
-
-    @property
-    def prefill_counts(self) -> PrefillCounts:
-        """The prefilled tokens so far, and the requests that the latest step held back."""
-        return self._counters.prefill
-
-    @prefill_counts.setter
-    def prefill_counts(self, counts: PrefillCounts) -> None:
-        self._counters.prefill = counts
 
     def add(self, sample: Sample) -> None:
         """Queue a new sample. A short one overtakes long ones that came just before it, so health checks do not starve."""

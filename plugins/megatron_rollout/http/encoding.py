@@ -42,9 +42,6 @@ class Rows:
     def __init__(self, rows: Iterable[Any]) -> None:
         self._rows = iter(rows)
 
-    def __iter__(self) -> Iterator[Any]:
-        return self._rows
-
     def pieces(self) -> Iterator[bytes]:
         yield b"["
         count, separator = 1, b""

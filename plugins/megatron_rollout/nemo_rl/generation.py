@@ -15,6 +15,7 @@ from megatron_rollout.config.flags import ConfigError, raise_if
 from megatron_rollout.config.rollout import RolloutConfig
 from megatron_rollout.driver.cell import MakeActors
 from megatron_rollout.generation import GenerationFailed, describe_failure
+from megatron_rollout.model.hub import local_checkpoint
 from megatron_rollout.model.vision.processor import ImageProcessor
 from megatron_rollout.nemo_rl import setup
 from megatron_rollout.nemo_rl.batches import batch_of, requests_of, with_images
@@ -116,7 +117,7 @@ class MegatronGeneration(RefitGeneration):
             ),
         ]
         raise_if(text for broken, text in rules if broken)
-        checkpoint = setup.local_checkpoint(str(hf_checkpoint))
+        checkpoint = local_checkpoint(str(hf_checkpoint))
         if processor is not None:
             try:
                 self._images = ImageProcessor(checkpoint, processor)

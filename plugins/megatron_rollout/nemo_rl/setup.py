@@ -28,7 +28,6 @@ from megatron_rollout.config.flags import ConfigError, one_of, raise_if
 from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig
 from megatron_rollout.distributed.ports import HeldPort, base_url, is_loopback
 from megatron_rollout.driver.cell import MakeActors
-from megatron_rollout.model.hub import local_checkpoint as local_checkpoint
 from megatron_rollout.runtime.placement import Cells, Cluster
 from megatron_rollout.runtime.ray_utils import get, ray
 from megatron_rollout.types import SamplingParams

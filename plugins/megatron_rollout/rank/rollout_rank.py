@@ -93,7 +93,6 @@ class RolloutRank(SGLangUpdates, PeerCopy):
                 pp=spec.pp,
                 sequence_parallel=spec.sequence_parallel,
                 dtype=getattr(torch, spec.engine.dtype),
-                **(spec.model_overrides or {}),
             )
             model = build_model(
                 self.architecture,
@@ -130,8 +129,6 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             mtp=self.mtp,
         )
         self.fingerprint = self._shared_fingerprint() if spec.engine.true_on_policy else None
-        if spec.initial_version:
-            self.engine.set_version(spec.initial_version)
         self.updates = WeightUpdates(
             self.engine,
             model,
@@ -140,7 +137,6 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             group=self.cell_group,
             memory=self._memory,
             adapter=self.adapter,
-            keep_prefix_cache=spec.keep_prefix_cache,
         )
         self.refit_member = RefitMember()
         self._trainer = trainer

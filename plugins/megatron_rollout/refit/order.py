@@ -68,7 +68,6 @@ class WeightUpdates:
         group: The ranks of the cell.
         memory: The weights' memory, if it can be released.
         adapter: The LoRA adapter, which a write of the base weights unloads.
-        keep_prefix_cache: Whether prefixes that were cached with older weights stay in use.
     """
 
     def __init__(
@@ -81,7 +80,6 @@ class WeightUpdates:
         group: dist.ProcessGroup,
         memory: WeightMemory | None,
         adapter: Adapter,
-        keep_prefix_cache: bool = False,
     ) -> None:
         self._engine = engine
         self._model = model
@@ -89,7 +87,6 @@ class WeightUpdates:
         self._suspended_here = False
         self._memory = memory
         self._adapter = adapter
-        self._keep_prefix_cache = keep_prefix_cache
         #: How many consecutive updates have kept the prefix cache, and the adapter's name after the latest update.
         self._updates_kept = 0
         self._cached_adapter = adapter.name
@@ -279,7 +276,7 @@ class WeightUpdates:
         refresh_module_caches(self._model)
         self._updates_kept += 1
         cache_may_stay = self._engine.config.prefix_cache_versions and self.in_place
-        if not (self._keep_prefix_cache or (cache_may_stay and self._adapter.name == self._cached_adapter)):
+        if not (cache_may_stay and self._adapter.name == self._cached_adapter):
             self._drop_prefix_cache()
         self._cached_adapter = self._adapter.name
         fault_point("refit_stamp")

@@ -56,7 +56,6 @@ HARMLESS = (
 #: Ignored flags that the server's parser defines all the same.
 PARSED = ("cuda-graph-backend-prefill", "disable-piecewise-cuda-graph", "enable-torch-symm-mem")
 #: The launchers pass this flag, since they have warned about the user's flags and the rest are the framework's.
-#: A server of an earlier release accepts it because of its prefix.
 NO_WARNINGS = "--log-no-ignored-flags"
 
 #: What differs from SGLang, by patterns of the start of a name.

@@ -27,7 +27,6 @@ class Server:
         tp: The TP size of one of the `architecture.attention_dp` groups that this server has.
         attention_dp: The groups into which SGLang would divide the GPUs for attention.
         budget: The bytes per GPU for weights and KV cache.
-        one_shot_all_reduce: It has no effect.
         groups_flag: The flag for the number of groups in the user's release of SGLang.
     """
 
@@ -38,7 +37,6 @@ class Server:
     gpus_per_node: int
     attention_dp: int
     budget: float
-    one_shot_all_reduce: bool = False
     groups_flag: str = "--sglang-dp-size"
 
 

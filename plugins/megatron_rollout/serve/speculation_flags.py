@@ -16,8 +16,7 @@ from megatron_rollout.config.flags import field_values, option_group
 
 logger = logging.getLogger(__name__)
 
-#: The launchers and the SGLang plugin give this flag to every server. A server of an earlier release ignores it with a
-#: warning, because of its prefix.
+#: The launchers and the SGLang plugin give this flag to every server.
 BY_DEFAULT = "--speculative-by-default"
 
 _ALGORITHMS = {"EAGLE": "mtp", "NEXTN": "mtp", "MTP": "mtp", "NGRAM": "ngram"}

@@ -13,8 +13,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Hashable, Iterator, Mapping, Sequence, Set
-from dataclasses import KW_ONLY, dataclass, field
-from enum import Enum
+from dataclasses import dataclass
 from itertools import chain
 from typing import Any
 
@@ -23,9 +22,6 @@ import numpy as np
 from megatron_rollout.sharding.partitioning import differencing, longest_first
 
 logger = logging.getLogger(__name__)
-
-# This module used to be a package. Python resolves the old paths of its submodules only if it has a `__path__`.
-__path__: list[str] = []
 
 #: Shard column that holds the batch index of each row.
 PARTITION = "partition"
@@ -54,36 +50,6 @@ _DIFFERENCING_MAX = 128
 _SHOWN = 8
 
 
-class ColumnKind(Enum):
-    """Whether a column is divided among the shards or shared by them."""
-
-    PER_SAMPLE = "per sample"
-    BATCH_WIDE = "batch-wide"
-
-
-class Shard(dict[str, Any]):
-    """One cell's columns of a batch, as a dict that also records how the batch was split. `dict(shard)` drops that.
-
-    Attributes:
-        num_rows: The total number of samples in all shards of this split.
-        kinds: The kind of each column.
-        derived: The columns that the split added, other than `partition`.
-    """
-
-    def __init__(
-        self,
-        columns: Mapping[str, Any] | None = None,
-        *,
-        num_rows: int = 0,
-        kinds: Mapping[str, ColumnKind] | None = None,
-        derived: frozenset[str] = frozenset(),
-    ) -> None:
-        super().__init__(columns or {})
-        self.num_rows = num_rows
-        self.kinds = dict(kinds or {})
-        self.derived = derived
-
-
 def split_train_data_by_dp(
     args: Any,
     data: Mapping[str, Any],
@@ -92,7 +58,7 @@ def split_train_data_by_dp(
     weights: Sequence[float] | None = None,
     skip: Set[int] = frozenset(),
     steps: Sequence[Sequence[int]] | None = None,
-) -> list[Shard]:
+) -> list[dict[str, Any]]:
     """Split a batch into `dp_size` shards, one per cell.
 
     If a step has at least `dp_size` samples, every shard gets some. Samples that `plan_steps` drops are in no shard.
@@ -152,14 +118,8 @@ def split_train_data_by_dp(
             partitions[shard] += samples
         assigned += len(step)
 
-    shared = {name for name, value in data.items() if name in wide or _row_count(value) != num_samples}
     return [
-        Shard(
-            {PARTITION: partition, STEP_ROWS: rows} | take_rows(columns, partition, of=num_samples) | wide,
-            num_rows=sum(map(len, partitions)),
-            kinds={name: ColumnKind.BATCH_WIDE if name in shared else ColumnKind.PER_SAMPLE for name in data},
-            derived=frozenset({STEP_ROWS, *columns.keys() - data.keys()}),
-        )
+        {PARTITION: partition, STEP_ROWS: rows} | take_rows(columns, partition, of=num_samples) | wide
         for partition, rows in zip(partitions, step_rows, strict=True)
     ]
 
@@ -207,10 +167,10 @@ def check_batch(data: Mapping[str, Any]) -> int:
     return num_samples
 
 
-def _count_samples(data: Mapping[str, Any], per_sample: Set[str] = PER_SAMPLE, wide: Set[str] = BATCH_WIDE) -> int:
+def _count_samples(data: Mapping[str, Any]) -> int:
     """Count the rows of the known per-sample columns or, if there are none, of all columns that have rows."""
-    rows = {name: _row_count(value) for name, value in data.items() if name not in wide and value is not None}
-    known = {name: count for name, count in rows.items() if name in per_sample}
+    rows = {name: _row_count(value) for name, value in data.items() if name not in BATCH_WIDE and value is not None}
+    known = {name: count for name, count in rows.items() if name in PER_SAMPLE}
     for name, count in known.items():
         if count is None:
             raise ValueError(f"column '{name}' is a {type(data[name]).__name__}: it needs one row per sample")
@@ -402,25 +362,18 @@ class Normalisation:
         rollout_mask_sums: For each sample, the sum of the loss masks of its whole rollout.
         num_tokens: The sum of all loss masks in the step.
         num_rollouts: Number of rollouts, including fully masked ones.
-        samples: The step's sample indices.
     """
 
     rollout_mask_sums: list[float]
     num_tokens: float
     num_rollouts: int
-    _: KW_ONLY
-    samples: tuple[int, ...] = field(default=(), compare=False)
 
 
-def normalisation(data: Mapping[str, Any], samples: Sequence[int] | None = None) -> Normalisation:
-    """Compute the loss denominators for one step.
-
-    Args:
-        data: The batch. Without `loss_masks`, every response token counts.
-        samples: The step's sample indices. The default is the whole batch.
+def normalisation(data: Mapping[str, Any]) -> Normalisation:
+    """Compute the loss denominators for the batch of one step. Without `loss_masks`, every response token counts.
 
     Raises:
-        ValueError: The batch has neither `loss_masks` nor `response_lengths`, or a rollout is only partly in the step.
+        ValueError: The batch has neither `loss_masks` nor `response_lengths`.
     """
     num_samples = _count_samples(data)
     if data.get("loss_masks") is not None:
@@ -429,19 +382,11 @@ def normalisation(data: Mapping[str, Any], samples: Sequence[int] | None = None)
         sums = [float(length) for length in _as_list(data["response_lengths"])]
     else:
         raise ValueError("the batch has neither column 'loss_masks' nor 'response_lengths': nothing to normalize by")
-    chosen = range(num_samples) if samples is None else samples
     rollouts = _rollout_ids(data, num_samples)
-    totals = dict.fromkeys((rollouts[i] for i in chosen), 0.0)
-    for i in chosen:
-        totals[rollouts[i]] += sums[i]
-    outside = [i for i in sorted(set(range(num_samples)) - set(chosen)) if rollouts[i] in totals]
-    if outside:
-        raise ValueError(
-            f"rollout {rollouts[outside[0]]} is only partly in the step: samples {outside[:_SHOWN]} are not"
-        )
-    return Normalisation(
-        [totals[rollouts[i]] for i in chosen], sum(totals.values()), len(totals), samples=tuple(chosen)
-    )
+    totals = dict.fromkeys(rollouts, 0.0)
+    for rollout, mask_sum in zip(rollouts, sums, strict=True):
+        totals[rollout] += mask_sum
+    return Normalisation([totals[rollout] for rollout in rollouts], sum(totals.values()), len(totals))
 
 
 # -- columns ------------------------------------------------------------------------------------------------------------

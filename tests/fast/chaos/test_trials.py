@@ -24,10 +24,11 @@ from tests.chaos.trials import (
     judge,
     pairs_of,
     quick_trials,
+    relative_distance,
     sessions,
 )
 from trainer_hooks.cells import faults
-from trainer_hooks.cells.faults import Fault, FaultPlan, parse_fault, relative_distance, sketch
+from trainer_hooks.cells.faults import Fault, FaultPlan, parse_fault, sketch
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.events.log import Event, EventLog, read_events
 from trainer_hooks.trainer.options import parse_args, validate

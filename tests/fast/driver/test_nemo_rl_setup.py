@@ -17,11 +17,11 @@ from pydantic import BaseModel
 from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig, rollout_spec
+from megatron_rollout.model.hub import local_checkpoint
 from megatron_rollout.nemo_rl import MegatronGeneration
 from megatron_rollout.nemo_rl.setup import (
     effective_megatron_cfg,
     layout_of,
-    local_checkpoint,
     merged_megatron_cfg,
     nvlink_domain_span,
     rollout_config,

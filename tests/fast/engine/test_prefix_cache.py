@@ -67,7 +67,7 @@ def _overflow(rank, world, checkpoint, prefix_cache):
         for delta in engine.step().deltas:
             left[delta.request_id] -= 1
             engine.abort([delta.request_id] * (not left[delta.request_id]))
-    assert engine.tokens_generated == generated
+    assert engine.counters.generated_tokens == generated
     return (engine.context.lifetime_prefill_token_count - prompts) / generated, engine.scheduler.preemptions
 
 

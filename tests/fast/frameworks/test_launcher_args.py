@@ -331,11 +331,6 @@ def test_streams_are_retried_in_the_manager_of_slime_0_4(monkeypatch):
     assert calls == ["retries", "loads the function"]
 
 
-def test_the_framework_can_still_be_passed_as_host():
-    with pytest.warns(DeprecationWarning, match="host="), pytest.raises(SystemExit, match="trainer_hooks.fake"):
-        launch(host=make_host(), argv=[])
-
-
 def test_miles_router_is_recognized_under_its_newer_option(checkpoints, caplog):
     scoring = dict(rollout_top_logprobs_num=4)
     assert miles.problems(host_args(checkpoints["qwen3"], **scoring, router="miles")) == [] and not caplog.text

@@ -7,6 +7,7 @@ import pytest
 from chat_model import END_THINK, chat_tokenizer
 from frontend_support import FakeEngine, served
 
+from megatron_rollout.http.chat.template import plain_message
 from megatron_rollout.http.errors import RequestError
 from megatron_rollout.http.openai import ChatRequest, render_chat
 from megatron_rollout.http.tokenization import TokenText
@@ -137,3 +138,10 @@ def test_a_deeply_nested_tool_is_a_bad_request():
             f"{handle.url}/v1/chat/completions", content=body, headers={"content-type": "application/json"}
         )
     assert (reply.status_code, reply.json()["message"]) == (400, "a value in the body is nested too deeply")
+
+
+def test_a_plain_message_only_decodes_the_arguments_of_its_calls():
+    """The built-in trainer renders its prompts from such messages, so any other change would alter those of a run."""
+    call = {"id": "1", "function": {"name": "f", "arguments": '{"a": 1}', "strict": True}}
+    plain = plain_message({"role": "assistant", "tool_calls": [call]}, "messages.0")
+    assert plain["tool_calls"] == [{"id": "1", "function": {"name": "f", "arguments": {"a": 1}, "strict": True}}]

@@ -15,7 +15,8 @@ import pytest
 
 from trainer_hooks.audit import audit, main
 from trainer_hooks.cells.quorum import Arbiter, Attempt, Step
-from trainer_hooks.events.log import KINDS, Event, EventError, EventLog, LogCorrupt, LogInUse, _encode, read_events
+from trainer_hooks.events.log import Event, EventLog, LogCorrupt, LogInUse, _encode, read_events
+from trainer_hooks.events.log_schema import KINDS, EventError
 
 Events = list[tuple[str, dict[str, Any]]]
 

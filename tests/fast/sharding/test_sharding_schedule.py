@@ -151,10 +151,6 @@ def test_normalization_counts_whole_rollouts_of_the_step() -> None:
     counts = normalisation(data)
     assert counts.rollout_mask_sums == [4, 2, 0, 4, 2]
     assert (counts.num_tokens, counts.num_rollouts) == (6, 3)
-    step = normalisation(data, samples=[1, 2, 4])
-    assert (step.rollout_mask_sums, step.num_tokens, step.num_rollouts) == ([2, 0, 2], 2, 2)
-    with pytest.raises(ValueError, match=r"rollout a is only partly in the step: samples \[3\] are not"):
-        normalisation(data, samples=[0, 1, 2, 4])
     assert normalisation({"response_lengths": [3, 4]}).num_tokens == 7
     with pytest.raises(ValueError, match="neither column 'loss_masks' nor 'response_lengths'"):
         normalisation({"tokens": [[1]]})

@@ -27,7 +27,7 @@ FAULTS = {
         "No check fails with --rollout-kv-mode recompute.",
     ),
     "the prefix cache outlives an update": (
-        ("refit/order.py", "if not (self._keep_prefix_cache or", "if not (True or"),
+        ("refit/order.py", "if not (cache_may_stay and", "if not (True or"),
         "",
         "weight update",
         "No check fails with --disable-radix-cache.",

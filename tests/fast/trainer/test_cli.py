@@ -396,7 +396,7 @@ def test_warm_up_formats_prompts_like_rollouts(tmp_path: Path) -> None:
     args = parse_args([*BACKEND, *options])
     add_dimensions(args)
     prompts, _, warmup = read_prompts(args, read_tokenizer(args))
-    assert [p.prompt for p in prompts.prompts] == [p.prompt for p in warmup] == ["a>", "a>"]
+    assert [p.prompt for p in prompts.prompts] == [p.prompt for p in warmup.prompts] == ["a>", "a>"]
 
 
 def test_use_kl_loss_measures_kl_without_a_coefficient(checkpoint: Path) -> None:

@@ -66,7 +66,6 @@ class Fleet:
         clock: Callable[[], float] = time.monotonic,
         hardware: Hardware | None = None,
         relocation: Relocation | None = None,
-        trials: object = None,  # Deprecated, and ignored.
     ) -> None:
         ray_utils.forbid_automatic_start()
         self.side = side

@@ -6,7 +6,6 @@ import math
 from collections import Counter
 from dataclasses import dataclass, field
 
-from trainer_hooks.cells.supervision.limits import SLOWEST as SLOWEST
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 
 #: After this many hangs or timeouts without useful work in between, a cell is out of restarts on its current GPUs.
@@ -25,7 +24,6 @@ class RestartPolicy:
             twice as long as the previous one.
         backoff_max_s: The longest delay.
         retry_s: The shortest delay after which a cell that is out of restarts is tried again.
-        retry_max_s: Only the deprecated `retry_delay_s` reads it.
         stall_s: A failed start or heal counts as a hang if the other cells have waited this long for it.
         lost_share: The fraction of the run's time that retrying a cell that is out of restarts may waste. The next
             retry is due after the time lost to the last one, divided by this fraction.
@@ -36,7 +34,6 @@ class RestartPolicy:
     backoff_s: float = 1.0
     backoff_max_s: float = 60.0
     retry_s: float = 60.0
-    retry_max_s: float = 1800.0
     stall_s: float = 30.0
     lost_share: float = 0.1
 

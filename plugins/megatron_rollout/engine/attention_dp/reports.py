@@ -16,7 +16,6 @@ from megatron_rollout.engine.attention_dp.draft_length import DraftReport
 from megatron_rollout.engine.counters import Counters
 from megatron_rollout.engine.engine import StepResult
 from megatron_rollout.engine.routed_experts import Int32Bytes
-from megatron_rollout.types import PrefillCounts
 
 
 @dataclass(frozen=True)
@@ -29,7 +28,6 @@ class Report:
         occupancy: The running requests, and the tokens in their KV blocks.
         lockstep: The group's `Engine.lockstep_state`.
         result_bytes: The size of the result that it sends to the leader.
-        prefill: Unused. Earlier releases reported these counts apart.
         counters: The group's own counts.
         drafts: What the groups need to agree on the next draft length, after a step of an engine with drafts.
     """
@@ -39,7 +37,6 @@ class Report:
     occupancy: tuple[int, int]
     lockstep: dict[str, int]
     result_bytes: int = 0
-    prefill: PrefillCounts = PrefillCounts()
     counters: Counters = field(default_factory=Counters)
     drafts: DraftReport = DraftReport()
 

@@ -50,7 +50,7 @@ class PagedContext(ContextWithoutCache):
         size: CacheSize,
         groups: ProcessGroupCollection,
         *,
-        recurrent: RecurrentConfig | bool | None,
+        recurrent: RecurrentConfig | None,
     ) -> None:
         lru = PrefixCachingEvictionPolicy.LRU
         tokens = config.max_tokens or 0
@@ -85,8 +85,7 @@ class PagedContext(ContextWithoutCache):
             self.snapshots = StateSnapshots(range(pool))  # The cache has one more slot, for dummy steps.
             # A conversation that runs has its state beside the two that it leaves.
             self.max_ends = max(size.snapshots, 2 * pool // 3, 1)
-        # Earlier releases passed True for `recurrent`. An interval of 1 suits every ring.
-        interval = recurrent.write_interval if isinstance(recurrent, RecurrentConfig) else 1
+        interval = recurrent.write_interval if recurrent else 1
         self._state_writes = StateWrites(config.max_requests, interval)
         #: For each slot, the tokens in its request's latest snapshot.
         self._snapshot_at = np.zeros(config.max_requests, np.int32)

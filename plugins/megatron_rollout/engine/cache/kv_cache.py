@@ -9,7 +9,6 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from megatron_rollout.config.engine import MAX_DRAFT_TOKENS
 from megatron_rollout.engine.cache.fp8 import FP8
 from megatron_rollout.engine.cache.memory import StaticMemory, free_pinned_memory
 from megatron_rollout.engine.cache.state_ring import StateRing
@@ -31,10 +30,9 @@ class KVCache:
         slots: The number of recurrent states.
         tp: The tensor-parallel size.
         dtype: The type of the activations.
-        unverified: Ignored. Earlier releases kept so many inputs for a second pass.
         fp8: Whether keys and values are in FP8 instead of `dtype`.
         window_pages: The number of blocks in the layers with a sliding window, or 0 if they have `blocks` too.
-        ring_size: The size of the recurrent layers' rings. By default, each slot has one that suits any engine.
+        ring_size: The size of the recurrent layers' rings. Only a model with such layers needs it.
 
     Attributes:
         attention: For each attention layer, keys and values, [blocks, block size, KV heads, width]. With MLA both are
@@ -56,7 +54,6 @@ class KVCache:
         slots: int,
         tp: int,
         dtype: torch.dtype,
-        unverified: int = 0,
         fp8: bool = False,
         window_pages: int = 0,
         ring_size: RingSize | None = None,
@@ -82,7 +79,7 @@ class KVCache:
         if a.recurrent:
             shapes.append(((len(recurrent), slots, a.recurrent.window - 1, a.recurrent.channels // tp), dtype))
             shapes.append(((len(recurrent), slots, *a.recurrent.state_shape(tp)), torch.float32))
-            ring_size = ring_size or RingSize.for_drafts(a.recurrent, slots, MAX_DRAFT_TOKENS)
+            assert ring_size is not None
             shapes += StateRing.shapes(a.recurrent, ring_size, tp, dtype) * len(recurrent)
         indexers = {layer: indexer for layer in layers if (indexer := a.indexer_of(layer))}
         shapes += [

@@ -47,16 +47,13 @@ class GatedDelta(RecurrentLayer):
         )
 
     def forward(
-        self, hidden_states: Tensor, *, inference_context: Any = None, packed_seq_params: Any = None, **_: Any
+        self, hidden_states: Tensor, *, packed_seq_params: Any = None, **_: Any
     ) -> tuple[Tensor, Tensor | None]:
         projected = self.in_proj(hidden_states)[0]
         s, b = projected.shape[:2]
         tokens = projected.transpose(0, 1).flatten(0, 1)  # Concatenate the sequences.
-        if inference_context is not None:  # Only megatron-core's own engine passes one.
-            out = self._generate(tokens, inference_context)
-        else:
-            packed = packed_seq_params is not None and packed_seq_params.qkv_format == "thd"
-            out, _ = self._sequences(tokens, padded_lengths(packed_seq_params) if packed else [s] * b)
+        packed = packed_seq_params is not None and packed_seq_params.qkv_format == "thd"
+        out, _ = self._sequences(tokens, padded_lengths(packed_seq_params) if packed else [s] * b)
         return self.out_proj(out.view(b, s, -1).transpose(0, 1).contiguous())
 
     # -- generation ---------------------------------------------------------------------------------------------
