@@ -31,7 +31,6 @@ class _Sample:
     request: GenerationRequest
     output: Future[GenerationOutput] = field(default_factory=Future)
     arrived: list[TokenDelta] = field(default_factory=list)
-    on_delta: Callable[[TokenDelta], None] | None = None
 
     def __post_init__(self) -> None:
         self.output.set_running_or_notify_cancel()  # Prevent cancellation, so that `set_result` always succeeds.
@@ -74,7 +73,6 @@ class Dispatcher:
         self.router = router
         self.cells: dict[int, RolloutCell] = {}
         self.may_recover = may_recover
-        self.answer_timeout_s = _SILENT_S
         self._first_cause = ""
         self.on_cell_down = on_cell_down
         self._keep_partial = keep_partial and isinstance(router, Router)
@@ -87,16 +85,14 @@ class Dispatcher:
 
     # -- requests -------------------------------------------------------------------------------------------------
 
-    def submit(
-        self, requests: Sequence[GenerationRequest], on_delta: Callable[[TokenDelta], None] | None = None
-    ) -> list[Future[GenerationOutput]]:
-        """Queue requests and return their futures, which always resolve to an output. Callbacks must not block.
+    def submit(self, requests: Sequence[GenerationRequest]) -> list[Future[GenerationOutput]]:
+        """Queue requests and return their futures, which always resolve to an output. Their callbacks must not block.
 
         Raises:
             NoCells: No cell is up, and none may come back.
         """
         requests = [self._seeded(request) for request in requests]
-        samples = [_Sample(request, on_delta=on_delta) for request in requests]
+        samples = [_Sample(request) for request in requests]
         with self._lock:
             if not self.router.up and not self.may_recover():
                 raise NoCells(self._no_cells())
@@ -124,8 +120,7 @@ class Dispatcher:
                 sample = self._samples.get(request.request_id)
                 by_cell.setdefault(cell, []).append(sample.request if sample else request)
             for cell, requests in by_cell.items():
-                streamed = any((pending := self._samples.get(r.request_id)) and pending.on_delta for r in requests)
-                self.cells[cell].submit(requests, stream=self._keep_partial or streamed)
+                self.cells[cell].submit(requests, stream=self._keep_partial)
 
     def abort(self, request_ids: Iterable[str]) -> None:
         """Abort requests. Queued ones resolve immediately, and running ones when their cell returns them."""
@@ -224,7 +219,7 @@ class Dispatcher:
     def _collect(self, cell: RolloutCell) -> None:
         while not self._closed and self.cells.get(cell.index) is cell:
             try:
-                items = cell.collect(_POLL_S, self.answer_timeout_s)
+                items = cell.collect(_POLL_S, _SILENT_S)
                 for item in items:
                     if isinstance(item, CellFailed):
                         raise CellDead(f"rollout cell {cell.index}: {item.cause}")
@@ -243,11 +238,8 @@ class Dispatcher:
             if self.cells.get(cell.index) is not cell or self.router.cell_of(item.request_id) != cell.index:
                 return
             if isinstance(item, TokenDelta):
-                sample = self._samples[item.request_id]
-                if self._keep_partial or sample.on_delta:
-                    sample.arrived.append(item)
-                if sample.on_delta:
-                    sample.on_delta(item)
+                if self._keep_partial:
+                    self._samples[item.request_id].arrived.append(item)
                 return
             if not self.router.complete(item.request_id, cell.index):
                 return

@@ -190,7 +190,6 @@ class Cluster:
     """
 
     def __init__(self, bundles_per_node: Sequence[int], *, use_gpus: bool) -> None:
-        self.bundles_per_node = tuple(bundles_per_node)
         self.world_size = sum(bundles_per_node)
         self.use_gpus = use_gpus
         #: The scheduling strategies of each placement group that is reserved.
