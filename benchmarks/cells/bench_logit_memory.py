@@ -39,7 +39,7 @@ import torch
 from benchmarks.peak_memory import peak_bytes
 from benchmarks.result_file import commit, machine, write_json
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 
 VOCABULARY, LENGTH, PACK = 8192, 256, 1024
@@ -115,7 +115,7 @@ def main() -> None:
     frameworks: dict[str, Any] = {}
     if given.output and given.output.exists():
         frameworks = json.loads(given.output.read_text())["frameworks"]
-    frameworks["miles-rl" if PACKAGED else FRAMEWORK] = {"layouts": own, "commit": commit()}
+    frameworks[FRAMEWORK] = {"layouts": own, "commit": commit()}
     pairs = [pair for one in frameworks.values() for pair in one["layouts"].values()]
     without = [pair["without"] for pair in pairs]
     figures = {

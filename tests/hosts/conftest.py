@@ -21,10 +21,11 @@ import pytest  # noqa: E402
 from tests.chaos.testbed import no_gpu  # noqa: E402
 from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager  # noqa: E402
 
-# The framework of this environment, as the `only` marker names it.
-HERE_IS = "miles-rl" if no_gpu.PACKAGED else no_gpu.FRAMEWORK
-if HERE_IS == "miles" and has_rollout_manager():
-    HERE_IS = "miles-0.1"
+#: The tests without the mark `only` run for these.
+DEFAULT_TARGETS = ("slime", "miles-0.1")
+# The framework of this environment, as that mark names it. The head of Miles' pull request 2542 stands in for v0.1.1 and
+# later, because it has their worker manager and runs on the libraries of v0.1.0.
+HERE_IS = "slime" if no_gpu.FRAMEWORK == "slime" else "miles-0.1" if has_rollout_manager() else "miles-stand-in"
 # The optional parts of this environment, which that marker can name too.
 ALSO_HERE = ["resiliency"] if Path(sys.prefix, "resiliency").is_dir() else []
 
@@ -43,13 +44,13 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "transformer_engine: trains on Transformer Engine's layers")
     config.addinivalue_line("markers", "every_release: also runs in the tested releases other than the tested commit")
     config.addinivalue_line("filterwarnings", "ignore")  # The frameworks warn about the missing GPUs.
-    config.addinivalue_line("markers", "only(*hosts): run for these; without this mark for slime and miles-rl")
+    config.addinivalue_line("markers", "only(*hosts): run for these; without this mark for slime and Miles v0.1.0")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     def is_for(item: pytest.Item) -> tuple[str, ...]:
         mark = item.get_closest_marker("only")
-        return mark.args if mark else ("slime", "miles-rl")
+        return mark.args if mark else DEFAULT_TARGETS
 
     def is_selected(item: pytest.Item) -> bool:
         needs_it = item.get_closest_marker("transformer_engine") is not None

@@ -98,7 +98,6 @@ def records(events):
     return {event["rollout_id"]: event["ahead"] for event in events if event.kind == "weight_versions"}
 
 
-@pytest.mark.only("slime", "miles-0.1", "miles")
 @pytest.mark.every_release
 def test_batches_follow_the_rule_with_routing_replay(tmp_path):
     make_moe_job(tmp_path / "job", rollouts=0)

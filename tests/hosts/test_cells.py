@@ -8,13 +8,12 @@ from __future__ import annotations
 import json
 from functools import cache
 from pathlib import Path
-from types import SimpleNamespace
 
 import httpx
 import pytest
 import torch
-from cells import Engine, Manager, Run, cells_of, train_in_cells, whole_batch
-from worlds import Harness, Weights, call, distance, train, weights
+from cells import Engine, Manager, Run, cells_of, rollout_data, train_in_cells
+from worlds import IS_MILES, Harness, Weights, call, distance, train, weights
 
 from tests.chaos.testbed.job import ANSWERS, PROMPTS, ROLLOUTS
 
@@ -111,7 +110,7 @@ def test_a_cell_is_suspended_and_resumed_over_http(dense: Path, tmp_path: Path) 
             httpx.patch(address, json={"action": action}, headers={"Authorization": token}).raise_for_status()
 
         def train(rollout: int) -> list[str]:
-            group.async_train(rollout, [SimpleNamespace(inner=whole_batch(group, rollout))])
+            group.async_train(rollout, rollout_data(group, rollout))
             return [cell["state"] for cell in httpx.get(f"{server['url']}/status").json()["trainer"]]
 
         ask("suspend")
@@ -167,7 +166,8 @@ def test_a_critic_in_cells(dense: Path, tmp_path: Path, faults: list[str], more:
     more = ("--advantage-estimator", "ppo", *more)
     run = train_in_cells(dense, tmp_path, *more, faults=faults)
     check(run, 2, dead=len(faults))
-    assert off(run, dense, more) < 1e-5
+    # Miles alone relies on the memory saver's own copy of offloaded weights, which the harness lacks.
+    assert off(run, dense, (*more, "--no-offload-train") if IS_MILES else more) < 1e-5
 
 
 REFERENCE = ("--use-kl-loss", "--kl-loss-coef", "0.5", "--kl-loss-type", "low_var_kl")

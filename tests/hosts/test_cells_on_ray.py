@@ -7,7 +7,6 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
 
-@pytest.mark.only("slime", "miles", "miles-0.1")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_cell_of_two_ranks_takes_over_the_samples_of_a_dead_one(dense, tmp_path):
     options = f"""--num-rollout 2 --disable-rollout-global-dataset --num-trainer-cells 2 --trainer-cell-size 2

@@ -8,8 +8,6 @@ import pytest
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.doctor.cli import run_probe
 
-pytestmark = pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
-
 
 @pytest.mark.every_release
 def test_a_tested_framework_passes():

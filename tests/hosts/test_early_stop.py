@@ -48,7 +48,7 @@ def interrupted(training):
     ],
 )
 def test_survivors_stop_at_the_first_opportunity(dense, reference, tmp_path, training, size, more, passes):
-    if FRAMEWORK == "slime":  # miles-rl needs Megatron Bridge to load this reference, so it stops in the old logprobs.
+    if FRAMEWORK == "slime":  # Miles needs Megatron Bridge to load this reference, so it stops in the old logprobs.
         more = (*more, "--use-kl-loss", "--kl-loss-coef", "0.5", "--ref-load", str(reference))
     options = dict(size=size, rollouts=1, wait=True)
     baseline = cells.train_in_cells(dense, tmp_path / "baseline", *more, **options)

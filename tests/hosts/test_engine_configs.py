@@ -92,13 +92,11 @@ def imported_once():
         framework_module(name)
 
 
-@pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles")
 @pytest.mark.parametrize("more", ["", "--colocate", "--offload-rollout --use-rollout-routing-replay"])
 def test_what_a_framework_derives_does_not_change_the_engine(experts, more):
     assert scripts.alone(unasked_with, experts, more) == {}
 
 
-@pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles")
 def test_a_server_that_follows_the_derived_flag_is_noticed(experts, monkeypatch):
     """This also fails with an SGLang for which the framework derives nothing."""
     parse = server_args.parse
@@ -113,7 +111,6 @@ def test_a_server_that_follows_the_derived_flag_is_noticed(experts, monkeypatch)
     assert scripts.alone(unasked_with, experts, "--colocate") == {"use_cuda_graphs_for_non_decode_steps": (False, True)}
 
 
-@pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(1200)
 def test_every_accepted_script_gets_the_benchmarks_engine(monkeypatch):
     monkeypatch.setattr(scripts, "estimate_memory", unasked)  # It gets the options of each accepted script.

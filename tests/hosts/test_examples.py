@@ -15,7 +15,7 @@ from framework_modules import framework_module
 from trainer_hooks.frameworks.servers.router_fields import check_router
 
 pytestmark = pytest.mark.timeout(300)
-SLIME, MILES, PACKAGE = "slime", "miles-0.1", "miles-rl"
+SLIME, MILES = "slime", "miles-0.1"
 RIGHT, WRONG, ABORTED = ("COMPLETED", 1), ("COMPLETED", 0), ("ABORTED", None)
 #: (case, frameworks, router, outcomes, tool calls). Miles' router serves those whose fields sglang-router drops.
 EXAMPLES = [
@@ -41,11 +41,11 @@ EXAMPLES = [
 #: The same for one example of each way to call a server. These also run with a death.
 CLIENT_PATHS = [
     (cases.plain_posts, [SLIME, MILES], "sglang", [RIGHT] * 2, []),
-    (cases.plain_posts, [MILES, PACKAGE], "miles", [RIGHT] * 2, []),
+    (cases.plain_posts, [MILES], "miles", [RIGHT] * 2, []),
     (cases.streaming, [SLIME], "sglang", [RIGHT] * 2, []),
     (cases.strands, [SLIME], "sglang", [RIGHT], ["6*7"]),
     (cases.agent_adapters, [SLIME], "sglang", [RIGHT] * 2, ["ls"] * 2),
-    (cases.session_server, [MILES, PACKAGE], "miles", [RIGHT], ["ls"]),
+    (cases.session_server, [MILES], "miles", [RIGHT], ["ls"]),
     (cases.session_server_v2, [MILES], "miles", [RIGHT], ["ls"]),
     (cases.openenv, [MILES], "miles", [RIGHT] * 8, ["ls"] * 16),
     (cases.hud_client, [MILES], "miles", [1.0], ["ls"]),
@@ -90,7 +90,7 @@ def test_example(stack, monkeypatch, case, router, outcomes, calls, death):
     assert sum(not tap.alive for tap in stack.taps) == bool(death)
 
 
-@pytest.mark.only(MILES, PACKAGE)
+@pytest.mark.only(MILES)
 @pytest.mark.parametrize("comes_back", [True, False])
 def test_a_session_waits_for_a_server_or_is_aborted(stack, monkeypatch, comes_back):
     monkeypatch.setattr("trainer_hooks.frameworks.miles.sessions._NO_SERVER_S", 60 if comes_back else 0.5)
@@ -109,7 +109,7 @@ def test_a_session_waits_for_a_server_or_is_aborted(stack, monkeypatch, comes_ba
     assert (stack.run(run()), stack.script.calls) == ([RIGHT if comes_back else ABORTED], ["ls"])
 
 
-@pytest.mark.only(MILES, PACKAGE)
+@pytest.mark.only(MILES)
 def test_a_worker_that_is_removed_from_miles_router_loses_its_requests_to_another(stack, monkeypatch):
     from trainer_hooks.frameworks.servers.router import HttpRouter
 
@@ -137,7 +137,7 @@ def probe(stack, router, **options):
     check_router(stack.args(**options), SimpleNamespace(router_ip="127.0.0.1", router_port=stack.port))
 
 
-@pytest.mark.only(MILES, PACKAGE)
+@pytest.mark.only(MILES)
 def test_a_run_stops_if_its_router_drops_a_field_that_it_needs(stack, caplog):
     with pytest.raises(
         RuntimeError, match=r"input_ids on /v1/chat/completions, which --use-session-server needs.*--use-miles-router"
@@ -149,7 +149,7 @@ def test_a_run_stops_if_its_router_drops_a_field_that_it_needs(stack, caplog):
     assert "The router" not in caplog.text
 
 
-@pytest.mark.only(SLIME, MILES, PACKAGE)
+@pytest.mark.only(SLIME, MILES)
 def test_a_custom_function_gets_one_warning_with_the_dropped_fields(stack, caplog):
     probe(stack, "sglang")
     probe(stack, "sglang", custom_generate_function_path="own.generate")

@@ -14,19 +14,17 @@ from test_rollouts import servers
 from tests.chaos.testbed import server_faults
 from tests.chaos.testbed.differences import TIME_FACTOR, TIME_VARIABLE
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.no_gpu import PACKAGED
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
-SCRIPT = f"--script {Path(__file__).parent / 'support/miles_rl_train.py'}" if PACKAGED else ""
 
 
 def survive(directory, scenarios, rollouts, options=""):
     """Run the scenarios, check the audit, and return the events."""
     output, log = directory / "run", directory / "log"
     options += f""" --scenarios {scenarios} --num-rollout {rollouts} --rollout-python {PYTHON}
-        --output-dir {output} {SCRIPT}"""
+        --output-dir {output}"""
     with running(make_job(directory / "job", rollouts=rollouts), log, *options.split(), program="scenarios") as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
     events = read_events(output / "events.jsonl")
@@ -56,15 +54,13 @@ def test_a_trainer_rank_hangs_and_the_rollout_manager_stops(tmp_path):
     assert sum(event.kind == "manager_dead" for event in events) == 1
 
 
-@pytest.mark.only("miles-rl", "miles-0.1")
+@pytest.mark.only("miles-0.1")
 def test_a_server_of_miles_computes_nan_and_another_hangs(tmp_path):
     nan, hung = server_deaths(survive(tmp_path, "server-nan server-hangs", 5))
     assert "finite" in nan["cause"] and "--watchdog-timeout" in hung["cause"]
 
 
-@pytest.mark.only("slime", "miles")
 def test_the_frameworks_own_health_check_does_no_harm(tmp_path):
-    """Miles' development version replaces servers only with this option."""
     events = survive(tmp_path, "server-nan server-hangs", 5, "--use-fault-tolerance")
     one, other = [event for event in events if event.kind == "refit" and event["ok"]][-2:]
     assert one["version"] == other["version"] and {one["rollout_cell"], other["rollout_cell"]} == {0, 1}
@@ -99,7 +95,7 @@ def run_without_cells(directory, monkeypatch, faults, options=""):
     monkeypatch.setenv(TIME_VARIABLE, str(TIME_FACTOR))
     monkeypatch.setenv("MARKS", str(directory))
     log, deadline = directory / "log", time.monotonic() + LIMIT_S
-    options += f""" --num-rollout {len(faults) + 1} --rollout-python {PYTHON} {SCRIPT}
+    options += f""" --num-rollout {len(faults) + 1} --rollout-python {PYTHON}
         --rollout-function-path {__name__}.generate_rollout"""
     with running(directory / "job", log, *options.split()) as run:
         for rollout, fault in enumerate(faults, 1):
@@ -117,7 +113,6 @@ def test_without_cells_slime_replaces_a_killed_and_a_stopped_server(tmp_path, mo
     assert found == (0, [2, 1, 1]), (tmp_path / "log").read_text()[-4000:]
 
 
-@pytest.mark.only("slime", "miles-rl", "miles-0.1")
 def test_without_cells_and_restarts_the_rollout_finishes_and_the_update_ends_the_run(tmp_path, monkeypatch):
     found = run_without_cells(tmp_path, monkeypatch, [psutil.Process.kill])
     assert found == (1, [2, 1]), (tmp_path / "log").read_text()[-4000:]

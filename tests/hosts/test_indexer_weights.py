@@ -2,14 +2,12 @@
 
 from types import SimpleNamespace
 
-import pytest
 import torch
 from framework_modules import framework_module
 
 from megatron_rollout.model.indexer_config import IndexerConfig
 
 
-@pytest.mark.only("slime", "miles", "miles-0.1")
 def test_the_frameworks_converter_gives_our_names():
     convert = framework_module("backends.megatron_utils.megatron_to_hf.deepseekv3").convert_deepseekv3_to_hf
     args = SimpleNamespace(kv_channels=192, num_attention_heads=64, num_query_groups=64, indexer_rope_interleave=True)

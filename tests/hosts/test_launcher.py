@@ -10,7 +10,7 @@ from trainer_hooks.events.log import iter_events
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
 
 
-@pytest.mark.only("miles-rl", "miles-0.1")
+@pytest.mark.only("miles-0.1")
 def test_cells_survive_the_death_of_the_sending_cell_and_of_a_server(tmp_path):
     faults = "--inject-fault refit:SIGKILL:trainer:0@0 --inject-fault convert:SIGKILL:rollout:1@1"
     train(tmp_path, f"--num-trainer-cells 2 --use-fault-tolerance {faults} {PROTECTED}", 3)

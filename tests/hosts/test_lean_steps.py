@@ -16,11 +16,11 @@ from checkpoint_writer import allow_saves
 from framework_runs import LIMIT_S, running
 from interpreted_kernels import use_interpreter
 from moe_job import make_moe_job
-from worlds import IS_MILES_RELEASE, Harness, TrainActor, World, answers, call, distance, without_failures
+from worlds import IS_MILES, Harness, TrainActor, World, answers, call, distance, without_failures
 
 from tests.chaos.slime import weights as exported_weights
 from tests.chaos.testbed.job import ANSWERS
-from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.init_hooks import add_init_hook
@@ -29,8 +29,6 @@ from trainer_hooks.frameworks.options.lean_steps import Work, needs_of, omitted,
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SKIP
 
-everywhere = pytest.mark.only("slime", "miles-0.1", "miles-rl")
-releases = pytest.mark.only("slime", "miles-0.1")
 slow = pytest.mark.slow
 
 ROLLOUTS, COMPLETE = 12, [0, 10]
@@ -177,7 +175,6 @@ def layer_runs(result, rollout):
     return result.rollouts[rollout]["layer_runs"]
 
 
-@everywhere
 @pytest.mark.every_release
 def test_one_cell_trains_the_stock_options_to_the_bit_with_a_fraction_of_the_passes(job, stock, tmp_path):
     found, counts = in_cells(job, tmp_path, "")
@@ -187,27 +184,25 @@ def test_one_cell_trains_the_stock_options_to_the_bit_with_a_fraction_of_the_pas
     )
     assert_same_meaning(stock, found)
     assert found.having("train/kl_loss") == found.having("train/ppo_kl") == found.having("rollout/returns") == COMPLETE
-    assert bool(found.having(f"train/ppo_kl{OF_TRAINED}")) != IS_MILES_RELEASE, "Miles has lost the pass that it needs"
+    assert bool(found.having(f"train/ppo_kl{OF_TRAINED}")) != IS_MILES, "Miles has lost the pass that it needs"
     lean = sorted(set(range(ROLLOUTS)) - {*COMPLETE, WITHOUT_SIGNAL})
     assert found.having(f"train/entropy_loss{OF_TRAINED}") == found.having(f"rollout/returns{OF_TRAINED}") == lean
     assert [layer_runs(found, rollout) for rollout in COMPLETE] == [layer_runs(stock, 0)] * 2
     runs = {(layer_runs(stock, rollout), layer_runs(found, rollout)) for rollout in lean}
-    assert runs == {(48, 16) if FRAMEWORK == "slime" else (64, 24 if PACKAGED else 16)}
+    assert runs == {(48, 16) if FRAMEWORK == "slime" else (64, 16)}
 
 
-@everywhere
 @slow
 def test_without_cells_only_the_passes_are_omitted(job, stock):
     found = without_cells(job, LEAN)
     assert largest_difference(stock, found) == 0
     assert_same_meaning(stock, found)
     assert found.having("train/kl_loss") == COMPLETE and len(found.having("train/entropy_loss")) == ROLLOUTS
-    assert (layer_runs(found, 10), layer_runs(found, 11)) == (layer_runs(stock, 10), 48 if PACKAGED else 32)
-    for name in ("train/ppo_kl", "train/pg_clipfrac", *["train/ess_ratio"] * IS_MILES_RELEASE):
-        assert found.having(name) == (COMPLETE if IS_MILES_RELEASE else list(range(ROLLOUTS)))
+    assert (layer_runs(found, 10), layer_runs(found, 11)) == (layer_runs(stock, 10), 32)
+    for name in ("train/ppo_kl", "train/pg_clipfrac", *["train/ess_ratio"] * IS_MILES):
+        assert found.having(name) == (COMPLETE if IS_MILES else list(range(ROLLOUTS)))
 
 
-@releases
 @slow
 @pytest.mark.parametrize("cells", [1, 2])
 def test_with_dump_details_the_passes_are_omitted_and_every_sample_is_dumped(job, tmp_path, cells):
@@ -247,7 +242,6 @@ CASES = {
 }
 
 
-@releases
 @slow
 @pytest.mark.parametrize("case", CASES)
 def test_the_weights_are_equal_to_the_bit_and_the_announced_work_is_omitted(request, tmp_path, case):
@@ -268,7 +262,6 @@ def test_the_weights_are_equal_to_the_bit_and_the_announced_work_is_omitted(requ
     assert layer_runs(found, 1) == (8 if ZEROS in expected_work else 16) * (2 + kept_passes)
 
 
-@releases
 @slow
 def test_dynamic_batches_differ_only_by_rounding(job, tmp_path):
     more = f"{DYNAMIC} --calculate-per-token-loss --log-multi-turn --rollout-max-response-len 30"
@@ -278,7 +271,6 @@ def test_dynamic_batches_differ_only_by_rounding(job, tmp_path):
     assert_same_meaning(expected, found, 1e-3)
 
 
-@everywhere
 @slow
 def test_a_replacement_follows_the_drivers_schedule(job, stock, tmp_path):
     """Its first rollout is lean, and it needs the healed reference weights in rollout 10."""
@@ -289,7 +281,6 @@ def test_a_replacement_follows_the_drivers_schedule(job, stock, tmp_path):
     assert found.rollouts[10]["train/kl_loss"] == pytest.approx(stock.rollouts[10]["train/kl_loss"], rel=1e-3)
 
 
-@releases
 @slow
 @pytest.mark.parametrize("has_cell", [False, True])
 def test_a_resume_begins_with_a_complete_rollout(job, stock, tmp_path, has_cell):
@@ -303,7 +294,6 @@ def test_a_resume_begins_with_a_complete_rollout(job, stock, tmp_path, has_cell)
     assert largest_difference(stock, found) == 0 and found.having("train/kl_loss") == [3]
 
 
-@releases
 @slow
 def test_skip_zero_advantages_keeps_its_names_and_skips_in_every_rollout(job, stock, tmp_path):
     found, counts = in_cells(job, tmp_path, SKIP)
@@ -321,7 +311,6 @@ def make_exact(args):
         add_init_hook(FRAMEWORK, args, hook)
 
 
-@releases
 @slow
 @pytest.mark.timeout(LIMIT_S)
 def test_true_on_policy_has_the_same_weights_and_reports_its_difference(tmp_path):
@@ -364,7 +353,6 @@ def script_alone(job, tmp_path_factory):
     return run_script(job, tmp_path_factory.mktemp("alone"))
 
 
-@pytest.mark.only("slime", "miles-0.1", "miles")
 @pytest.mark.timeout(2 * LIMIT_S)
 @pytest.mark.parametrize("has_cell", [pytest.param(False, marks=slow), True])
 def test_the_frameworks_own_script_omits_what_the_launcher_announces(job, script_alone, tmp_path, has_cell):
@@ -372,7 +360,7 @@ def test_the_frameworks_own_script_omits_what_the_launcher_announces(job, script
     cell = f"--num-trainer-cells 1 --output-dir {tmp_path}/run" * has_cell
     (expected, of_framework), (found, steps) = script_alone, run_script(job, tmp_path, f"{LEAN} {cell}")
     assert distance(expected, found) == 0 < distance(expected, exported_weights(job / "hf"))
-    passes = {REFERENCE: "perf/ref_log_probs_time"} | ({OLD: "perf/log_probs_time"} if IS_MILES_RELEASE else {})
+    passes = {REFERENCE: "perf/ref_log_probs_time"} | ({OLD: "perf/log_probs_time"} if IS_MILES else {})
     for metric in (*passes.values(), "train/kl_loss"):
         assert steps[metric] == COMPLETE and of_framework[metric] == list(range(ROLLOUTS))
     assert (f"train/entropy_loss{OF_TRAINED}" in steps) == has_cell

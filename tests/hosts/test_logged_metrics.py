@@ -9,11 +9,9 @@ from moe_job import make_moe_job
 from unrounded_gradient import use_unfused_cross_entropy
 from worlds import Harness, TrainActor, call
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED
-
-pytestmark = pytest.mark.only("slime", "miles-0.1", "miles-rl")
 
 ROLLOUTS, GROUPS, ANSWERS = 2, 4, 3
 COMMON = f"""--rollout-batch-size {GROUPS} --n-samples-per-prompt {ANSWERS} --global-batch-size {GROUPS * ANSWERS}
@@ -100,7 +98,7 @@ def test_no_metric_depends_on_the_cells_or_their_padding(job, tmp_path, cells, s
         if more == LEAN and rollout:
             assert f"train/tis{OF_TRAINED}" in of_cells
             names = [name for name in names if name in of_cells]
-        assert sum(name.startswith("multi_turn/") for name in names) >= (7 if PACKAGED else 10)
+        assert sum(name.startswith("multi_turn/") for name in names) >= 10
         assert {"rollout/rewards", "rollout/total_lengths", "train/loss"} <= set(names)
         assert {name: of_cells.get(name) for name in names} == pytest.approx(
             {name: of_framework[name] for name in names}, rel=1e-4, abs=1e-6

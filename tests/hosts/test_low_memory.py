@@ -15,7 +15,7 @@ from trainer_hooks.frameworks.options.rules import LOW_MEMORY
 from trainer_hooks.frameworks.rank.low_memory import _columns
 from trainer_hooks.samples.zero_advantages import SKIP
 
-ALL = ("slime", "miles-0.1", "miles-rl")
+ALL = ("slime", "miles-0.1")
 #: These run the reference, old-policy and training passes.
 THREE_PASSES = "--rollout-temperature 0.8 --entropy-coef 0.01 --use-kl-loss --kl-loss-coef 0.1 --use-rollout-entropy"
 #: These are two values of float32 away from 0.8.
@@ -30,16 +30,16 @@ CASES = {
     "plain": ("plain", "", 1, ALL[1:]),
     "tp": ("tied", f"{PACKED} --tensor-model-parallel-size 2 --sequence-parallel --use-tis", 2, ALL),
     "pp": ("tied", f"{PACKED} --pipeline-model-parallel-size 2 --advantage-estimator gspo", 2, ALL),
-    "cp": ("plain", f"{THREE_PASSES} {CP2}", 2, ALL[:2]),
-    "allgather": ("plain", f"{THREE_PASSES} {ALLGATHER_CP}", 2, ALL[:2]),
-    "allgather, sft": ("plain", f"{SFT} {ALLGATHER_CP}", 2, ALL[:2]),
+    "cp": ("plain", f"{THREE_PASSES} {CP2}", 2, ALL),
+    "allgather": ("plain", f"{THREE_PASSES} {ALLGATHER_CP}", 2, ALL),
+    "allgather, sft": ("plain", f"{SFT} {ALLGATHER_CP}", 2, ALL),
     "bshd": ("plain", f"{THREE_PASSES} --qkv-format bshd --micro-batch-size 4", 1, ALL[1:]),
     "recomputed": ("plain", f"{PACKED} --recompute-loss-function --log-probs-chunk-size 16", 1, ALL),
     "sft": ("plain", SFT, 1, ALL),
     "critic": ("plain", "--advantage-estimator ppo --rollout-temperature 0.8", 1, ALL[:1]),
     "distillation": ("plain", "--use-opd --opd-type megatron --opd-teacher-load {reference}", 1, ALL[:1]),
 }
-#: The default tests of miles-rl, which CI runs.
+#: The default tests of Miles, which CI runs.
 QUICK = {("one rank", "bfloat16"), ("tp", "float32")}
 
 
@@ -129,7 +129,6 @@ def test_the_step_of_two_cells_is_that_of_the_framework_alone(jobs, tmp_path, to
 
 
 @pytest.mark.slow
-@pytest.mark.only(*ALL[:2])
 def test_a_cell_with_only_padding_takes_the_frameworks_step_with_allgather_cp(tmp_path):
     """One cell trains the only sample, whose short answer is on one CP rank. The other cell trains its masked copy."""
     job = make_job(tmp_path / "job")
@@ -196,7 +195,6 @@ HOOKS = {
 }
 
 
-@pytest.mark.only(*ALL)
 @pytest.mark.parametrize(
     "hook", [pytest.param(name, marks=[] if name in ("mask", "z loss") else pytest.mark.slow) for name in HOOKS]
 )
@@ -217,7 +215,6 @@ def test_a_hook_that_could_change_the_softmax_is_an_error(jobs, hook):
         step_alone(jobs["plain"], LOW_MEMORY, actor=Hooked)
 
 
-@pytest.mark.only(*ALL)
 def test_an_unknown_argument_of_the_softmax_is_an_error_unless_it_is_none():
     """Releases of Miles after v0.1.0 pass `sampling_mask`, which is None without top-p and top-k."""
     scores = torch.tensor([[-1.0, 2.0]])
@@ -239,7 +236,6 @@ class Full(StepActor):
         return start
 
 
-@pytest.mark.only(*ALL)
 def test_a_lack_of_memory_names_the_longest_sample_and_the_limit(jobs):
     expected = "58 GiB. This rank's longest sample has 64 tokens, with --micro-batch-size 2. Lower that limit.$"
     with pytest.raises(RuntimeError, match=expected):

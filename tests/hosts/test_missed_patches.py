@@ -7,13 +7,14 @@ from pathlib import Path
 import pytest
 import sglang_servers
 from framework_runs import LIMIT_S, PLAIN_PYTHON, PYTHON, running
+from miles_stand_in import write_stand_in
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(LIMIT_S + 60)]
 
 CHECKOUT = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).parent
-SCRIPT = Path(__file__).with_name("support") / "miles_rl_train.py" if PACKAGED else CHECKOUT / "train.py"
+SCRIPT = CHECKOUT / "train.py"
 #: A script like a fork's that has kept its own reference to what we replace. It takes the patch back after parsing.
 UNDOING = """
 import importlib, runpy
@@ -54,12 +55,10 @@ def run_without(directory, targets, *options):
     return line
 
 
-@pytest.mark.only("slime", "miles-0.1", "miles-rl")
 def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
     for name, value in sglang_servers.job_variables().items():
         monkeypatch.setenv(name, value)
     servers = "--rollout-python", PYTHON, "--rollout-num-gpus", "1", "--no-rollout-drafts", *sglang_servers.OPTIONS
-    servers += ("--sglang-disable-piecewise-cuda-graph",) * PACKAGED
     line = run_without(
         tmp_path,
         [("ray.rollout", "RolloutManager"), ("ray.placement_group", "RolloutManager")],
@@ -70,20 +69,20 @@ def test_a_real_sglang_in_place_of_our_servers(tmp_path, monkeypatch):
     assert "--rollout-backend megatron cannot run this" in line and "SGLang or another engine at http://" in line
 
 
-@pytest.mark.only("miles")
+@pytest.mark.only("miles-stand-in")
 def test_another_engine_under_a_worker_manager(tmp_path):
+    write_stand_in(tmp_path)  # The launcher finds the package beside the script.
     (tmp_path / "sitecustomize.py").write_text(AS_SGLANG)
     (python := tmp_path / "python").write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path} exec {PLAIN_PYTHON} "$@"\n')
     os.chmod(python, 0o755)
     servers = "--rollout-python", str(python), "--rollout-num-gpus", "1"
-    line = run_without(tmp_path, [("ray.specs.inference", "INFERENCE_CONTROLLER_WORKER_CLASS")], *servers)
+    line = run_without(tmp_path, [], *servers)
     assert "SGLang or another engine at http://" in line
 
 
-@pytest.mark.only("slime", "miles-0.1", "miles-rl")
 def test_the_frameworks_own_train_group_in_place_of_cells(tmp_path):
     targets = [("ray.placement_group", "RayTrainGroup" if FRAMEWORK == "slime" else "allocate_train_group")]
-    if FRAMEWORK == "miles" and not PACKAGED:  # With only one of the two patches, its actors fail in their `init`.
+    if FRAMEWORK == "miles":  # With only one of the two patches, its actors fail in their `init`.
         targets.append(("ray.train.actor_factory", "ray"))
     line = run_without(tmp_path, targets, "--num-trainer-cells", "1", "--disable-rollout-global-dataset")
     assert "--num-trainer-cells cannot run this" in line and "its own RayTrainGroup instead of trainer cells" in line

@@ -21,7 +21,7 @@ from framework_modules import framework_module
 from tests.chaos.testbed import no_gpu
 from trainer_hooks.frameworks.checkpoints import open_samples
 
-pytestmark = [pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles"), pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 MODES = {"ahead": AHEAD, "filtered": FILTERED, "partial": PARTIAL}
 CHANGES = ["--n-samples-per-prompt 8", "--rollout-top-p 0.95", "--prompt-data {other}"]
 #: The changes that samples show without a digest. Only slime records anything for top-p.
@@ -100,9 +100,10 @@ def test_the_surplus_of_a_filter_is_drawn_again_without_the_groups_between(start
 
 #: The options that the frameworks read for a rollout, and that do not shape a saved sample or do so through the prompts.
 NOT_IN_THE_DIGEST = """buffer_filter_path ci_test dump_details dynamic_sampling_filter_path hf_checkpoint input_key label_key
-    load metadata_key miles_router_middleware_paths moe_router_topk multimodal_keys num_layers over_sampling_batch_size
-    rollout_all_samples_process_path rollout_batch_size rollout_global_dataset rollout_max_prompt_len rollout_num_gpus
-    rollout_num_gpus_per_engine rollout_sample_filter_path router_policy save tool_key use_miles_router"""
+    load metadata_key miles_router_middleware_paths moe_router_topk multimodal_keys num_layers opd_top_k_strategy
+    over_sampling_batch_size rollout_all_samples_process_path rollout_batch_size rollout_global_dataset
+    rollout_max_prompt_len rollout_num_gpus rollout_num_gpus_per_engine rollout_sample_filter_path router_policy
+    save tool_key use_miles_router"""
 
 
 def test_the_digest_has_every_other_option_that_the_framework_reads(start):
@@ -218,7 +219,6 @@ def unpack(mode, directory):
     return {group[0].group_index: group for group in chain(state["groups"].values(), *state["rollouts"]["groups"])}
 
 
-@pytest.mark.only("slime", "miles-rl")
 @pytest.mark.parametrize("mode", MODES)
 def test_the_samples_that_5eb94af_saved_are_continued(start, tmp_path, warnings, mode):
     saved = {sample.index: sample for sample in chain(*unpack(mode, tmp_path).values())}
@@ -230,7 +230,6 @@ def test_the_samples_that_5eb94af_saved_are_continued(start, tmp_path, warnings,
     run.rollouts(2 if run.source.buffer else 3, 6)
 
 
-@pytest.mark.only("slime", "miles-rl")
 @pytest.mark.parametrize(("mode", "change"), [*(("partial", one) for one in VISIBLE_CHANGES), ("filtered", CHANGES[0])])
 def test_the_samples_that_5eb94af_saved_are_drawn_again_after_a_change(start, tmp_path, mode, change):
     saved = unpack(mode, tmp_path)
@@ -252,7 +251,6 @@ def unpack_format_2(release, mode, directory):
     return int(path.stem.rpartition("_")[2]), rollouts | {"groups": rollouts["groups"] or [list(groups.values())]}
 
 
-@pytest.mark.only("slime", "miles-rl")
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
     "release", ["24cfd57", "373a6b7", *(pytest.param(name, marks=pytest.mark.slow) for name in ("1898d3d", "348bd976"))]
@@ -268,7 +266,6 @@ def test_the_samples_that_a_release_saved_in_format_2_are_continued(start, tmp_p
     run.rollouts(2 if run.source.buffer else 3, 6)
 
 
-@pytest.mark.only("slime", "miles-rl")
 def test_no_group_that_24cfd57_had_set_aside_is_lost(start, tmp_path, monkeypatch, warnings):
     monkeypatch.setattr(fake_rollouts, "response_of", fake_rollouts.long_tailed)
     number, rollouts = unpack_format_2("24cfd57", "set_aside", tmp_path)
@@ -284,14 +281,12 @@ def test_no_group_that_24cfd57_had_set_aside_is_lost(start, tmp_path, monkeypatc
     assert not any("drawn again" in line for line in warnings)
 
 
-@pytest.mark.only("slime", "miles-rl")
 def test_the_surplus_that_5eb94af_saved_does_not_enlarge_a_batch_without_the_filter(start, tmp_path):
     saved = unpack("filtered", tmp_path)
     batches = start(AHEAD, "filtered").resume(1).rollouts(2, 4)
     assert [row[0] // 4 for batch in batches for row in batch[::4]] == sorted(saved)[:8] and len(batches[0]) == 16
 
 
-@pytest.mark.only("slime", "miles-rl")
 def test_open_rollouts_are_trained_when_no_prompt_can_run_ahead(start, tmp_path):
     saved = unpack("ahead", tmp_path)
     run = start(AHEAD, "ahead").resume(1)

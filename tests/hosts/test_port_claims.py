@@ -2,25 +2,17 @@
 
 import multiprocessing
 
-import pytest
 from conftest import HERE_IS
 
-pytestmark = pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
 START = 17000
 
 
 def port_finder():
     """Return the method with which the framework asks one of our actors for a port."""
-    if HERE_IS == "miles":
-        from trainer_hooks.frameworks.miles.worker_manager.spares import ServerCommandActor
-        from trainer_hooks.frameworks.miles.worker_manager.workers import BoundCommandActor
-
-        actor = type("CommandActor", (ServerCommandActor, BoundCommandActor), {})
-        return lambda: actor._get_free_port_block(start_port=START, count=3)
     if HERE_IS == "slime":
         from trainer_hooks.frameworks.slime.server import SlimeServerActor as Actor
     else:
-        from trainer_hooks.frameworks.miles.rollout_manager.servers import MilesServerActor as Actor
+        from trainer_hooks.frameworks.miles.servers import MilesServerActor as Actor
     engine = object.__new__(Actor)
     return lambda: engine._get_current_node_ip_and_free_port(start_port=START, consecutive=3)[1]
 

@@ -14,8 +14,6 @@ from name_records import read_record
 from trainer_hooks.doctor.checks import OK, check_framework
 from trainer_hooks.doctor.cli import run_probe
 
-pytestmark = pytest.mark.only("slime", "miles-0.1")
-
 PACKAGE = Path(framework_module("utils").__path__[0]).parent
 #: A function that only the train actor patches, and an option that only a rule reads.
 RENAMES = {"_send_to_colocated_engine": "_send_to_local_engine", "--prefill-num-servers": "--num-prefill-servers"}

@@ -6,7 +6,6 @@ With WRITE_OPTIONS=1, the test records them instead.
 import os
 import sys
 
-import pytest
 from conftest import HERE, HERE_IS
 from framework_modules import framework_module
 
@@ -15,7 +14,6 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 
 
-@pytest.mark.only("slime", "miles-0.1")
 def test_the_recorded_options_exist(dense, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["train.py", *options(dense, *live_options(dense), generates=True)])
     found = vars(framework_module("utils.arguments").parse_args(add_launcher_arguments))

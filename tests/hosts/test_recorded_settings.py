@@ -4,7 +4,6 @@ import argparse
 import dataclasses
 import sys
 
-import pytest
 import scripts
 import torch
 from conftest import HERE_IS
@@ -20,8 +19,7 @@ SCRIPT = """--rollout-backend sglang --colocate --actor-num-nodes 4 --actor-num-
     --rollout-num-gpus-per-engine 4 --sglang-enable-dp-attention --sglang-dp-size 2 --sglang-mem-fraction-static 0.7
     --sglang-max-total-tokens 64k --router-cache-threshold 0.6 --rollout-temperature 0.8 --rollout-batch-size 4
     --over-sampling-batch-size 8 --sglang-server-concurrency 64 --num-gpus-per-node 8"""
-ROUTING = {"slime": "--router-policy manual", "miles-rl": "--sglang-router-policy manual"}
-ROUTING["miles-0.1"] = "--use-session-server"
+ROUTING = {"slime": "--router-policy manual", "miles-0.1": "--use-session-server"}
 #: What only training needs, or says where a server is.
 SERVER_OWN = """random_seed host port nccl_port dist_init_addr base_gpu_id enable_memory_saver
     enable_draft_weights_cpu_backup"""
@@ -67,7 +65,6 @@ def differences(job, more, server_words, router_words):
     return found | {f"router {name}": (ours[name], theirs[name]) for name in names if ours[name] != theirs[name]}
 
 
-@pytest.mark.only(*ROUTING)
 def test_a_recording_has_the_settings_of_the_real_run(experts, tmp_path):
     for name in ("utils.arguments", "backends.megatron_utils.arguments", "backends.sglang_utils.sglang_engine"):
         framework_module(name)  # The forked processes share the import.
@@ -81,6 +78,4 @@ def test_a_recording_has_the_settings_of_the_real_run(experts, tmp_path):
     router = sglang.router_command(["http://127.0.0.1:3"], 4, 5)
     router = router[router.index("sglang_router.launch_router") + 1 :]
     assert "manual" in router
-    # The servers always collect metrics, as those of all frameworks but miles-rl do.
-    expected = {"enable_metrics": (True, False)} if HERE_IS == "miles-rl" else {}
-    assert scripts.alone(differences, experts, more, list(sglang.flags), router) == expected
+    assert scripts.alone(differences, experts, more, list(sglang.flags), router) == {}

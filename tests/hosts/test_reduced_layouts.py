@@ -8,10 +8,9 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.restart.resize import Size, sizes
 
-pytestmark = pytest.mark.only("slime", "miles-0.1", "miles-rl")
 NODE = 8
 
 
@@ -20,8 +19,6 @@ def allocate(monkeypatch):
     monkeypatch.setattr(ray, "get", Future.result)
     if FRAMEWORK == "slime":
         from slime.ray.rollout import _allocate_rollout_engine_addr_and_ports_normal as allocate
-    elif PACKAGED:
-        from miles.ray.rollout import _allocate_rollout_engine_addr_and_ports_normal as allocate
     else:
         from miles.ray.rollout.addr_allocator import allocate_rollout_engine_addr_and_ports_normal as allocate
     return allocate

@@ -54,17 +54,6 @@ def servers() -> list[psutil.Process]:
     return sorted(found, key=lambda process: process.info["create_time"])
 
 
-async def reward(args: Any, sample: Any) -> int:
-    """Return a reward, but only once Miles has replaced the killed server."""
-    while _waiting(Path(args.save_debug_rollout_data).parent).exists():
-        await asyncio.sleep(0.1)
-    return random.randint(0, 1)
-
-
-def _waiting(saved: Path) -> Path:
-    return saved / "waiting"
-
-
 def _version(server: psutil.Process) -> int | None:
     """Return the server's weight version, or None if it is unreachable or has had no update."""
     with contextlib.suppress(psutil.NoSuchProcess, httpx.TransportError):
@@ -81,8 +70,6 @@ def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: floa
     killed, *_ = first = servers()
     if moment == "update":
         break_in_update(run, log, deadline)
-    if FRAMEWORK == "miles":  # slime replaces the server before the next update, while Miles may do so later.
-        _waiting(saved).touch()
     if moment == "rollout":
         killed.kill()
     newest = 0  # This is the highest weight version seen on a replacement.
@@ -91,26 +78,17 @@ def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: floa
         for version in map(_version, set(servers()) - set(first)):
             if version is not None:
                 newest = max(newest, version)
-                # Miles has noticed the replacement too.
-                if "NotApplicable" not in log.read_text().rpartition("phase=poll")[2]:
-                    _waiting(saved).unlink(missing_ok=True)
         time.sleep(0.2)
     assert newest, "no new server has got the run's weights"
 
 
-@pytest.mark.only("slime", "miles")
+@pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("moment", ["rollout", "update"])
 @pytest.mark.every_release
 def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
-    own = {
-        "slime": "--check-weight-update-equal",
-        # In Miles, the trainer and the servers start from different weights, so they cannot be compared.
-        "miles": f"--custom-rm-path {__name__}.reward "
-        "--mini-ft-controller-poll-interval 1 --mini-ft-controller-resume-delay 1",
-    }[FRAMEWORK]
     saved, python = tmp_path / "rollouts", breakable(tmp_path) if moment == "update" else PYTHON
-    options = f"""--num-rollout {ROLLOUTS} --rollout-python {python} --use-fault-tolerance {own}
+    options = f"""--num-rollout {ROLLOUTS} --rollout-python {python} --use-fault-tolerance --check-weight-update-equal
         --save-debug-rollout-data {saved}/{{rollout_id}}.pt"""
     log, deadline = tmp_path / "log", time.monotonic() + LIMIT_S
     with running(tmp_path / "job", log, *options.split()) as run:

@@ -1,7 +1,6 @@
 """Cells take the steps of the framework alone, and its own scheduler can schedule every share of them."""
 
 import importlib
-import importlib.util
 import random
 from collections import Counter
 from itertools import chain, islice
@@ -13,7 +12,7 @@ import pytest
 import ray
 import torch
 from framework_modules import framework_module
-from worlds import IS_MILES_RELEASE, bare_manager, manager_class
+from worlds import IS_MILES, bare_manager, manager_class
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
@@ -22,7 +21,6 @@ from trainer_hooks.frameworks.driver.schedule import schedule_cell
 from trainer_hooks.frameworks.step_plan import ONE_RANK, whole_trainer
 from trainer_hooks.frameworks.stored_batch import STORED, StoredSamples, filler_rows, with_filler, without_filler_reward
 
-HAS_SCHEDULER = importlib.util.find_spec(f"{FRAMEWORK}.utils.dp_schedule") is not None
 #: The frameworks estimate FLOPs from these.
 MODEL = dict(
     hidden_size=64, num_attention_heads=4, num_query_groups=4, vocab_size=100, kv_channels=16, num_layers=2,
@@ -34,15 +32,11 @@ NOT_DRAWN = {"multi_lora", "rollout_data_transport"}
 
 
 def cells_without_actors(args, config):
-    if HAS_SCHEDULER:
-        build = importlib.import_module(f"{FRAMEWORK}.utils.dp_schedule").build_dp_schedule
+    build = importlib.import_module(f"{FRAMEWORK}.utils.dp_schedule").build_dp_schedule
 
-        class Cells(FrameworkCells):
-            def build_micro_batches(self, batch, steps, sizes, filler):
-                return schedule_cell(build, args, config, batch[STORED], steps)
-
-    else:  # miles-rl has none.
-        from trainer_hooks.frameworks.miles.rollout_manager.pypi import PypiCells as Cells
+    class Cells(FrameworkCells):
+        def build_micro_batches(self, batch, steps, sizes, filler):
+            return schedule_cell(build, args, config, batch[STORED], steps)
 
     cells = Cells.__new__(Cells)
     cells.args = args
@@ -50,7 +44,6 @@ def cells_without_actors(args, config):
     return cells
 
 
-@pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
 @pytest.mark.parametrize(("kind", "copies"), [(DeathKind.CUT_OFF, 1), (DeathKind.HANG, 1), (DeathKind.EXIT, 0)])
 def test_no_rank_fetches_an_object_that_an_unreachable_cell_may_hold(monkeypatch, kind, copies):
     monkeypatch.setattr(ray, "get", lambda reference, timeout: reference)
@@ -68,11 +61,10 @@ def test_no_rank_fetches_an_object_that_an_unreachable_cell_may_hold(monkeypatch
         assert [*sorted(shard.samples), shard.batch_wide] == [one + 100 * copies for one in (0, 1, 2, 3, 5)]
 
 
-@pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
 def test_every_sample_is_scheduled_once_and_all_ranks_run_equally_many_micro_batches():
     for seed in range(400):
         rng = random.Random(seed)
-        group = rng.choice((1, 1, 2, 4)) if HAS_SCHEDULER else 1
+        group = rng.choice((1, 1, 2, 4))
         config = dict(
             dp_size=rng.choice((1, 2, 3, 4, 8, 32)),
             cp_size=rng.choice((1, 2)),
@@ -103,7 +95,7 @@ def test_every_sample_is_scheduled_once_and_all_ranks_run_equally_many_micro_bat
             data = share.data
             assert all(count > 0 and count % group == 0 for count in data.counts), seed
             for rank, shard in enumerate(data.boxes):
-                micro_batches = shard.schedule.get("micro_batch_indices") or data.micro_batches[rank]
+                micro_batches = shard.schedule["micro_batch_indices"]
                 assert len(micro_batches) == sum(data.counts) and all(micro_batches), seed
                 own = [shard.samples[position] for one in micro_batches for position in one]
                 assert own.count(samples) == sum(step[rank] for step in data.fillers), seed
@@ -143,7 +135,7 @@ def draw_options(rng, ranks):
 
 def draw_samples(rng, count):
     """Draw `count` samples, or as many episodes of one to three, which may be interleaved or have images."""
-    has_episodes, has_images = HAS_SCHEDULER and rng.random() < 0.5, rng.random() < 0.2
+    has_episodes, has_images = rng.random() < 0.5, rng.random() < 0.2
     episodes = [one for one in range(count) for _ in range(rng.randint(1, 3) if has_episodes else 1)]
     if rng.random() < 0.3:
         rng.shuffle(episodes)
@@ -159,24 +151,19 @@ def draw_samples(rng, count):
 
 def convert(args, samples, config):
     """Return the batch that the rollout manager makes of generated samples. Miles trims them first."""
-    if IS_MILES_RELEASE:
+    if IS_MILES:
         kept = framework_module("ray.rollout.rollout_data_conversion").postprocess_rollout_data(args, samples, config)
         return framework_module("ray.rollout.train_data_conversion").convert_samples_to_train_data(
             args, *kept, None, None
         )
     manager = bare_manager(manager_class(), args)
-    if FRAMEWORK == "miles":
-        vars(manager).update(train_parallel_config=config, use_experimental_refactor=True, generate_rollout=None)
-        args.load_debug_rollout_data, output = None, SimpleNamespace(samples=samples, metrics=None)
-        with mock.patch.object(framework_module("ray.rollout"), "call_rollout_function", lambda *_: output):
-            samples, _ = manager._get_rollout_data(0)
     args.rollout_top_p = 1.0
     return manager._convert_samples_to_train_data(samples)
 
 
 def steps_alone(args, batch, config):
     """Return the rows and the size of each step, from the micro-batches that the framework's own ranks would run."""
-    if IS_MILES_RELEASE:
+    if IS_MILES:
         conversion = framework_module("ray.rollout.train_data_conversion")
         store = SimpleNamespace(put=lambda value, value_spec: value)
         with mock.patch.object(conversion.object_store, "get_instance", lambda: store):
@@ -184,7 +171,7 @@ def steps_alone(args, batch, config):
     else:
         manager = bare_manager(manager_class(), args)
         manager.train_parallel_config = config
-        boxes = manager._split_train_data_by_dp(batch, *[config["dp_size"]] * (FRAMEWORK == "miles"))
+        boxes = manager._split_train_data_by_dp(batch)
         shards = [box.inner for box in boxes]
     by_rank = [list(_steps_of_rank(args, shard, config["dp_size"])) for shard in shards]
     assert by_rank[0] and len(set(map(len, by_rank))) == 1, "the ranks would hang or crash"
@@ -214,11 +201,8 @@ def _steps_of_rank(args, shard, ranks):
 
 
 def framework_cells(args, config):
-    module, name = (
-        ("slime.cells", "SlimeCells") if FRAMEWORK == "slime" else ("miles.rollout_manager.pypi", "PypiCells")
-    )
-    module, name = ("miles.batches", "ObjectStoreCells") if IS_MILES_RELEASE else (module, name)
-    kind = getattr(importlib.import_module(f"trainer_hooks.frameworks.{module}"), name)
+    module = importlib.import_module(f"trainer_hooks.frameworks.{FRAMEWORK}.cells")
+    kind = module.MilesCells if IS_MILES else module.SlimeCells
     cells = kind.__new__(kind)
     cells.args, cells._config = args, config
     return cells
@@ -232,7 +216,6 @@ def steps_in_cells(args, batch, config, live):
     return [sorted(int(one.removeprefix("0.")) for one in chain(*step)) for step in steps], build.call_args.args[2]
 
 
-@pytest.mark.only("slime", "miles-0.1", "miles-rl")
 def test_cells_take_the_steps_of_the_framework_alone(monkeypatch):
     monkeypatch.setattr(ray, "put", lambda value, **options: value)
     compared = Counter()
@@ -253,7 +236,7 @@ def test_cells_take_the_steps_of_the_framework_alone(monkeypatch):
         steps, sizes = expected
         compared.update(all=1, dropping=sum(map(len, steps)) < len(samples), partial=len(set(sizes)) > 1)
     print(compared)
-    assert compared["all"] > 200 and compared["dropping"] > 50 and (compared["partial"] > 5 or not IS_MILES_RELEASE)
+    assert compared["all"] > 200 and compared["dropping"] > 50 and (compared["partial"] > 5 or not IS_MILES)
 
 
 def customized(batch, rng):
@@ -267,7 +250,6 @@ def customized(batch, rng):
     return batch
 
 
-@pytest.mark.only("slime", "miles-0.1", "miles-rl")
 def test_cells_take_the_frameworks_steps_on_a_custom_batch(monkeypatch):
     monkeypatch.setattr(ray, "put", lambda value, **options: value)
     compared = 0

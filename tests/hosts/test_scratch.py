@@ -32,7 +32,6 @@ NO_PATHS = """
 """
 #: Nothing reads the first, and the others belong to trackers that are turned off.
 UNUSED = ["file_storage_path", "mlflow_tracking_uri", "tb_project_name"]
-all_versions = pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles")
 
 
 def may_name_a_path(action):
@@ -61,7 +60,6 @@ def real_outputs(real, job):
         --no-offload-train --save-hf {real}/hf/{{rollout_id}} --dump-details {real}/details""".split()
 
 
-@all_versions
 def test_every_option_that_names_a_path_is_classed_as_read_or_written(dense, monkeypatch):
     actions = []
     parse_known_args = argparse.ArgumentParser.parse_known_args
@@ -77,7 +75,6 @@ def test_every_option_that_names_a_path_is_classed_as_read_or_written(dense, mon
     assert sorted(found - {*READ, *WRITTEN, *NO_PATHS.split(), *UNUSED}) == [], "add them to options/path_options.py"
 
 
-@all_versions
 def test_no_option_names_the_real_run_after_the_framework_has_parsed_them(dense, tmp_path, monkeypatch, caplog):
     real, scratch = tmp_path / "real", tmp_path / "scratch"
     (tmp_path / "custom.yaml").write_text(f"tensorboard_dir: {real}/traces")

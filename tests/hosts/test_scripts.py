@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from framework_modules import framework_module
+from miles_stand_in import accept_as_stand_in
 from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
@@ -21,8 +22,9 @@ STARTER = {
 }[FRAMEWORK]
 
 
-@pytest.mark.only("slime", "miles", "miles-0.1")
-def test_launch_script_submits_our_launcher_and_options(tmp_path: Path) -> None:
+@pytest.mark.only("slime", "miles-0.1", "miles-stand-in")
+def test_launch_script_submits_our_launcher_and_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    accept_as_stand_in(monkeypatch)
     path, *words = STARTER
     ours = ["--rollout-backend", "megatron", "--num-trainer-cells", "2"]
     command = alone(submitted, ROOT / path, [*words, "--", *ours], ROOT, tmp_path)
@@ -30,7 +32,6 @@ def test_launch_script_submits_our_launcher_and_options(tmp_path: Path) -> None:
     assert "--hf-checkpoint" in command and " ".join(ours) in " ".join(command)
 
 
-@pytest.mark.only("slime", "miles")
 def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.MonkeyPatch) -> None:
     """Everything but the rounding kernel, which needs a GPU, is the framework's own code."""
     host = framework_module("backends.megatron_utils.megatron_to_hf.processors.quantizer_compressed_tensors")
@@ -53,7 +54,6 @@ def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.Monke
     assert torch.equal(read["model.norm.weight"], norm) and len(read) == 2
 
 
-@pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(1200)
 def test_script_table_is_up_to_date() -> None:
     written = Path(__file__).parents[2] / f"docs/reference/scripts_{FRAMEWORK}.md"

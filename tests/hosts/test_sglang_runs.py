@@ -23,7 +23,7 @@ from megatron_rollout.runtime.ray_utils import send_signal
 from megatron_rollout.runtime.threads import wait_until
 from tests.chaos.testbed import replayed
 from tests.chaos.testbed.job import options
-from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import local_nodes
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.audit import audit
@@ -53,8 +53,6 @@ class Runs:
     def train(self, more, *, output="run", cells=2):
         """Run or resume the training script. Return all events of the run, whose audit must be clean."""
         script = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).with_name("train.py")
-        if PACKAGED:
-            script = Path(sglang_servers.__file__).with_name("miles_rl_train.py")
         live = live_options(self.job, cells)
         more = f"""--num-trainer-cells {cells} --num-gpus-per-node 4 --no-warm-spares --heartbeat-misses 120 --lr 1e-2
             --micro-batch-size 4 --custom-rm-path {__name__}.reward --output-dir {self.directory / output} {more}"""
@@ -130,10 +128,10 @@ def train_through(faults, job, directory, more=""):
     return events
 
 
-@pytest.mark.only("miles-rl")
+@pytest.mark.only("miles-0.1")
 def test_killed_and_frozen_servers_are_replaced(dense, tmp_path):
     faults = ["1-generate-SIGSTOP-scheduler", "1-generate-SIGSTOP-detokenizer", "2-generate-SIGKILL-http"]
-    assert deaths(train_through(faults, dense, tmp_path, "--sglang-disable-piecewise-cuda-graph")) == {"rollout": 3}
+    assert deaths(train_through(faults, dense, tmp_path)) == {"rollout": 3}
 
 
 @pytest.mark.slow

@@ -126,7 +126,6 @@ def test_each_process_is_killed_and_stopped_and_a_server_dies_in_an_update(opera
     assert largest_logprob_difference(tmp_path) < 1e-5
 
 
-@pytest.mark.only("slime", "miles-0.1", "miles-rl")
 def test_a_trainer_cell_dies_in_an_update_and_the_resumed_run_runs_ahead(operator, tmp_path, trainer_variables):
     """Responses of 24 tokens have quotas of 8. SGLang says `length` if the last token of a quota is the EOS."""
     saves = f"--save {tmp_path}/saved --save-interval 2 --enable-fault-injection"

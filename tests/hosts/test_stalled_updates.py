@@ -1,9 +1,6 @@
 """The framework's own weight update stops waiting for a server that hangs, long before its own timeout."""
 
-from types import SimpleNamespace
-
 import cells
-import pytest
 from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
 
 from tests.chaos.testbed.no_gpu import FRAMEWORK
@@ -20,19 +17,18 @@ class HangingEngine(RecordingEngine):
         return ("update_weights_from_distributed", "destroy_weights_update_group") if hangs else ()
 
 
-@pytest.mark.only("slime", "miles-rl")
 def test_a_server_that_hangs_in_an_update_is_stopped_and_costs_no_cell(dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import pool
 
     if FRAMEWORK == "miles":
-        monkeypatch.setattr("trainer_hooks.frameworks.miles.rollout_manager.cells.wants_megatron", lambda args: True)
+        monkeypatch.setattr("trainer_hooks.frameworks.miles.cells.wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     monkeypatch.setattr(timeouts, "MARGIN_S", 12.0)
     engines = [HangingEngine(tmp_path / str(number)) for number in range(2)]
     manager = ManagerWithoutSpares([(engine, 1, number) for number, engine in enumerate(engines)])
     with cells.cells_of(dense, tmp_path, manager=manager, actor=BroadcastingActor) as (group,):
         group.update_weights()
-        group.async_train(0, [SimpleNamespace(inner=cells.whole_batch(group, 0))])
+        group.async_train(0, cells.rollout_data(group, 0))
         (tmp_path / "0.hangs").touch()
         group.args.cross_cell_timeout = 2.0
         group.update_weights()

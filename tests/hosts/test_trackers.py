@@ -8,7 +8,6 @@ from launched import PROTECTED, train
 
 
 @pytest.mark.timeout(LIMIT_S + 60)
-@pytest.mark.only("slime", "miles-0.1", "miles")
 def test_trackers_show_a_death_in_a_run_with_a_token(tmp_path, monkeypatch):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 

@@ -6,7 +6,6 @@ import sys
 import tomllib
 from pathlib import Path
 
-import pytest
 import transformers
 from framework_runs import PLAIN_PYTHON
 
@@ -14,7 +13,6 @@ from tests.chaos.testbed.train_host import outside
 
 ROOT = Path(__file__).parents[2]
 SUPPORT = ROOT / "tests/fast/support"
-pytestmark = pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
 
 
 def test_this_environment_has_the_lowest_release_that_we_accept():

@@ -194,7 +194,7 @@ def test_without_the_option_the_logprobs_differ(tmp_path, interpreted_servers):
     assert differences.any() and any(metric("train_rollout_logprob_abs_diff"))
 
 
-@pytest.mark.only("miles-rl")
+@pytest.mark.only("miles-0.1")
 @pytest.mark.slow
 def test_miles_own_flag_means_the_same(tmp_path, interpreted_servers):
     assert_exact(*launch(tmp_path, f"--true-on-policy-mode {gpus(2, 1)} {TP2}"))
@@ -276,7 +276,7 @@ def with_transformer_engine(*arguments):
             TP2, 4, with_transformer_engine, marks=[pytest.mark.transformer_engine, pytest.mark.only("slime")]
         ),
         pytest.param(
-            "--qkv-format bshd --cp-comm-type all_gather", 2, local_layers, marks=pytest.mark.only("miles-rl")
+            "--qkv-format bshd --cp-comm-type all_gather", 2, local_layers, marks=pytest.mark.only("miles-0.1")
         ),
     ],
 )

@@ -11,7 +11,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from cells import cells_of, whole_batch
+from cells import cells_of, rollout_data
 from framework_runs import LIMIT_S, running
 from worlds import Harness, bare_manager, call, distance, manager_class
 
@@ -62,7 +62,7 @@ def in_cells(job, output, *more, rollouts=3, **options):
     """Return the weights by cell and rank, all that the ranks have logged, and the audit."""
     with cells_of(job, output, SKIP, *more, rollouts=rollouts, **options) as (group,):
         for rollout in range(rollouts):
-            group.async_train(rollout, [SimpleNamespace(inner=whole_batch(group, rollout))])
+            group.async_train(rollout, rollout_data(group, rollout))
             group.cells.gather(wait=True)
         found = group.cells.on_all(lambda actor: actor.weights.remote(), 60.0)
         logged = group.cells.on_all(lambda actor: actor.metrics.remote(), 60.0)
@@ -185,7 +185,7 @@ def test_a_run_without_the_option_says_once_what_it_could_save(dense, tmp_path, 
     job = job_with(dense, tmp_path / "job")
     with cells_of(job, tmp_path, "--use-kl-loss", "--ref-load", f"{job}/hf", cells=1, rollouts=5) as (group,):
         for rollout in range(5):
-            group.async_train(rollout, [SimpleNamespace(inner=whole_batch(group, 0))])
+            group.async_train(rollout, rollout_data(group, 0))
     (hint,) = (text for text in caplog.messages if "A step takes" in text)
     assert re.search(rf"Add {LEAN} .* the reference pass, and the samples whose advantage is zero \(\d\d%", hint)
     assert "samples skipped" not in audit(read_events(tmp_path / "events.jsonl")).counts
@@ -205,7 +205,6 @@ def normalized(args, rewards):
     return _post_process_rewards(args, samples, None)[1]
 
 
-@pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles")
 @pytest.mark.parametrize("divides", [True, False])
 def test_equal_rewards_count_as_equal_whatever_rounding_leaves(divides):
     rng, largest = random.Random(0), 0.0
@@ -241,7 +240,6 @@ def run_script(job, output, *more):
     return weights(output / "2"), first
 
 
-@pytest.mark.only("slime", "miles", "miles-0.1")
 @pytest.mark.timeout(2 * LIMIT_S)
 def test_the_frameworks_own_script_with_a_killed_cell(dense, tmp_path):
     """Only the first group of the first rollout has a signal, and its logprobs differ from those of the others."""

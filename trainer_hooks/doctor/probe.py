@@ -141,26 +141,22 @@ def framework(name: str) -> dict[str, Any]:
 
 
 def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:
-    from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_v0_1_1
+    from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_v0_2
 
     adapters.use_servers(args)
     if adapters.name == "slime":
         importlib.import_module("trainer_hooks.frameworks.slime.server")
     elif has_rollout_manager():
-        importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").prepare_manager(args)
-    elif not is_v0_1_1():
-        importlib.import_module("trainer_hooks.frameworks.miles.worker_manager.controller")
+        importlib.import_module("trainer_hooks.frameworks.miles.servers").prepare_manager(args)
+    elif is_v0_2():
+        importlib.import_module("trainer_hooks.frameworks.miles.v0_2_controller")
 
 
 def _patch_for_cells(adapters: Framework, args: argparse.Namespace) -> None:
     from trainer_hooks.frameworks.rank.train_actor import FrameworkRank
-    from trainer_hooks.frameworks.releases.miles_version import is_package
 
     importlib.import_module(str(adapters.cells)).use_trainer_cells(args)
-    adapter = (
-        "slime.actor" if adapters.name == "slime" else "miles.rollout_manager.pypi" if is_package() else "miles.actor"
-    )
-    importlib.import_module(f"trainer_hooks.frameworks.{adapter}").install(FrameworkRank())
+    importlib.import_module(f"trainer_hooks.frameworks.{adapters.name}.actor").install(FrameworkRank())
 
 
 def _patch_for_exactness(adapters: Framework, args: argparse.Namespace) -> None:

@@ -139,14 +139,9 @@ class _ActorClass:
 
 
 class RayWithSpares:
-    """Replaces `ray` in a framework's module, so that its actors get warm spares.
+    """Replaces `ray` in a framework's module, so that its engine actors get warm spares."""
 
-    Args:
-        cell_size: Returns how many actors of a class one failure takes down, or 0 if the class needs no spares.
-    """
-
-    def __init__(self, cell_size: Callable[[type], int]) -> None:
-        self._cell_size = cell_size
+    def __init__(self) -> None:
         self._spares = WarmSpares()
 
     def __getattr__(self, name: str) -> object:
@@ -155,8 +150,8 @@ class RayWithSpares:
     def remote(self, cls: type | None = None, **declared: object) -> Any:
         if cls is None:
             return lambda cls: self.remote(cls, **declared)
-        if size := self._cell_size(cls):
-            return _ActorClass(lambda request: self._spares.create([request], size)[0], cls, declared)
+        if hasattr(cls, "stand_by"):
+            return _ActorClass(lambda request: self._spares.create([request], 1)[0], cls, declared)
         return ray.remote(**declared)(cls) if declared else ray.remote(cls)
 
 
@@ -164,5 +159,4 @@ def use_engine_spares(module: str, args: Namespace) -> None:
     """Give warm spares to the Megatron servers that the framework's `module` starts, if the run restarts them."""
     restarts = args.max_cell_restarts > 0 if args.num_trainer_cells else args.use_fault_tolerance
     if restarts and not option(args, "no_warm_spares") and not args.rollout_external:
-        with_spares = RayWithSpares(lambda cls: int(hasattr(cls, "stand_by")))
-        patch(module, "ray", with_spares, reason="Dead rollout servers are replaced by warm spares.")
+        patch(module, "ray", RayWithSpares(), reason="Dead rollout servers are replaced by warm spares.")

@@ -77,7 +77,6 @@ class CellData:
             micro-batches.
         parts: For each step, the cell's number of micro-batches, divided by the mean number of non-padding
             micro-batches per cell. This weights auxiliary losses, which are averaged over micro-batches.
-        micro_batches: The rows of each micro-batch by data-parallel rank, if `boxes` does not contain them.
         skipped: The samples that no cell trains, if there are any.
         is_lean: Whether --lean-steps omits the idle passes of this rollout.
         padding_row: The row of the padding sample.
@@ -88,7 +87,6 @@ class CellData:
     counts: Sequence[int]
     fillers: Sequence[Sequence[int]]
     parts: Sequence[float] = ()
-    micro_batches: Sequence[Sequence[Sequence[int]]] = ()
     skipped: Skipped | None = None
     is_lean: bool = False
     padding_row: int = -1

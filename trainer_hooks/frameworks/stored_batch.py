@@ -149,8 +149,8 @@ def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[obje
     return patched(module, "ray", ray_with_put, reason="Store each sample as a separate object.")
 
 
-def read_shards(rank: ShardReader, module: ModuleType | str) -> None:
-    """Let `module.process_rollout_data` of slime or miles-rl accept one `Shard` per data-parallel rank."""
+def read_shards(rank: ShardReader, module: ModuleType) -> None:
+    """Let slime's `module.process_rollout_data` accept one `Shard` per data-parallel rank."""
 
     @wrapper_of(module, "process_rollout_data", params=("rollout_data_ref", "dp_rank"))
     def process_shard(original: Original, *args: object, **kwargs: object) -> Any:

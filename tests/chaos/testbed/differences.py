@@ -31,7 +31,6 @@ _BUILT_IN = ("trials.py", "cli.py")
 DIFFERENCES = (
     Difference("--router-prometheus-host", ("testbed/train_host.py",), "Nothing may listen beyond loopback."),
     Difference("wait_for_the_router", _TIMING, "A busy machine needs more than slime's 3 s to start it."),
-    Difference("wait_for_miles_router", _TIMING, "A busy machine needs more than the 30 s of miles-rl."),
     Difference("shorten_times", _TIMING, "A hang would take five minutes. Limits without an option stay as they are."),
     Difference("shorten_retries", _TIMING, "The clients must run out of attempts sooner by the same factor."),
     Difference("shorten_limits", _TIMING, "The margins shrink alike. A silent manager would still take five minutes."),

@@ -21,13 +21,11 @@ from megatron_rollout.patches import patch, patched
 from megatron_rollout.runtime.placement import start_ray
 from tests.chaos.testbed import timing  # noqa: F401  The import installs its hooks.
 from tests.chaos.testbed.hosts import ADDRESS_VARIABLE
-from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_package
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager
 
 _slime = importlib.util.find_spec("slime")
 #: The framework of this environment. slime's environment also contains the package miles.
 FRAMEWORK = "slime" if _slime and _slime.origin else "miles"
-#: The package miles-rl is Miles as of May 2026, without its scripts.
-PACKAGED = FRAMEWORK == "miles" and is_package()
 
 
 def _stand_in(owner: Any, name: str, replacement: Any) -> Any:
@@ -308,14 +306,11 @@ def push_weights_over_gloo(distributed_utils: Any) -> None:
     """Use gloo for weight updates, for which Miles hard-codes NCCL."""
     join = distributed_utils.init_process_group
     _stand_in(distributed_utils, "init_process_group", lambda backend=None, **options: join(backend="gloo", **options))
-    if PACKAGED:  # It compares versions as strings, so it passes torch 2.11 an argument that 2.6 renamed.
-        create = distributed_utils._new_process_group_helper
-        _stand_in(distributed_utils, "_new_process_group_helper", lambda *a, pg_options=None, **k: create(*a, **k))
 
 
 @wrapt.when_imported("sglang.srt.server_args")
 def add_launch_gate(server_args: Any) -> None:
-    """Add the options that Miles' development commit needs from its SGLang fork to the released `ServerArgs`."""
+    """Add the options that Miles v0.1.1 and later need from their SGLang fork to the released `ServerArgs`."""
     import dataclasses
 
     released: Any = server_args.ServerArgs

@@ -32,7 +32,6 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.nodes import Nodes, listener, local_nodes
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.events.log import Event, read_events
-from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager
 
 _WAIT_S = 600.0
 #: Seconds for a job's processes to end, which includes noticing that one of them is stopped.
@@ -170,8 +169,7 @@ class Scenarios(GatedRun):
         processes = [victim, *victim.children()]
         server_faults.inflict(victim, fault)
         self._advance()
-        logs_servers = FRAMEWORK == "slime" or has_rollout_manager()  # Miles' own controller writes no events.
-        expect("deaths", self._deaths(), ["rollout"] if logs_servers else [])
+        expect("deaths", self._deaths(), ["rollout"])
         self._expect_gone(processes)
         self._expect_engine_back()
         self._expect_no_harm()
@@ -280,9 +278,6 @@ class Scenarios(GatedRun):
 
         The cells must save their state before the restart, so that no rollout is lost.
         """
-        if FRAMEWORK == "miles" and not has_rollout_manager():  # This version returns to its last checkpoint.
-            self._lose_everything(lambda: [self._manager], how)
-            return
         self._advance()
         due, processes = self.rollout, self._nodes.job_processes()
         send_signal(self._manager, how)

@@ -45,18 +45,6 @@ def wait_for_the_router(module: ModuleType) -> None:
         return address
 
 
-@wrapt.when_imported("miles.ray.rollout")
-def wait_for_miles_router(module: ModuleType) -> None:
-    """Give the router of miles-rl as much time to start as later versions of Miles do."""
-    if not hasattr(module, "wait_for_server_ready"):
-        return
-
-    @wrapper_of(module, "wait_for_server_ready")
-    def wait_longer(original: Original, *given: object, timeout: float = 0.0) -> None:
-        """The chaos testbed may run on a busy machine."""
-        original(*given, timeout=max(timeout, _ROUTER_S))
-
-
 @wrapt.when_imported("miles.utils.arguments")
 @wrapt.when_imported("slime.utils.arguments")
 def shorten_times(arguments: ModuleType) -> None:

@@ -2,8 +2,6 @@
 
 import os
 import sys
-from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import ray
@@ -11,10 +9,7 @@ from saving_runs import Script
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks import run_base
-from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
-from trainer_hooks.frameworks.checkpoints.retention import Pruner
-from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.growth import MoreGpus
 from trainer_hooks.frameworks.driver.run import Run
 from trainer_hooks.frameworks.restart import failed_start, launches, relaunch
@@ -84,46 +79,6 @@ def test_a_requeued_command_gets_all_restarts_unless_its_options_have_changed(sc
     RestartState().make_current()
     sys.argv[-1] = "2"
     assert restarts_after(script, BUSY_PORT) == 1
-
-
-def fail_beside_the_actors_log(script, error, events):
-    """Fail while another process holds the event log, as the controller does with Miles' worker manager."""
-    launches.watch_launch(args := script.parse())
-    prepare_resume(args)
-    with EventLog(Path(args.output_dir, "events.jsonl")) as log:
-        log.append("run_started", run="run", trainer_cells=1, rollout_cells=0, generates=False)
-        RoleSaver(args, SimpleNamespace(role="actor", log=log), pruner=Pruner())
-        for kind, fields in events:
-            log.append(kind, **fields)
-        try:
-            return launches.handle_failure(error)
-        except Restarted as restart:
-            return restart.args[0]
-
-
-UPDATED = "refit", dict(version=9, trainer_cell=0, rollout_cell=0, ok=True)
-
-
-@pytest.mark.parametrize(
-    ("events", "is_in_start"),
-    [
-        ([], True),
-        ([("refit", UPDATED[1] | {"ok": False})], True),
-        ([UPDATED], False),
-        ([("accepted", dict(rollout_id=2, samples=[0], roles=["actor"]))], False),
-    ],
-    ids=["loaded", "a failed update", "updated", "without servers"],
-)
-def test_the_log_tells_where_the_start_ends_if_an_actor_writes_it(script, events, is_in_start):
-    script.run_in_cells(2)
-    restart = fail_beside_the_actors_log(script, KeyError("reward"), events)
-    assert (restart is not None) == is_in_start == RestartState.current().was_failed_recovery
-
-
-def test_a_loss_after_the_start_restarts_a_run_whose_log_an_actor_writes(script):
-    script.run_in_cells(2)
-    assert fail_beside_the_actors_log(script, ray.exceptions.RayActorError(), [UPDATED])
-    assert not RestartState.current().was_failed_recovery
 
 
 def test_the_launchers_options_count_although_an_actor_with_another_command_line_has_trained(script, monkeypatch):

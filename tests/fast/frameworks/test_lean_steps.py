@@ -11,7 +11,6 @@ from trainer_hooks.frameworks.cell_data import CellData, Skipped
 from trainer_hooks.frameworks.driver import skipping
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions
 from trainer_hooks.frameworks.init_hooks import expose_to_patches
-from trainer_hooks.frameworks.options import lean_steps
 from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, Work, needs_of, use_lean_steps
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import Settings
@@ -38,7 +37,6 @@ def miles(monkeypatch):
 
     module = SimpleNamespace(validate_skip_actor_forward_only=validate)
     monkeypatch.setitem(sys.modules, "miles.utils.arguments", module)
-    monkeypatch.setattr(lean_steps, "is_package", lambda: not vars(module))
     return module
 
 
@@ -93,8 +91,7 @@ def test_miles_own_check_decides_about_its_old_logprobs(miles):
     miles.validate_skip_actor_forward_only = lambda args: args.an_option_of_another_megatron
     assert "an_option_of_another_megatron" in needs_of("miles", options())[OLD][0]
     del miles.validate_skip_actor_forward_only
-    needs = needs_of("miles", options(use_critic=True))
-    assert (needs[OLD], needs[REFERENCE]) == (["this version of Miles"], ["--advantage-estimator ppo"])
+    assert needs_of("miles", options())[OLD] == ["this version of Miles"]
 
 
 def test_the_launcher_says_what_it_omits_and_what_needs_the_rest(capsys):

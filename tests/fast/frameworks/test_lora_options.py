@@ -16,12 +16,6 @@ from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, rule_problem
 from trainer_hooks.frameworks.settings import Settings
 
 
-@pytest.fixture(autouse=True)
-def miles_release(monkeypatch):
-    monkeypatch.setattr(lora_options, "has_rollout_manager", lambda: True)
-    monkeypatch.setattr(lora_options, "is_package", lambda: False)
-
-
 def options(given_load=None, **changes):
     """Return the options as Miles' validation leaves them."""
     args = Namespace(

@@ -3,10 +3,10 @@
 from types import SimpleNamespace
 from unittest import mock
 
-from trainer_hooks.frameworks.miles.rollout_manager.manager import _ReleaseLayout
+from trainer_hooks.frameworks.miles.manager import _MilesLayout
 
 
 def test_an_actor_that_miles_is_starting_keeps_its_state():
     starting, dead = (mock.Mock(is_allocated=True, actor_handle=name) for name in ("new", "old"))
-    _ReleaseLayout().store(SimpleNamespace(all_engines=[starting, dead]), slice(0, 2), ["new", None])
+    _MilesLayout().store(SimpleNamespace(all_engines=[starting, dead]), slice(0, 2), ["new", None])
     assert starting.method_calls == [] and dead.method_calls == [mock.call.mark_stopped()]

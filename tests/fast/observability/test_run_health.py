@@ -152,9 +152,10 @@ def test_a_rollout_is_published_once_with_the_losses_of_all_roles(tmp_path):
     (tmp_path / "metrics.jsonl").write_text('{"rollout_id": 3, "torn')
     with EventLog(tmp_path / "events.jsonl") as log:
         tracker = RunTracker(log)
-        log.append("run_started", run="a", trainer_cells=3, rollout_cells=0, generates=False)
-        tracker.compare_servers({"a": 1, "b": 1, "c": 1})
-        tracker.compare_servers({"a": 1, "b": 2})
+        log.append("run_started", run="a", trainer_cells=3, rollout_cells=3, generates=False)
+        for cell in (1, 2):
+            log.append("cell_dead", side="rollout", cell=cell, incarnation=0, cause="exit")
+        log.append("cell_restarted", side="rollout", cell=1, incarnation=1)
         log.append("accepted", rollout_id=4, samples=[], roles=["actor", "critic"], reward=0.5)
         tracker.report(group_of("critic", [critic]), 4)
         tracker.report(group_of("actor", [None, actor, actor]), 4)

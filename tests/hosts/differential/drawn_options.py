@@ -158,8 +158,6 @@ def _is_comparable(trial: Trial, framework: str) -> bool:
             _PRECISION_AWARE in trial.options and trial["dtype"] == "float32",
             _PRECISION_AWARE in trial.options and trial["save"] in unreadable,
             trial["estimator"] == "ppo" and mtp,
-            framework == "miles" and trial["teacher"] == "megatron",  # miles-rl has no distillation.
-            framework == "miles" and trial["batching"] == "balanced",  # miles-rl balances before it forms the steps.
             framework == "miles" and (trial["estimator"] in ("ppo", "cispo") or trial["optimizer"] == "reset"),
         )
     )

@@ -19,8 +19,8 @@ from tests.chaos.testbed.no_gpu import FRAMEWORK
 class InspectedActor(TrainActor):
     """Appends its metrics to the file `args.metrics_file`, where they outlive it."""
 
-    def __init__(self, *arguments: object) -> None:
-        super().__init__(*arguments)
+    def __init__(self, *arguments: object, **options: object) -> None:
+        super().__init__(*arguments, **options)
         tracking_module().log = self._log
 
     def init(self, args, *arguments, **options):

@@ -18,7 +18,7 @@ from trainer_hooks.cells.ranks.state import replicated_weights
 from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
 from trainer_hooks.frameworks.rank.state import StatefulRank
 
-pytestmark = [pytest.mark.transformer_engine, pytest.mark.only("slime", "miles-rl", "miles-0.1")]
+pytestmark = pytest.mark.transformer_engine
 
 #: Transformer Engine's class for each --fp8-recipe.
 RECIPES = {

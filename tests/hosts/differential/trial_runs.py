@@ -11,7 +11,6 @@ import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -19,12 +18,12 @@ import forked
 import numpy as np
 import ray
 import torch
-from cells import whole_batch
+from cells import group_of, object_store, rollout_data
 from drawn_options import BATCH, ROLLOUTS, STEPS, Trial
 from framework_modules import framework_module
 from inspected_actor import InspectedActor
 from moe_job import make_moe_job
-from worlds import Harness, other_models
+from worlds import Harness, actor_arguments, other_models
 
 from megatron_rollout.distributed.ports import bind_socket
 from tests.chaos.testbed import job
@@ -123,7 +122,7 @@ class InCells:
 
     def train(self, rollout: int) -> None:
         *critics, actor = self.groups
-        data = [SimpleNamespace(inner=whole_batch(actor, rollout))]
+        data = rollout_data(actor, rollout)
         actor.async_train(rollout, data, *(critic.async_train(rollout, data) for critic in critics))
         if actor.args.offload_train:
             actor.offload()  # Miles leaves this to its script.
@@ -211,8 +210,8 @@ class Job:
                 with bind_socket("127.0.0.1") as free:
                     port = free.getsockname()[1]
                 start = ray.remote()(InspectedActor).options().remote
-                worlds.append([start(size, rank, "127.0.0.1", port) for rank in range(size)])
-                calls = [rank.init.remote(args, role, **other_models(args, role)) for rank in worlds[-1]]
+                worlds.append([start(*actor_arguments(args, role, size, rank, port)) for rank in range(size)])
+                calls = [rank.init_alone.remote(args, role) for rank in worlds[-1]]
                 ray.get(calls, timeout=_TIMEOUT_S)
             if not args.offload_train:  # slime's `init` then leaves the reference model's weights in the model.
                 ray.get([rank._switch_model.remote("actor") for rank in worlds[-1]], timeout=_TIMEOUT_S)
@@ -229,15 +228,12 @@ class Job:
         args = self._parse("cells", gpus, [*given, *more], add_launcher_arguments).args
         run_of.cache_clear()
         launch.use_trainer_cells(importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK, args)
-        kind = getattr(
-            importlib.import_module(forked.CELLS_MODULE), "SlimeCells" if FRAMEWORK == "slime" else "PypiCells"
-        )
         places = (None, list(range(gpus)), list(range(gpus)))
         groups: list[Any] = []
-        with forked.cluster(str(self.directory / "ranks.log")):
+        with forked.cluster(str(self.directory / "ranks.log")), object_store():
             try:
                 for role, own in reversed(self._roles(args).items()):
-                    group = kind(own, 1, gpus, places, role=role, actor_cls=actor, **other_models(own, role))
+                    group = group_of(actor, own, 1, gpus, places, role=role, **other_models(own, role))
                     groups.insert(0, group)
                     group.create(None)
                 yield InCells(groups)

@@ -8,9 +8,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import shlex
+import multiprocessing
 import string
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -23,14 +22,12 @@ import torch
 import transformers
 from framework_modules import framework_module
 from framework_runs import PYTHON
-from ray import cloudpickle
 
 from megatron_rollout.distributed.ports import bind_socket
 from tests.chaos.testbed.job import make_job, options
 from tests.chaos.testbed.train_host import live_options, servers
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.router_fields import check_router
-from trainer_hooks.miles import _use_servers_as_workers
 
 TOOL = {
     "type": "function",
@@ -99,43 +96,32 @@ def learn(checkpoint: Path) -> tuple[list[int], torch.Tensor]:
 
 
 @contextlib.contextmanager
-def serving(spec: Any, module: str, **context: Any) -> Iterator[str]:
-    """Start one of Miles' own servers as its worker manager would, and yield its URL."""
-    with bind_socket("127.0.0.1") as free:
-        port = free.getsockname()[1]
-    context |= dict(self_addrs={"primary": SimpleNamespace(host="127.0.0.1", port=port)}, cell_index=0)
-    words = shlex.split(cloudpickle.loads(cloudpickle.dumps(spec)).launch_command(SimpleNamespace(**context)))
-    assert words[1:3] == ["-m", f"trainer_hooks.frameworks.miles.{module}"]
-    process = subprocess.Popen(words)
+def session_server(args: Any, engines: Sequence[str], monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Start the session server and Miles' router as its rollout manager does. The router's first server is dead."""
+    from trainer_hooks.frameworks.miles.servers import _replace_proxies
+
+    starter = framework_module("ray.rollout.router_manager")
+    for name in ("run_miles_router", "run_session_server"):
+        monkeypatch.setattr(starter, name, getattr(starter, name))  # Restore it after the test.
+    _replace_proxies(args)
+    others = set(multiprocessing.active_children())
     try:
-        framework_module("utils.http_utils").wait_for_server_ready("127.0.0.1", port, process, timeout=120)
-        yield f"http://127.0.0.1:{port}"
+        host, port = args.sglang_router_ip, args.sglang_router_port = starter.start_router(args, force_new=True)
+        with bind_socket("127.0.0.1") as dead:
+            for engine in [f"http://127.0.0.1:{dead.getsockname()[1]}", *engines]:
+                httpx.post(f"http://{host}:{port}/add_worker", params={"url": engine}).raise_for_status()
+            check_router(args, SimpleNamespace(router_ip=host, router_port=port))
+            starter.start_session_server(args)
+            yield
     finally:
-        process.kill()
-        process.wait()
+        for process in set(multiprocessing.active_children()) - others:
+            process.kill()
+            process.join()
 
 
-@contextlib.contextmanager
-def session_server(args: Any, engines: Sequence[str], monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """Start the session server and Miles' router with the launcher's commands. The router's first server is dead."""
-    inference, train = framework_module("ray.specs.inference"), framework_module("ray.specs.train")
-    for name in ("shlex", "compute_engine_launch_cmd", "INFERENCE_CONTROLLER_WORKER_CLASS"):
-        monkeypatch.setattr(inference, name, getattr(inference, name))
-    monkeypatch.setattr(train, "_TRAINER_ACTOR_CLASSES", dict(train._TRAINER_ACTOR_CLASSES))
-    _use_servers_as_workers(args)
-    with serving(inference.specs_router(args)[0], "router") as url, bind_socket("127.0.0.1") as dead:
-        for engine in [f"http://127.0.0.1:{dead.getsockname()[1]}", *engines]:
-            httpx.post(f"{url}/add_worker", params={"url": engine}).raise_for_status()
-        check_router(args, SimpleNamespace(router_ip="127.0.0.1", router_port=httpx.URL(url).port))
-        routers = {inference.compute_router_pool_id(0): [{"primary": SimpleNamespace(addr=url)}]}
-        with serving(inference.spec_session_server(args), "sessions", spec_addrs=routers) as found:
-            yield found
-
-
-@pytest.mark.only("miles")
+@pytest.mark.only("miles-0.1")
 @pytest.mark.timeout(600)
 def test_an_agent_calls_a_tool_and_its_session_is_one_sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("MILES_EXPERIMENTAL_ROLLOUT_REFACTOR", "1")  # Miles' agents require it.
     job = make_job(tmp_path / "job", characters=string.printable, chat_template=TEMPLATE)
     tokens, logprobs = learn(job / "hf")
     agentic = f"""--use-session-server --custom-agent-function-path {__name__}.agent --custom-rm-path {__name__}.reward
@@ -144,8 +130,7 @@ def test_an_agent_calls_a_tool_and_its_session_is_one_sample(tmp_path: Path, mon
     argv = ["train.py", *options(job, *live_options(job), *agentic.split(), generates=True)]
     monkeypatch.setattr(sys, "argv", argv)
     args = framework_module("utils.arguments").parse_args(add_launcher_arguments)
-    with servers(PYTHON, job / "hf") as engines, session_server(args, engines, monkeypatch) as url:
-        args.session_server_addrs = [url.removeprefix("http://")]
+    with servers(PYTHON, job / "hf") as engines, session_server(args, engines, monkeypatch):
         framework_module("utils.http_utils").init_http_client(args)
         common = framework_module("rollout.inference_rollout.inference_rollout_common")
         state = common.GenerateState(args)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from framework_runs import LIMIT_S, break_in_update, breakable, running, wait_until
+from framework_runs import LIMIT_S, running
 
 from tests.chaos.slime import DISTANCE, MOVED, distance, weights
 from tests.chaos.testbed.job import ROLLOUTS, make_job
@@ -26,7 +25,7 @@ def train(job: Path, output: Path, *more: str) -> list[dict[str, Any]]:
     return [weights(output / str(rollout)) for rollout in range(ROLLOUTS)]
 
 
-@pytest.mark.only("miles", "miles-0.1")
+@pytest.mark.only("miles-0.1")
 @pytest.mark.timeout(2 * LIMIT_S)
 @pytest.mark.parametrize(
     ("job", "asked", "moment", "more"),
@@ -55,7 +54,7 @@ def test_cells_match_a_single_rank_despite_a_death(
     assert max(map(distance, one, cells)) < DISTANCE
 
 
-@pytest.mark.only("miles", "miles-0.1")
+@pytest.mark.only("miles-0.1")
 @pytest.mark.timeout(2 * LIMIT_S)
 def test_cells_take_the_partial_step_that_miles_takes(tmp_path: Path) -> None:
     """Each rollout has 14 episodes, of which two have two samples. Miles trains them in steps of 6, 6 and 2."""
@@ -91,7 +90,7 @@ def documented_conversion(args: Any, samples: list[Any]) -> dict[str, Any]:
     }
 
 
-@pytest.mark.only("miles", "miles-0.1")
+@pytest.mark.only("miles-0.1")
 @pytest.mark.timeout(3 * LIMIT_S)
 def test_cells_distill_a_megatron_teacher_on_a_custom_batch_despite_a_death(dense: Path, tmp_path: Path) -> None:
     """The teacher is the policy after a run without one, from which the distilled policy must differ."""
@@ -107,27 +106,3 @@ def test_cells_distill_a_megatron_teacher_on_a_custom_batch_despite_a_death(dens
     print(f"the weights differ by {max(map(distance, alone, cells)):.1e}")
     assert distance(alone[-1], undistilled[-1]) > MOVED, "the teacher changes the result"
     assert max(map(distance, alone, cells)) < DISTANCE
-
-
-@pytest.mark.only("miles")
-@pytest.mark.timeout(LIMIT_S + 60)
-@pytest.mark.parametrize(("killed", "more"), [(0, ""), (1, "--colocate")], ids=["apart", "colocated"])
-def test_a_cell_and_a_server_die_in_weight_updates(killed: int, more: str, tmp_path: Path) -> None:
-    """Trainer cell `killed` dies after the first rollout, and a server dies after the second."""
-    saved, log, deadline = tmp_path / "saved", tmp_path / "log", time.monotonic() + LIMIT_S
-    options = f"""--num-rollout {ROLLOUTS} --rollout-python {breakable(tmp_path)} {more} --num-trainer-cells 2
-        --inject-fault refit:SIGKILL:trainer:{killed}@0 --output-dir {tmp_path}/events
-        --save-debug-rollout-data {saved}/{{rollout_id}} --save-debug-train-data {saved}/{{rollout_id}}.trained"""
-    with running(tmp_path / "job", log, *options.split()) as run:
-        wait_until((saved / "1").exists, run, log, deadline)
-        break_in_update(run, log, deadline)
-        assert run.wait(deadline - time.monotonic()) == 0, log.read_text()[-4000:]
-    trained = list(saved.glob("*.trained"))
-    assert len(trained) == 2 * ROLLOUTS
-    for path in trained:
-        data = torch.load(path, weights_only=False)["rollout_data"]
-        apart = torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])
-        assert apart.abs().mean() < 1e-5, "a server has other weights than the trainer"
-    report = audit(read_events(tmp_path / "events" / "events.jsonl"))
-    assert report.problems == []
-    assert report.counts["cell_dead"] == 1

@@ -1,13 +1,10 @@
 """The cluster failures of `chaos --host slime` in Miles' own `train.py`, on two Ray nodes."""
 
-from pathlib import Path
-
 import pytest
 import torch
 from framework_runs import LIMIT_S, PYTHON, running
 
 from tests.chaos.testbed.job import make_job
-from tests.chaos.testbed.no_gpu import PACKAGED
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import iter_events
 
@@ -19,8 +16,6 @@ def survive(directory, scenarios, options):
     output, log = directory / "run", directory / "log"
     options += f""" --scenarios {scenarios} --num-rollout 5 --rollout-python {PYTHON} --output-dir {output}
         --save-debug-train-data {directory}/trained/{{rollout_id}}.pt"""
-    if PACKAGED:
-        options += f" --script {Path(__file__).parents[1] / 'support/miles_rl_train.py'}"
     with running(make_job(directory / "job"), log, *options.split(), program="scenarios") as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
     assert audit(iter_events(output / "events.jsonl")).problems == []
@@ -31,7 +26,7 @@ def survive(directory, scenarios, options):
         assert (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().mean() < 1e-5
 
 
-@pytest.mark.only("miles", "miles-0.1", "miles-rl")
+@pytest.mark.only("miles-0.1")
 @pytest.mark.slow
 def test_the_run_continues_without_a_node_and_takes_a_new_one(tmp_path):
     survive(tmp_path, "node-lost node-joins", "--use-fault-tolerance")
@@ -42,7 +37,7 @@ def test_a_colocated_run_continues_without_a_node_and_takes_a_new_one(tmp_path):
     survive(tmp_path, "node-lost node-joins", "--colocate")
 
 
-@pytest.mark.only("miles", "miles-0.1")
+@pytest.mark.only("miles-0.1")
 @pytest.mark.parametrize("scenario", ["manager-killed", pytest.param("restart-shrinks", marks=pytest.mark.slow)])
 def test_a_restart_keeps_the_dataset_position_and_leaves_no_process(scenario, tmp_path):
     survive(tmp_path, scenario, f"--save {tmp_path}/saved --save-interval 2")

@@ -10,7 +10,6 @@ from framework_runs import LIMIT_S, forks
 
 from tests.chaos.slime import DISTANCE, MOVED
 from tests.chaos.testbed.job import options
-from tests.chaos.testbed.no_gpu import PACKAGED
 from tests.chaos.testbed.nodes import local_nodes
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
@@ -24,9 +23,7 @@ def train(job, output, environment, gpus, *more):
     """Run PPO on the synthetic samples. Both roles save after each rollout."""
     import miles
 
-    script = Path(__file__).parents[1] / "support/miles_rl_train.py"
-    if not PACKAGED:
-        script = Path(next(iter(miles.__path__))).with_name("train.py")
+    script = Path(next(iter(miles.__path__))).with_name("train.py")
     ppo = f"""--advantage-estimator ppo --critic-lr 2e-3 --disable-rollout-global-dataset
         --save {output}/actor --critic-save {output}/critic --save-interval 1"""
     command = [sys.executable, "-m", "trainer_hooks.miles", script, *options(job, *ppo.split(), *more, gpus=gpus)]
@@ -49,14 +46,14 @@ def saved(directory, rollout):
 
 
 @pytest.mark.slow
-@pytest.mark.only("miles", "miles-0.1", "miles-rl")
+@pytest.mark.only("miles-0.1")
 @pytest.mark.timeout(2 * LIMIT_S)
 def test_both_roles_heal_and_resume_to_the_weights_of_miles_alone(dense, tmp_path, monkeypatch):
     for name, value in forks().variables.items():
         monkeypatch.setenv(name, value)
     in_cells = ["--num-trainer-cells", "2", "--no-warm-spares", "--output-dir", tmp_path]
     in_cells += [word for fault in FAULTS for word in ("--inject-fault", fault)]
-    with local_nodes(gpus=4 if PACKAGED else 2) as nodes:
+    with local_nodes(gpus=2) as nodes:
         train(dense, tmp_path / "cells", nodes.environment, 2, *in_cells)
         train(dense, tmp_path / "alone", nodes.environment, 1)
     events = read_events(tmp_path / "events.jsonl")

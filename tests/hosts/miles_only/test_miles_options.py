@@ -1,4 +1,4 @@
-"""Test how Miles' options become a server's. Each case has its own process, as the launcher patches Miles."""
+"""Test how the options of Miles v0.1.1 and later become a server's. Each case patches Miles in a process of its own."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from typing import Any
 import pydantic
 import pytest
 from framework_modules import framework_module
+from miles_stand_in import accept_as_stand_in
 from scripts import alone
 
 from megatron_rollout.serve import args as serve_args
@@ -22,13 +23,18 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks import miles
 from trainer_hooks.frameworks.launcher.launch import install
 
-pytestmark = pytest.mark.only("miles")
+pytestmark = pytest.mark.only("miles-stand-in")
 
 
 @pytest.fixture(scope="module", autouse=True)
 def imported_once() -> None:
     for name in ("utils.arguments", "backends.megatron_utils.arguments", "ray.placement_group"):
         framework_module(name)
+
+
+@pytest.fixture(autouse=True)
+def as_stand_in(monkeypatch: pytest.MonkeyPatch) -> None:
+    accept_as_stand_in(monkeypatch)
 
 
 def parsed(job: Path, more: str) -> Any:
@@ -107,28 +113,7 @@ def test_unsupported_server_options_are_rejected_in_one_error(dense: Path, tmp_p
         assert part in said
 
 
-def cells(job: Path, more: str) -> tuple[int | None, list[str], bool]:
-    args = parsed(job, f"--actor-num-gpus-per-node 4 --use-fault-tolerance {more}")
-    return args.num_trainer_cells, args.ft_components, args.indep_dp
-
-
-def test_miles_own_cell_option_enables_trainer_cells(dense: Path, experts: Path) -> None:
-    assert alone(cells, experts, "--ft-components train --expert-model-parallel-size 2") == (2, [], False)
-    assert alone(cells, dense, "") == (None, ["rollout"], False)
-    assert alone(cells, dense, "--ft-components rollout train") == (4, ["rollout"], False)
-    assert alone(cells, dense, "--ft-components train --num-trainer-cells 2") == (2, [], False)
-
-
-def without_its_updater(job: Path) -> None:
-    sys.modules["miles.backends.megatron_utils.update_weight.update_weight_from_distributed"] = None
-    parsed(job, "")
-
-
-def test_an_unsupported_miles_version_is_rejected(dense: Path) -> None:
-    assert f"is not the tested commit {miles.TESTED}" in alone(refusal, without_its_updater, dense)
-
-
-# -- a stand-in for what 0.2.0 does otherwise, around the parser of the tested commit ------------------------------------
+# -- a stand-in for what 0.2.0 does otherwise, around the parser of this environment -------------------------------------
 
 
 class EngineSpec(pydantic.BaseModel, frozen=True, extra="forbid"):

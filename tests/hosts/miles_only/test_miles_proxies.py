@@ -7,23 +7,17 @@ from argparse import Namespace
 import pytest
 from scripts import alone
 
-from tests.chaos.testbed.no_gpu import PACKAGED
-
 
 def targets_of_the_managers_processes():
-    from trainer_hooks.frameworks.miles.rollout_manager.servers import _replace_proxies
+    from trainer_hooks.frameworks.miles.servers import _replace_proxies
 
     _replace_proxies(Namespace(use_miles_router=True, use_session_server=True))
-    if PACKAGED:
-        found = [importlib.import_module("miles.router.router").run_router]
-        found.append(importlib.import_module("miles.rollout.session.session_server").run_session_server)
-    else:
-        starter = importlib.import_module("miles.ray.rollout.router_manager")
-        found = [starter.run_miles_router, starter.run_session_server]
+    starter = importlib.import_module("miles.ray.rollout.router_manager")
+    found = [starter.run_miles_router, starter.run_session_server]
     return [f"{one.__module__}.{one.__name__}" for one in pickle.loads(pickle.dumps(found))]
 
 
-@pytest.mark.only("miles-0.1", "miles-rl")
+@pytest.mark.only("miles-0.1")
 def test_the_router_and_the_session_server_are_ours():
     names = ["router.run_router", "sessions.run_session_server"]
     assert alone(targets_of_the_managers_processes) == [f"trainer_hooks.frameworks.miles.{name}" for name in names]

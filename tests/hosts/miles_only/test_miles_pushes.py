@@ -12,7 +12,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 
 
-@pytest.mark.only("miles-rl")
+@pytest.mark.only("miles-0.1")
 @pytest.mark.parametrize(
     ("fails", "deaths", "refits"),
     [
@@ -23,18 +23,17 @@ from trainer_hooks.events.log import read_events
 )
 def test_what_keeps_failing_is_left_out(fails, deaths, refits, dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import pool
-    from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
-    from trainer_hooks.frameworks.miles.rollout_manager import pypi
+    from trainer_hooks.frameworks.miles import cells as managed
     from trainer_hooks.frameworks.rank.engine_guard import EngineLost
 
-    class FailingRank(pypi.PypiRank):
+    class FailingRank(managed.MilesRank):
         def push(self, version, engines, manager):
             if any(fails(self.cell, int(engine.path.name)) for engine in engines.rollout_engines):
                 raise EngineLost("the network is down")
 
         def leave_engines(self): ...
 
-    monkeypatch.setattr(pypi, "PypiRank", FailingRank)
+    monkeypatch.setattr(managed, "MilesRank", FailingRank)
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     manager = ManagerWithoutSpares([(RecordingEngine(tmp_path / str(number)), 1, number) for number in range(2)])
@@ -47,10 +46,10 @@ def test_what_keeps_failing_is_left_out(fails, deaths, refits, dense, tmp_path, 
     assert {event["cause"] for event in events if event.get("ok") is False} == {"EngineLost: the network is down"}
 
 
-@pytest.mark.only("miles-rl")
+@pytest.mark.only("miles-0.1")
 def test_a_server_that_rejects_the_weights_costs_no_cell_of_two_ranks(dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import pool
-    from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
+    from trainer_hooks.frameworks.miles import cells as managed
 
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
@@ -89,18 +88,18 @@ def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_pa
         assert apart.abs().mean() < 1e-5, "a server has other weights than the trainer"
 
 
-@pytest.mark.only("miles-rl")
+@pytest.mark.only("miles-0.1")
 def test_a_server_that_hangs_while_it_disconnects_is_replaced(dense, tmp_path, monkeypatch):
     from trainer_hooks.frameworks.driver import weight_update
-    from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
+    from trainer_hooks.frameworks.miles import cells as managed
 
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
     monkeypatch.setattr(weight_update, "LEAVE_BROADCAST_S", 0.0)
     engines = [RecordingEngine(tmp_path / str(number)) for number in range(3)]
-    engines[1].hangs_in = ("destroy_weights_update_group",)
     manager = ManagerWithoutSpares([(engine, 1, number) for number, engine in enumerate(engines)])
     with cells.cells_of(dense, tmp_path, manager=manager, cells=1, actor=BroadcastingActor) as (group,):
         group.update_weights()
+        engines[1].hangs_in = ("destroy_weights_update_group",)  # Miles also calls it before it first connects.
         group.args.cross_cell_timeout = 2.0
         manager.drop(2, "it died")
         group.update_weights()

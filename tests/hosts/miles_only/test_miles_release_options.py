@@ -1,4 +1,4 @@
-"""Launch scripts and engine groups of the released Miles versions. Each case patches Miles in a process of its own."""
+"""Launch scripts, engine groups and cell options of Miles v0.1.0. Each case patches Miles in a process of its own."""
 
 import sys
 
@@ -11,7 +11,13 @@ from tests.chaos.testbed.train_host import live_options
 from trainer_hooks import miles
 from trainer_hooks.frameworks.launcher.launch import install
 
-pytestmark = pytest.mark.only("miles-0.1", "miles-rl")
+pytestmark = pytest.mark.only("miles-0.1")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def imported_once():
+    for name in ("utils.arguments", "backends.megatron_utils.arguments", "ray.placement_group"):
+        framework_module(name)
 
 
 def submitted_job():
@@ -23,11 +29,15 @@ def submitted_job():
     return commands[-1]
 
 
-def rejection(job, more):
+def parsed(job, more):
     sys.argv = ["train.py", *options(job, *live_options(job), "--rollout-backend", "megatron", *more, generates=True)]
     install(miles.FRAMEWORK)
+    return framework_module("utils.arguments").parse_args()
+
+
+def rejection(job, more):
     with pytest.raises(ValueError) as raised:
-        framework_module("utils.arguments").parse_args()
+        parsed(job, more)
     return str(raised.value)
 
 
@@ -40,3 +50,24 @@ def test_engine_groups_are_checked(dense, tmp_path):
     group = "{worker_type: regular, num_gpus: 2, overrides: {quantization: fp8}}"
     (tmp_path / "groups.yaml").write_text(f"sglang: [{{name: actor, server_groups: [{group}]}}]")
     assert "engines of actor: quantization" in alone(rejection, dense, ["--sglang-config", f"{tmp_path}/groups.yaml"])
+
+
+def cells(job, more):
+    args = parsed(job, f"--num-gpus-per-node 4 --actor-num-gpus-per-node 4 --use-fault-tolerance {more}".split())
+    return args.num_trainer_cells, args.ft_components, args.indep_dp
+
+
+def test_miles_own_cell_option_enables_trainer_cells(dense, experts):
+    assert alone(cells, experts, "--ft-components train --expert-model-parallel-size 2") == (2, [], False)
+    assert alone(cells, dense, "") == (None, ["rollout"], False)
+    assert alone(cells, dense, "--ft-components rollout train") == (4, ["rollout"], False)
+    assert alone(cells, dense, "--ft-components train --num-trainer-cells 2") == (2, [], False)
+
+
+def without_its_monitor(job):
+    del framework_module("utils.health_monitor").RolloutHealthMonitor._check_engine_health
+    return rejection(job, [])
+
+
+def test_a_miles_without_a_patched_name_is_rejected(dense):
+    assert f"is not the tested commit {miles.TESTED}" in alone(without_its_monitor, dense)

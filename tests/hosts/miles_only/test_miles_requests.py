@@ -1,4 +1,4 @@
-"""Test every call of Miles' engine client, and the requests of a whole run."""
+"""Test every call of the engine client of Miles v0.1.1 and later, and whole runs of v0.1.0."""
 
 from __future__ import annotations
 
@@ -20,8 +20,6 @@ from transformers import AutoModelForCausalLM
 
 from tests.chaos.testbed.train_host import servers
 
-pytestmark = pytest.mark.only("miles")
-
 # The expected errors of rejected calls. The first two are unsupported, and the others have no sender here.
 REFUSED = {
     "pull_weights": "not supported",
@@ -35,6 +33,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.only("miles-stand-in")
 @pytest.mark.timeout(600)
 def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
     values = dict(
@@ -62,6 +61,7 @@ def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
     assert all(REFUSED[name] in said[name] for name in said), said
 
 
+@pytest.mark.only("miles-stand-in")
 @pytest.mark.timeout(600)
 def test_an_adapter_from_miles_own_sender_is_applied(dense: Path) -> None:
     """The second adapter must replace the first, and each must match transformers with merged weights."""
@@ -96,11 +96,9 @@ def test_an_adapter_from_miles_own_sender_is_applied(dense: Path) -> None:
             assert logprob == pytest.approx(expected.item(), abs=1e-4)
 
 
+@pytest.mark.only("miles-0.1")
 @pytest.mark.timeout(LIMIT_S + 60)
-def test_a_fully_asynchronous_run_generates_through_its_updates(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("MILES_EXPERIMENTAL_ROLLOUT_REFACTOR", "1")
+def test_a_fully_asynchronous_run_generates_through_its_updates(tmp_path: Path) -> None:
     options = f"""--script train_async.py --fully-async --max-weight-staleness 1 --num-rollout 5
         --rollout-python {PYTHON} --save-debug-rollout-data {tmp_path}/{{rollout_id}}.pt"""
     with running(tmp_path / "job", log := tmp_path / "log", *options.split()) as run:
@@ -118,6 +116,7 @@ UPDATE = (
 LOOKS = ("health_generate", "server_info", "model_info")
 
 
+@pytest.mark.only("miles-0.1")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Enable Miles' --ci-test assertions on experts, logprobs and versions, and check the request order."""

@@ -3,17 +3,16 @@
 import os
 import signal
 import time
-from types import SimpleNamespace
 
 import worlds
-from cells import cells_of, whole_batch
+from cells import cells_of, rollout_data
 
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints import directories
 
 
 def train(group, rollout):
-    group.async_train(rollout, [SimpleNamespace(inner=whole_batch(group, rollout))])
+    group.async_train(rollout, rollout_data(group, rollout))
 
 
 def logged(output, kind, field):

@@ -19,12 +19,12 @@ from framework_modules import framework_module
 from installed_framework import use_omissions
 from megatron.core.transformer.moe import moe_utils
 from worlds import (
-    IS_MILES_RELEASE,
+    IS_MILES,
     Harness,
     TrainActor,
     Weights,
     bare_manager,
-    converted_by_miles_release,
+    converted_by_miles,
     manager_class,
     other_models,
 )
@@ -177,13 +177,12 @@ def cells_of(
     module.use_trainer_cells(args)
     places = (None, list(range(cells * size)), list(range(cells * size)))
     groups: list[Any] = []
-    with forked.cluster(str(directory / "ranks.log")), _object_store():
+    with forked.cluster(str(directory / "ranks.log")), object_store():
         try:
             for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
                 given = dict(role=role, **other_models(args, role))
-                group = _group(module, actor or TrainActor, host.args_of(role), 1, cells * size, places, **given)
-                if without:
-                    group.actor_class = _without(without, group.actor_class)
+                kind = actor or TrainActor
+                group = group_of(kind, host.args_of(role), 1, cells * size, places, without=without, **given)
                 groups.append(group)
                 group.args.start_rollout_id = group.create(manager)[0]
             yield groups
@@ -193,33 +192,35 @@ def cells_of(
                     group._end()
 
 
-def _object_store() -> Any:
-    """Give the driver of Miles v0.1.0 its object store. A rank that is forked later must find none."""
-    if not IS_MILES_RELEASE:
+def object_store() -> Any:
+    """Give the driver of Miles its object store. A rank that is forked later must find none."""
+    if not IS_MILES:
         return nullcontext()
     store = framework_module("utils.object_store")
     return mock.patch.object(store, "_INSTANCE", store.RayObjectStore())
 
 
-def _group(module: Any, actor: type, *arguments: Any, **options: Any) -> Any:
-    """Create the framework's train group as cells of `actor`."""
-    if not IS_MILES_RELEASE:
-        kind = module.SlimeCells if FRAMEWORK == "slime" else module.PypiCells
-        return kind(*arguments, **options, actor_cls=actor)
-    module.actor_factory.ray = module.RayWithActorClass(cell_actor(module.MilesRank, actor))
-    return module.ReleaseCells(*arguments, **options, num_gpus_per_actor=0.4)
+def group_of(actor: type, *arguments: Any, without: str = "", **options: Any) -> Any:
+    """Create the framework's train group as cells of `actor`. `without` names a hook to disable."""
+    module: Any = importlib.import_module(forked.CELLS_MODULE)
+    if IS_MILES:
+        module.actor_factory.ray = module.RayWithActorClass(_without(without, cell_actor(module.MilesRank, actor)))
+        return module.MilesCells(*arguments, **options)
+    group = module.SlimeCells(*arguments, **options, actor_cls=actor)
+    group.actor_class = _without(without, group.actor_class)
+    return group
 
 
 def rollout_data(group: Any, rollout: int) -> Any:
     """Return what the framework's script passes to the train group for a rollout."""
     reference = SimpleNamespace(inner=whole_batch(group, rollout))
-    return {"data_ref": reference} if IS_MILES_RELEASE else [reference]
+    return {"data_ref": reference} if IS_MILES else [reference]
 
 
 def whole_batch(host: Any, rollout: int) -> dict[str, Any]:
     """Return the unsplit batch that the rollout manager builds for a rollout, using `host.args`."""
-    if IS_MILES_RELEASE:
-        return converted_by_miles_release(host.args, rollout)
+    if IS_MILES:
+        return converted_by_miles(host.args, rollout)
     manager = bare_manager(manager_class(), host.args)
     with mock.patch.object(ray, "put", lambda value, **options: value):
         samples, _ = manager._get_rollout_data(rollout)
@@ -252,4 +253,4 @@ def _without(hook: str, actor: Any) -> type:
                 self.data = replace(self.data, parts=[1.0] * len(self.data.parts))
             return super().take_step(*arguments)
 
-    return Incomplete
+    return Incomplete if hook else actor

@@ -19,7 +19,7 @@ import httpx
 from framework_modules import framework_module as module
 from PIL import Image
 
-from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 IS_SLIME = FRAMEWORK == "slime"
 CHECKOUT = Path(module("utils").__path__[0]).parents[1]
@@ -400,16 +400,13 @@ def session_args(stack, patches, agent=f"{__name__}.tool_agent", **options):
 
     own = dict(use_session_server=True, custom_agent_function_path=agent, session_server_ip="127.0.0.1")
     own["custom_generate_function_path"] = "miles.rollout.generate_hub.agentic_tool_call.generate"
-    if PACKAGED:
-        own |= dict(generate_multi_samples=False, tito_allowed_append_roles=["tool"])
-    else:
-        template, variables = module("utils.chat_template_utils").resolve_fixed_chat_template("qwen3")
-        own |= dict(tito_model="qwen3", chat_template_path=template, apply_chat_template_kwargs=variables)
+    template, variables = module("utils.chat_template_utils").resolve_fixed_chat_template("qwen3")
+    own |= dict(tito_model="qwen3", chat_template_path=template, apply_chat_template_kwargs=variables)
     args = stack.args(**own | options)
     args.session_server_port = stack.serve(RetryingSessionServer(args, stack.url).app)
     args.session_server_ports = [args.session_server_port]
     patches.setattr(sys.modules[__name__], "CALLS", stack.script.calls)
-    stack.script.reasons = not PACKAGED
+    stack.script.reasons = True
     return args
 
 

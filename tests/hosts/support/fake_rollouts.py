@@ -11,6 +11,7 @@ from base64 import b64encode
 from collections import Counter
 from copy import copy
 from itertools import chain
+from types import SimpleNamespace
 
 import httpx
 import numpy as np
@@ -25,6 +26,7 @@ from trainer_hooks.events.log import Event
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.launcher.launch import install
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
+from trainer_hooks.frameworks.server_protocols import flattened
 from trainer_hooks.frameworks.settings import Settings
 
 AHEAD = "--max-rollouts-ahead 2 --use-tis"
@@ -198,9 +200,11 @@ class Run:
         """Generate a rollout, log it and save. Return its samples."""
         self.servers.version = version = number + 1
         self.output = pkgutil.resolve_name(self.args.rollout_function_path)(self.args, number, self.source)
-        check = VersionCheck(self.args, False, lambda one: [str(int(-x)) for x in one.rollout_log_probs or ()])
+        by_token = [[int(-x) for x in one.rollout_log_probs or ()] for one in flattened(self.output.samples)]
+        seen = [SimpleNamespace(weight_versions=versions, response_length=len(versions)) for versions in by_token]
         self.log("refit", version=version)
-        self.log("weight_versions", rollout_id=number, **check.check(self.output.samples, version, version, False))
+        checked = VersionCheck(self.args, False).check(seen, version, version, False)
+        self.log("weight_versions", rollout_id=number, **checked)
         self.source.save(number)
         if hasattr(self.source, "finish_save"):
             self.source.finish_save()

@@ -28,10 +28,9 @@ import ray
 from ray import cloudpickle
 
 from megatron_rollout.runtime.ray_utils import forbid_automatic_start
-from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
-_MILES_CELLS = "miles.rollout_manager." + ("pypi" if PACKAGED else "v0_1")
-CELLS_MODULE = "trainer_hooks.frameworks." + {"slime": "slime.cells", "miles": _MILES_CELLS}[FRAMEWORK]
+CELLS_MODULE = f"trainer_hooks.frameworks.{FRAMEWORK}.cells"
 # The fork server imports the framework's modules once for all actors.
 _PRELOAD = [
     "tests.chaos.testbed.no_gpu",

@@ -8,8 +8,6 @@ import torch
 from framework_modules import framework_module
 from framework_runs import LIMIT_S, PYTHON, running
 
-from tests.chaos.testbed.no_gpu import PACKAGED
-
 PROTECTED = f"--rollout-http-token auto --custom-rm-path {__name__}.reward_if_protected"
 
 
@@ -50,8 +48,6 @@ def train(directory, options, rollouts):
     options += (
         f" --save-debug-train-data {directory}/trained/{{rollout_id}}-{{rank}}.pt --output-dir {directory}/events"
     )
-    if PACKAGED:
-        options += f" --script {Path(__file__).with_name('miles_rl_train.py')}"
     with running(directory / "job", directory / "log", *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, (directory / "log").read_text()[-4000:]
     assert {int(path.name[0]) for path in (directory / "trained").iterdir()} == set(range(rollouts))

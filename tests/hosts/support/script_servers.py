@@ -2,9 +2,7 @@
 
 import contextlib
 import genericpath
-import inspect
 import os
-import shlex
 from unittest import mock
 
 from framework_modules import framework_module
@@ -34,10 +32,6 @@ def command_of(start):
 def _start_first_server(args):
     engine = framework_module("backends.sglang_utils.sglang_engine")
     place = dict(dist_init_addr="127.0.0.1:1", nccl_port=2, host="127.0.0.1", port=3, base_gpu_id=0)
-    if "node_rank" in inspect.signature(engine._compute_server_args).parameters:  # Miles' development commit.
-        spec = framework_module("ray.specs.inference").specs_inference_engine(args)[0]
-        addresses = mock.MagicMock(**{"__getitem__.return_value": mock.Mock(host="127.0.0.1", port=3)})
-        carry(shlex.split(spec.launch_command(mock.Mock(self_addrs=addresses, worker_in_cell_index=0, gpu_ids=[0]))))
     process.use_our_server(engine, args, None)
     with mock.patch.object(process, "_spawn", carry):
         process.start_server(args, engine.ServerArgs(**engine._compute_server_args(args, 0, **place)[0]))

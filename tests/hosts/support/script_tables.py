@@ -29,7 +29,7 @@ RUN = {
 CHECKED = """\
 "Functions ran" means that `tests/hosts/test_examples.py` runs the example's rollout and reward functions on a CPU server
 behind the real router, with a scripted model and stand-ins for external services. Of `coding_agent_rl` and `verifiers`, only
-the clients of the server run. Miles' functions are those of v0.1.0. The other scripts only parse.
+the clients of the server run. The other scripts only parse.
 """
 
 

@@ -2,11 +2,10 @@
 
 import time
 import weakref
-from types import SimpleNamespace
 
 import torch
 import worlds
-from cells import cells_of, whole_batch
+from cells import cells_of, rollout_data
 
 from trainer_hooks.cells.ranks.state import live_optimizer_state, named_tensors
 from trainer_hooks.frameworks.checkpoints import directories
@@ -72,7 +71,7 @@ def slow_writer(gate, shares, isolated=True):
 
 
 def train(group, rollout):
-    group.async_train(rollout, [SimpleNamespace(inner=whole_batch(group, rollout))])
+    group.async_train(rollout, rollout_data(group, rollout))
 
 
 def save_while_training(job, directory, shares, *more, isolated=True, **layout):

@@ -7,7 +7,6 @@ from framework_modules import framework_module
 from framework_runs import LIMIT_S, running
 
 from tests.chaos.testbed.job import ANSWERS, PROMPTS
-from tests.chaos.testbed.no_gpu import PACKAGED
 
 STORED = Path(__file__).parents[1] / "stored"
 #: The run ends in its third rollout, with checkpoints of the first two.
@@ -20,7 +19,6 @@ RECOVERY = "--num-rollout 7 --save-interval 2 --recovery-save-interval 1"
 WITH_PROMPTS = f"""{RECOVERY} --save-interval 4 --load-debug-rollout-data= --input-key prompt
     --rollout-function-path {__name__}.generate_rollout"""
 INTERRUPTED_LATE = INTERRUPTED.replace("@2", "@5")
-SCRIPT = f"--script {Path(__file__).with_name('miles_rl_train.py')}" if PACKAGED else ""
 #: The next adapter depends on the optimizer's moments and on the schedule's position.
 LORA = """--megatron-to-hf-mode bridge --lora-dropout 0 --target-modules all-linear --num-rollout 3 --num-trainer-cells 1
     --lr-decay-style linear --lr-decay-iters 12"""
@@ -33,7 +31,7 @@ def launch(job, directory, name, more=""):
         (directory / "prompts.jsonl").write_text('{"prompt": "abc"}\n' * 100)
         dataset = f"--prompt-data {directory}/prompts.jsonl"
     options = f"""--num-rollout 3 --num-trainer-cells 1 --output-dir {directory}/{name} --save {directory}/save
-        --save-interval 1 {dataset} {SCRIPT} {more}"""
+        --save-interval 1 {dataset} {more}"""
     with running(job, log := directory / "log", *options.split()) as run:
         return run.wait(LIMIT_S), log.read_text()
 

@@ -13,7 +13,6 @@ import copy
 import ctypes
 import functools
 import gc
-import inspect
 import multiprocessing
 import os
 import signal
@@ -32,10 +31,9 @@ from framework_modules import framework_module
 
 from tests.chaos.slime import distance as distance
 from tests.chaos.testbed.job import ROLLOUTS, options
-from tests.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from tests.chaos.testbed.no_gpu import FRAMEWORK
 
-#: Miles v0.1.0 has other signatures than miles-rl, and builds its batches in functions instead of its manager.
-IS_MILES_RELEASE = FRAMEWORK == "miles" and not PACKAGED
+IS_MILES = FRAMEWORK == "miles"
 TIMEOUT_S = 120.0
 Weights = dict[str, torch.Tensor]
 # Computes one answer for all ranks from their questions, by (world, rank), and the ranks that died since the last
@@ -49,7 +47,7 @@ def tracking_module() -> Any:
     """Return the module whose `log` gets all of the framework's metrics."""
     if FRAMEWORK == "slime":
         return framework_module("backends.megatron_utils.model").logging_utils
-    return framework_module("utils.tracking_utils.tracking" if IS_MILES_RELEASE else "utils.tracking_utils")
+    return framework_module("utils.tracking_utils.tracking")
 
 
 class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrainRayActor):  # type: ignore[misc]
@@ -70,7 +68,7 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
     def init_alone(self, args: Any, role: str) -> Any:
         """Call `init` as the framework's own train group does."""
         options = other_models(args, role)
-        if IS_MILES_RELEASE:
+        if IS_MILES:
             options["indep_dp_info"] = framework_module("utils.ft_utils.indep_dp").IndepDPInfo.create_trivial()
         return self.init(args, role, **options)
 
@@ -79,11 +77,9 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
         self.pipe.send(("question", question))
         return self.pipe.recv()
 
-    def connect_roles(self, port: int) -> None:
-        """Join the process group in which miles-rl's actor and critic exchange values, as `connect_actor_critic` does."""
-        self._actor_critic_groups = framework_module("utils.distributed_utils").init_process_group(
-            init_method=f"tcp://127.0.0.1:{port}", world_size=2, rank=int(self.role == "critic"), group_name="roles"
-        )
+    def train_with_values(self, rollout: int, batch: Any, values: Any) -> Any:
+        """Train on what the critic's `train` has returned. The frameworks take that in different positions."""
+        return self.train(rollout, batch, external_data=values)
 
     def sleep(self) -> None:
         """Sleep, and fill weights and gradients with NaN, because a real offload keeps only the weight backups."""
@@ -119,6 +115,12 @@ def other_models(args: Any, role: str) -> dict[str, bool]:
     return keywords
 
 
+def actor_arguments(args: Any, role: str, size: int, rank: int, port: int) -> tuple[object, ...]:
+    """Return the arguments with which the framework's train group constructs a train actor."""
+    place = size, rank, "127.0.0.1", port
+    return (args, *place, None, role, 0) if IS_MILES else place
+
+
 def free_port() -> int:
     """Return a port in TIME_WAIT. torch's store can bind it, but the kernel gives it to no one else for a minute."""
     with socket.create_server(("127.0.0.1", 0)) as free, socket.create_connection(free.getsockname()):
@@ -134,8 +136,7 @@ class World:
         port = free_port()
         for rank in range(size):
             ours, theirs = _fork.Pipe()
-            given = size, rank, "127.0.0.1", port
-            given = (args, *given, None, role, 0) if IS_MILES_RELEASE else given
+            given = actor_arguments(args, role, size, rank, port)
             process = _fork.Process(target=_serve, args=(actor, given, theirs, log), daemon=True)
             process.start()
             theirs.close()
@@ -161,7 +162,7 @@ def _serve(actor: type[TrainActor], given: tuple[object, ...], pipe: Connection,
     with log.open("a", buffering=1) as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
-    ray.get = lambda refs, **options: refs  # Without Ray, a reference is the object itself.
+    ray.get = ray.put = lambda value, **options: value  # Without Ray, a reference is the object itself.
     framework_module("ray.train_actor").get_local_gpu_id = lambda: 0
     served = actor(*given)
     served.pipe = pipe
@@ -235,12 +236,12 @@ def weights(worlds: list[World]) -> list[Weights]:
 
 @functools.cache
 def manager_class() -> Any:
-    """Return the framework's own rollout manager class, even if trainer cells have replaced it."""
+    """Return slime's own rollout manager class, even if trainer cells have replaced it."""
     return framework_module("ray.rollout").RolloutManager.__ray_metadata__.modified_class
 
 
 def bare_manager(kind: Any, args: Any) -> Any:
-    """Create a framework rollout manager that only builds batches."""
+    """Create a rollout manager of slime that only builds batches."""
     manager = object.__new__(kind)
     manager.args = args
     manager.custom_reward_post_process_func = manager.custom_convert_samples_to_train_data_func = None
@@ -262,7 +263,7 @@ class Harness:
     ) -> None:
         """`options` builds the command line, and `add` extends the framework's parser."""
         self.log, self.worlds = directory / "ranks.log", []
-        self.manager = None if IS_MILES_RELEASE else manager_class()
+        self.manager = None if IS_MILES else manager_class()
         with mock.patch.object(sys, "argv", ["train.py", *options(directory, *more)]):
             self.args = framework_module("utils.arguments").parse_args(add)
         self.args.start_rollout_id = 0
@@ -297,28 +298,27 @@ class Harness:
         """Return the batch that the framework's rollout manager builds for `dp_size` data-parallel ranks."""
         config = {"dp_size": dp_size, "cp_size": cp_size, "vpp_size": 1, "microbatch_group_size_per_vp_stage": 1}
         with mock.patch.object(ray, "put", lambda value, **options: value):
-            if IS_MILES_RELEASE:
-                return _batch_of_miles_release(self.args, rollout, config)
+            if IS_MILES:
+                return _batch_of_miles(self.args, rollout, config)
             manager = bare_manager(self.manager, self.args)
             manager.set_train_parallel_config(config)
             samples, _ = manager._get_rollout_data(rollout)
             data = manager._convert_samples_to_train_data(samples)
-            split = manager._split_train_data_by_dp
-            return split(data, *[dp_size] * ("dp_size" in inspect.signature(split).parameters))
+            return manager._split_train_data_by_dp(data)
 
 
-def converted_by_miles_release(args: Any, rollout: int) -> dict[str, Any]:
-    """Return the unsplit batch that Miles v0.1.0 makes of a rollout's samples."""
+def converted_by_miles(args: Any, rollout: int) -> dict[str, Any]:
+    """Return the unsplit batch that Miles makes of a rollout's samples."""
     samples = framework_module("ray.rollout.debug_data").load_debug_rollout_data(args, rollout)
     return framework_module("ray.rollout.train_data_conversion").convert_samples_to_train_data(
         args, *samples, None, None
     )
 
 
-def _batch_of_miles_release(args: Any, rollout: int, config: dict[str, int]) -> Any:
+def _batch_of_miles(args: Any, rollout: int, config: dict[str, int]) -> Any:
     conversion, store = framework_module("ray.rollout.train_data_conversion"), framework_module("utils.object_store")
     with mock.patch.object(store, "_INSTANCE", store.RayObjectStore()):
-        return conversion.split_train_data_by_dp(args, converted_by_miles_release(args, rollout), config)
+        return conversion.split_train_data_by_dp(args, converted_by_miles(args, rollout), config)
 
 
 def train(host: Harness, size: int, rollouts: int = ROLLOUTS) -> list[dict]:
@@ -326,11 +326,10 @@ def train(host: Harness, size: int, rollouts: int = ROLLOUTS) -> list[dict]:
     world = host.start(size=size)
     critic = host.start(role="critic") if getattr(host.args, "use_critic", False) else []
     start = weights(world)
-    together = critic if FRAMEWORK == "miles" else []
-    if together:
-        call(world + together, "connect_roles", free_port())
     for rollout in range(rollouts):
         batch = host.batch(rollout, dp_size=size)
-        values = [call(critic, "train", rollout, batch)[0][0]] if critic and not together else []
-        call(world + together, "train", rollout, batch, *values)
+        if critic:
+            call(world, "train_with_values", rollout, batch, call(critic, "train", rollout, batch)[0][0])
+        else:
+            call(world, "train", rollout, batch)
     return start + weights(world)

@@ -57,8 +57,6 @@ class FrameworkCells:
     A subclass starts the actors and builds the micro-batches. The arguments are those of the framework's train group.
     """
 
-    #: Whether a critic runs on the actor's GPUs.
-    shares_gpus = True
     servers_outlive_manager = False
     _slots: SlotTable | None = None
     #: Whether a node may be unreachable, so that the batch's samples must be copied before the next split.
@@ -154,11 +152,10 @@ class FrameworkCells:
         group, bundles, gpus = self._pg
         if group is None:
             return Hardware()
-        self._slots = self.run.slots
-        if self._slots is None or not self.shares_gpus:
+        if self.run.slots is None:  # A critic runs on the actor's GPUs.
             slots = [Slot(group, bundle, gpu=int(gpu or 0)) for bundle, gpu in zip(bundles, gpus, strict=True)]
-            self._slots = SlotTable(slots, self.size, self.run.relocation.ledger.excluded_gpus, self._block_size())
-        self.run.slots = self.run.slots or self._slots
+            self.run.slots = SlotTable(slots, self.size, self.run.relocation.ledger.excluded_gpus, self._block_size())
+        self._slots = self.run.slots
         return SharedHardware(self._slots, self._places)
 
     def _block_size(self) -> int:

@@ -8,7 +8,7 @@ import logging
 import threading
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -41,7 +41,7 @@ class Run(RunBase[TrainGroup]):
     An existing event log is continued.
     """
 
-    #: The run of this process, once it has created a train group. With Miles' worker manager, an actor does that.
+    #: The run of this process, once it has created a train group.
     current: ClassVar[Run | None] = None
 
     def __init__(self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str]) -> None:
@@ -139,12 +139,6 @@ class Run(RunBase[TrainGroup]):
     def timed(self, phase: str) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that logs the duration of its block as a `phase` event."""
         return timed(phase, lambda fields: self.log.append("phase", **fields))
-
-    def log_refits(self, version: int, engines_by_cell: Mapping[int, Sequence[int]]) -> None:
-        """Log a weight update that has succeeded."""
-        for cell, engines in engines_by_cell.items():
-            for engine in engines:
-                self.log.append("refit", version=version, trainer_cell=cell, rollout_cell=engine, ok=True)
 
     def engines(self) -> Sequence[ActorHandle | None]:
         """Return the first actor of each server, or None for one that is out of service."""

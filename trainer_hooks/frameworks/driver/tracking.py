@@ -9,8 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import threading
-import time
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -40,24 +39,11 @@ class RunTracker:
         self._times: dict[str, float] = {}
         self._generation_s = 0.0
         self._roles: set[str] = set()
-        self._servers: dict[int, Hashable] = {}
         for event in log.recovered:
             self._health.see(event)
         log.listeners.append(self._see)
         with suppress(FileNotFoundError), open(self._path, "rb+") as file:  # A crash may have left a partial line.
             file.truncate(file.read().rfind(b"\n") + 1)
-
-    def compare_servers(self, live: Mapping[int, Hashable]) -> None:
-        """Count the server deaths and restarts that the event log lacks, by comparing `live` with that of the last call.
-
-        `live` maps the index of each live server to its incarnation.
-        """
-        changes = [("cell_dead", cell) for cell, known in self._servers.items() if live.get(cell) != known]
-        for kind, cell in changes + [("cell_restarted", cell) for cell in live]:
-            self._see(Event(-1, time.time(), kind, {"side": "rollout", "cell": cell}))
-        self._servers = dict(live)
-        with self._lock:
-            self._health.servers.update(live)
 
     def report(self, group: TrainGroup, rollout_id: int, derive: Callable[[], Mapping[str, float]] = dict) -> None:
         """Collect the metrics of a group that has trained a rollout. After the last group, publish them.

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from trainer_hooks.arguments import ahead_problems
 from trainer_hooks.frameworks.options.args import raise_if, script_is_asynchronous
 from trainer_hooks.frameworks.options.rules import AHEAD, rule_problems
-from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.rollouts import ahead
 from trainer_hooks.frameworks.rollouts.staleness import OWN_ROLLOUTS
 from trainer_hooks.frameworks.settings import Settings
@@ -39,7 +38,7 @@ def use_rollouts_ahead(framework: str, args: Namespace) -> None:
     settings.framework = framework
     args.rollout_function_path = f"{ahead.__name__}.generate_rollout"
     if args.use_tis:
-        of_miles = "miles.backends.training_utils." + ("loss" if is_package() else "loss_hub.corrections")
+        of_miles = "miles.backends.training_utils.loss_hub.corrections"
         losses = of_miles if framework == "miles" else "slime.backends.megatron_utils.loss"
         settings.given_tis_function_path = args.custom_tis_function_path or f"{losses}.vanilla_tis_function"
         args.custom_tis_function_path = f"{ahead.__name__}.tis_with_sample_size"

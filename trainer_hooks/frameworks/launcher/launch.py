@@ -235,7 +235,8 @@ def install(framework: Framework) -> None:
         if installed.has(Feature.OPEN_SAMPLES):
             keep_open_samples(args)
         if not framework.is_tested(installed.version):
-            tested = " and ".join(filter(None, (framework.tested_release, f"commit {framework.tested}")))
+            joint = " and " if framework.also_tested else " at "
+            tested = joint.join(filter(None, (framework.tested_release, f"commit {framework.tested}")))
             logger.warning("this is %s; whole runs are tested with %s only", installed.version, tested)
         return parsed
 
@@ -328,11 +329,8 @@ def _explained(framework: Framework, feature: Feature | None = None) -> Iterator
 def framework_version(framework: Framework) -> str:
     """Return the framework's name with its version and commit, where known."""
     words = [framework.name]
-    for distribution in (framework.name, f"{framework.name}-rl"):
-        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            installed = importlib.metadata.distribution(distribution)
-            if distribution == framework.name or os.path.exists(str(installed.locate_file(framework.name))):
-                words.append(installed.version)
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        words.append(importlib.metadata.version(framework.name))
     for package in list(getattr(sys.modules.get(framework.name), "__path__", ()))[:1]:
         if commit := _commit_of(package):
             words += ["at", commit]

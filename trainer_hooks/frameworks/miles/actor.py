@@ -1,19 +1,24 @@
-"""The train actor of Miles v0.1.0 and later as a rank of a trainer cell."""
+"""The train actor of Miles as a rank of a trainer cell."""
 
 from __future__ import annotations
 
+import functools
 from argparse import Namespace
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from miles.backends.megatron_utils.ft.types import TrainStepOutcome
+from miles.utils.lora import lora_rollout_enabled
 from miles.utils.replay_base import all_replay_managers
+from ray.actor import ActorHandle
 
 from megatron_rollout.patches import Original, patch, wrapper_of
 from trainer_hooks.frameworks.cell_data import Metric
 from trainer_hooks.frameworks.miles import store as miles_store
+from trainer_hooks.frameworks.miles.adapter_push import AdapterPush
 from trainer_hooks.frameworks.miles.lora_rank import LoraRank
 from trainer_hooks.frameworks.rank import hooks
 from trainer_hooks.frameworks.rank.padding import allow_masked_samples
@@ -110,7 +115,20 @@ class MilesRank(LoraRank):
                 replay.forward_index += num_microbatches
                 replay.backward_index += num_microbatches
 
-    def push(self, version: int, info: object) -> int:
-        """Send the weights to the engines in `info` as `version + 1`, and return that version."""
-        with self.pushing(version):
-            return self.update_weights(info)
+    def push(self, version: int, info: object, rollout_manager: ActorHandle) -> None:
+        """Send the weights to the engines in `info` as `version + 1`."""
+        self.rollout_manager = rollout_manager
+        with self._guarded(info) as engines:
+            with self._with_adapter(engines.rollout_engines, version + 1), self.pushing(version):
+                self.update_weights(engines)
+
+    def _with_adapter(self, engines: Sequence[ActorHandle], version: int) -> AbstractContextManager[None]:
+        if not lora_rollout_enabled(self.args):
+            return nullcontext()
+        if self.args.colocate:
+            return self._adapter_push.colocated(engines, version)
+        return self._adapter_push.broadcasting(engines)
+
+    @functools.cached_property
+    def _adapter_push(self) -> AdapterPush:
+        return AdapterPush(self.weight_updater, self._guard)

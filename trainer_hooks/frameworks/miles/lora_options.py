@@ -11,8 +11,6 @@ from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracked, tracks_adapters
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.refusals import choices
-from trainer_hooks.frameworks.options.args import wants_megatron
-from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_package
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -60,8 +58,6 @@ def cell_problems(args: Namespace) -> list[str]:
         return []
     if not option(args, "lora_rank"):
         return [*_path_problems(args), *_checkpoint_problems(args)]
-    if is_package():
-        return ["--lora-rank: trainer cells do not support LoRA in miles-rl; use Miles v0.1.0"]
     if option(args, "use_critic"):
         return [
             "--lora-rank: trainer cells cannot resume a critic beside an adapter; use another --advantage-estimator"
@@ -72,10 +68,6 @@ def cell_problems(args: Namespace) -> list[str]:
     sends = not (args.debug_train_only or option(args, "lora_train_only"))
     if sends:
         problems += _update_problems(args)
-        if not (has_rollout_manager() or wants_megatron(args)):
-            problems.append(
-                "--lora-rank: in this Miles, only one cell could update SGLang; use --rollout-backend megatron"
-            )
     may_have_stages = args.colocate or not sends  # Otherwise `_update_problems` has already rejected pipeline stages.
     if may_have_stages and args.num_trainer_cells > 1 and args.pipeline_model_parallel_size > 1:
         problems.append(

@@ -28,7 +28,7 @@ from trainer_hooks.frameworks.options.args import (
     wants_megatron,
 )
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, rule_problems
-from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager, is_package
+from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager
 from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
 from trainer_hooks.frameworks.settings import Settings, option
 
@@ -125,17 +125,7 @@ def problems_with(args: argparse.Namespace, served_models: _ServedModels) -> lis
 
 def check_trainer_cells(args: argparse.Namespace) -> None:
     """Raise ConfigError listing the options that Miles' trainer does not support in cells."""
-    problems = rule_problems(args, CELLS, "miles") + lora_options.cell_problems(args)
-    if args.use_critic and is_package():
-        same_size = args.critic_num_nodes * args.critic_num_gpus_per_node == args.world_size
-        if args.kl_coef or args.colocate or not same_size:
-            problems.append("a critic in miles-rl needs as many GPUs as the actor, and no --kl-coef or --colocate")
-    on_gpu = option(args, "use_precision_aware_optimizer") and not args.optimizer_cpu_offload
-    if on_gpu and is_package() and args.save and not args.no_save_optim:
-        logger.warning(
-            "--use-precision-aware-optimizer: miles-rl cannot restart from that optimizer's state; add --no-save-optim."
-        )
-    raise_if(problems, CELLS)
+    raise_if(rule_problems(args, CELLS, "miles") + lora_options.cell_problems(args), CELLS)
 
 
 def _group_problems(args: argparse.Namespace, served_models: _ServedModels) -> Iterator[str]:
@@ -152,7 +142,7 @@ def _served_models(args: argparse.Namespace) -> list[Any]:
 
     if not has_rollout_manager():
         return sglang_config.resolve_sglang_config(args).models
-    owner = importlib.import_module("miles.ray.rollout" if is_package() else "miles.ray.rollout.rollout_server")
+    owner = "miles.ray.rollout.rollout_server"
     models = require(owner, "_resolve_sglang_config", reason="Check the engine groups before they start.")(args).models
     for model in models:
         model.resolve(args)

@@ -1,4 +1,4 @@
-"""Miles' own router, changed to send a request to another server if its server dies. It can be run as a module."""
+"""Miles' own router, changed to send a request to another server if its server dies."""
 
 from __future__ import annotations
 
@@ -74,7 +74,3 @@ def run_router(options: Namespace) -> None:
     """Replace Miles' `run_router`: run it with `RetryingRouter`."""
     patch(router, "MilesRouter", RetryingRouter, reason="A server's death must not fail the requests of agents.")
     _run_router(options)
-
-
-if __name__ == "__main__":
-    run_router(router.parse_config_argv(router.MilesRouterConfig, None))

@@ -1,4 +1,4 @@
-"""Miles' session server, changed to repeat a turn that the servers have failed. It can be run as a module.
+"""Miles' session server, changed to repeat a turn that the servers have failed.
 
 Miles swallows an agent's exception and trains on the earlier turns. To prevent that, a session with a turn that never
 got its reply is reported as empty, which makes Miles abort the sample.
@@ -7,20 +7,18 @@ got its reply is reported as empty, which makes Miles abort the sample.
 from __future__ import annotations
 
 import asyncio
-import importlib
 import re
 import time
 from typing import Any
 
 import httpx
+from miles.rollout.session import server as upstream
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from megatron_rollout.patches import patch
-from trainer_hooks.frameworks.releases.miles_version import is_package
 
 #: Seconds for which a turn is repeated while no server is left (503), and after other errors of a router or a server.
 _NO_SERVER_S, _ERROR_S = 3600.0, 60.0
-upstream: Any = importlib.import_module(f"miles.rollout.session.{'session_server' if is_package() else 'server'}")
 _run_session_server = upstream.run_session_server
 
 
@@ -32,7 +30,7 @@ class RetryingSessionServer(upstream.SessionServer):
 
     async def do_proxy(self, request: Any, path: str, **named: Any) -> Any:
         """Forward one turn of a session to the router, and retry it until it succeeds, the session ends or it times out."""
-        session = request.path_params["session_id"] if is_package() else named["headers"]["X-SMG-Routing-Key"]
+        session = named["headers"]["X-SMG-Routing-Key"]
         result = await super().do_proxy(request, path, **named)
         if result["status_code"] < 500:
             return result
@@ -70,7 +68,3 @@ def run_session_server(*options: object) -> None:
     """Replace Miles' `run_session_server`: run it with `RetryingSessionServer`."""
     patch(upstream, "SessionServer", RetryingSessionServer, reason="A server's death must not end an agent's episode.")
     _run_session_server(*options)
-
-
-if __name__ == "__main__":
-    run_session_server(upstream.parse_config_argv(upstream.SessionServerConfig, None))

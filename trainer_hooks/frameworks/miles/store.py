@@ -1,4 +1,4 @@
-"""Store and read samples by reference in Miles v0.1.0 and later. See `stored_batch`."""
+"""Store and read samples by reference in Miles. See `stored_batch`."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def store_samples_separately(args: Namespace) -> None:
 
 
 def with_stored_samples(manager: Any) -> type:
-    """Derive a class from the rollout manager of Miles v0.1.0 that stores each sample as a separate object."""
+    """Derive a class from Miles' rollout manager that stores each sample as a separate object."""
 
     class Manager(manager):
         def __init__(self, args: Namespace, *rest: object, **options: object) -> None:

@@ -1,6 +1,6 @@
 """What the launcher does differently for Miles v0.1.1 and v0.1.2: it replaces only the engines' launch command.
 
-Neither release has run. This has run on the head of pull request 2176, which has their design.
+Neither release has run. This has run on the heads of pull requests 2176 and 2542, which have their design.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 
 def adapt(tested: Framework) -> Framework:
-    """Return the `Framework` for these releases, given the one for the tested versions."""
+    """Return the `Framework` for these releases, given the one for v0.1.0."""
     return replace(
         tested,
         use_servers=_use_servers,
@@ -32,7 +32,7 @@ def adapt(tested: Framework) -> Framework:
 
 
 def _read(parse: Callable[[], object]) -> tuple[Namespace, object]:
-    """Call Miles' `parse`. Unlike in the tested versions, `--ft-components train` selects Miles' own trainer cells."""
+    """Call Miles' `parse`. Unlike in v0.1.0, `--ft-components train` selects Miles' own trainer cells."""
     return read_with(parse, lambda args: None, lambda args: args)
 
 

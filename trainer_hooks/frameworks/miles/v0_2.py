@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 
 def adapt(tested: Framework) -> Framework:
-    """Return the `Framework` for Miles 0.2.0, given the one for the tested versions."""
+    """Return the `Framework` for Miles 0.2.0, given the one for v0.1.0."""
     return replace(
         tested,
         use_servers=lambda args: use_command(server_command(args)),
@@ -91,7 +91,7 @@ class MegatronEngineSpec(InferenceEngineSpec):
 def use_command(command: Sequence[str]) -> None:
     """Make Miles start its engines with `command`, and verify that it did. Call this in the driver."""
     engines, controller = InferenceEngineSpec.create, InferenceControllerSpec.create
-    checking = {"worker_class": "trainer_hooks.frameworks.miles.worker_manager.controller.CheckingController"}
+    checking = {"worker_class": "trainer_hooks.frameworks.miles.v0_2_controller.CheckingController"}
 
     def create_engines(config: object) -> list[Any]:
         return [MegatronEngineSpec(**dict(spec), server_command=list(command)) for spec in engines(config)]

@@ -18,7 +18,6 @@ from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.options.delayed_scaling import uses_delayed_scaling
 from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.options.zero_advantages import skip_obstacles, trainer_functions
-from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SKIP
 
@@ -59,7 +58,7 @@ def needs_of(framework: str, args: Namespace) -> Needs:
     needs = {}
     if option(args, "compute_advantages_and_returns"):
         if args.use_kl_loss or args.kl_coef:
-            needs[Work.REFERENCE] = _needing_reference(framework, args)
+            needs[Work.REFERENCE] = _needing_reference(args)
         if _has_old_logprob_pass(framework, args):
             needs[Work.OLD_LOGPROBS] = _needing_old_logprobs(framework, args)
     if not option(args, "skip_zero_advantages"):
@@ -95,13 +94,11 @@ def _needing_zeros(args: Namespace) -> list[str]:
     return [obstacle.option for obstacle in skip_obstacles(args)] + dumps
 
 
-def _needing_reference(framework: str, args: Namespace) -> list[str]:
+def _needing_reference(args: Namespace) -> list[str]:
     readers = {
         "--kl-coef": args.kl_coef,
         "--kl-loss-coef": args.use_kl_loss and args.kl_loss_coef,
         "--loss-type": args.loss_type != "policy_loss",
-        # The critic of miles-rl waits for these logprobs.
-        "--advantage-estimator ppo": option(args, "use_critic") and framework == "miles" and is_package(),
     }
     return _given(readers) + [flag for flag in trainer_functions(args) if flag not in _BLIND_TO_REFERENCE]
 

@@ -99,7 +99,7 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
     def divides_by_all_tokens() -> bool:
         """Return whether Megatron divides the loss by all tokens, instead of averaging over micro-batches.
 
-        This can differ from --calculate-per-token-loss, which miles-rl does not pass to a bridge model.
+        This can differ from --calculate-per-token-loss, which a framework may not pass to a bridge model.
         """
         return bool(get_model_config(rank.model[0]).calculate_per_token_loss)
 

@@ -49,18 +49,13 @@ class RolloutMetrics:
         corrected = dict(log)
         for name, value in log.items():
             if isinstance(value, tuple) and isinstance(value[1], int):
-                corrected[name] = self.without_padding(name) or value
+                corrected[name] = self._without_padding(name) or value
         return corrected if self._rank.data is None else self._rank.data.correct(corrected)
 
-    @property
-    def is_real(self) -> list[bool]:
-        """For each of this rank's rows, whether it is a sample of the rollout and not padding."""
-        data = self._rank.data
-        return [data is None or row != data.padding_row for row in self._rank.rows]
-
-    def without_padding(self, name: str) -> tuple[float, int] | None:
+    def _without_padding(self, name: str) -> tuple[float, int] | None:
         """Return the (sum, count) of a column's numbers or tokens, or None if `name` is no column of this rank's rows."""
-        column, is_real = self._columns.get(name), self.is_real
+        column, data = self._columns.get(name), self._rank.data
+        is_real = [data is None or row != data.padding_row for row in self._rank.rows]
         if name in BATCH_WIDE or not isinstance(column, Sequence) or len(column) != len(is_real):
             return None
         values = list(compress(column, is_real))

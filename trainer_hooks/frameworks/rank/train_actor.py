@@ -1,7 +1,7 @@
 """A trainer cell's rank that wraps the `MegatronTrainRayActor` of slime or Miles.
 
 `cell_actor` mixes `FrameworkRank` into the framework's class. The patches in `hooks.py`, `slime/actor.py` and
-`miles/worker_manager/actor.py` then extend the framework's gradient, metric and whitening reductions across cells.
+`miles/actor.py` then extend the framework's gradient, metric and whitening reductions across cells.
 """
 
 from __future__ import annotations

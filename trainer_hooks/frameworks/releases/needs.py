@@ -17,11 +17,9 @@ class Layout(enum.StrEnum):
 
     SLIME = "slime"
     SLIME_0_4 = "slime-0.4"
-    MILES_RL = "miles-rl"
     MILES_0_1 = "miles-0.1"
-    #: Miles v0.1.1 and v0.1.2, which have a worker manager, but not that of the development commit.
+    #: Miles v0.1.1 and v0.1.2, which have a worker manager.
     MILES_0_1_1 = "miles-0.1.1"
-    MILES_DEVELOPMENT = "miles"
     MILES_0_2 = "miles-0.2"
 
 
@@ -70,7 +68,7 @@ _ENGINE_ACTOR = _parts(
     "SGLangEngine._get_current_node_ip_and_free_port(start_port, consecutive)",
 )
 _SLIME_ROLLOUTS = (*_parts("ray.rollout", "RolloutManager"), *_ENGINE_ACTOR, *_parts(_ENGINE, "SGLangEngine.get_url"))
-_MANAGER_ROLLOUTS = (
+_MILES_ROLLOUTS = (
     *_parts(_PLACEMENT, "RolloutManager.recover_updatable_engines"),
     *_parts("utils.health_monitor", "RolloutHealthMonitor._check_engine_health"),
     *_ENGINE_ACTOR,
@@ -108,14 +106,11 @@ _SLIME_CELLS = (
     ),
     *_parts("backends.sglang_utils.server_control", "abort_server_until_idle(url)"),
 )
-_MILES_CELL_RANK = (
+_MILES_CELLS = (
+    *_parts(_PLACEMENT, "allocate_train_group", "RolloutManager._get_rollout_data"),
     *_CELL_RANK,
     *_parts(_ACTOR, "get_rollout_data", "log_rollout_data(rollout_id, args, rollout_data)"),
     *_parts("backends.training_utils.log_utils", "gather_log_data"),
-)
-_MANAGER_CELLS = (*_parts(_PLACEMENT, "allocate_train_group", "RolloutManager._get_rollout_data"), *_MILES_CELL_RANK)
-_MILES_0_1_CELLS = (
-    *_MANAGER_CELLS,
     *_parts("ray.train.actor_factory", "allocate_gpus_for_actor"),
     *_parts("ray.rollout.train_data_conversion", "_package_shards", "split_train_data_by_dp_scheduled_raw"),
     *_parts("backends.training_utils.data", "process_rollout_data(args, rollout_data_ref, dp_rank)"),
@@ -125,7 +120,6 @@ _MILES_0_1_CELLS = (
     *_parts("utils.object_store", "RayObjectStore.put(value, value_spec)"),
     *_parts("utils.tracking_utils.tracking", "log"),
 )
-_WORKER_CLASS = _parts("ray.specs.inference", "INFERENCE_CONTROLLER_WORKER_CLASS")
 
 _INIT_HOOKS = _flags("--custom-megatron-init-path")
 _LEAN_STEPS = (
@@ -175,17 +169,11 @@ NEEDS: Mapping[Layout, Mapping[Feature, Needs]] = {
         Feature.LOW_MEMORY: "the losses of slime 0.4.0 and later are not known to do without the logits",
         **dict.fromkeys((Feature.AHEAD, Feature.DUMP_SETTINGS, Feature.OPEN_SAMPLES), _NOT_IN_SLIME_0_4),
     },
-    Layout.MILES_RL: _SHARED | {Feature.ROLLOUTS: _MANAGER_ROLLOUTS, Feature.CELLS: _MANAGER_CELLS},
-    Layout.MILES_0_1: _SHARED | {Feature.ROLLOUTS: _MANAGER_ROLLOUTS, Feature.CELLS: _MILES_0_1_CELLS},
+    Layout.MILES_0_1: _SHARED | {Feature.ROLLOUTS: _MILES_ROLLOUTS, Feature.CELLS: _MILES_CELLS},
     Layout.MILES_0_1_1: {
         **_SHARED,
         Feature.ROLLOUTS: _LAUNCH_COMMAND,
         Feature.CELLS: _NO_ADAPTER.format(release="the worker manager of Miles v0.1.1 and v0.1.2"),
-    },
-    Layout.MILES_DEVELOPMENT: {
-        **_SHARED,
-        Feature.ROLLOUTS: (*_LAUNCH_COMMAND, *_WORKER_CLASS),
-        Feature.CELLS: (*_WORKER_CLASS, *_MILES_CELL_RANK),
     },
     Layout.MILES_0_2: {
         **dict.fromkeys(Feature, "Miles 0.2.0 and later freeze their options without room for the plugin's"),

@@ -6,12 +6,10 @@ import contextlib
 import logging
 import re
 from argparse import Namespace
-from pathlib import Path
 
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.health import first_line, node_of_actor
 from trainer_hooks.events.log import LogInUse
-from trainer_hooks.frameworks.checkpoints.log_replay import readable_events
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.restart.losses import StartFailed, is_refusal, names_an_option
 from trainer_hooks.frameworks.restart_state import RestartState
@@ -21,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 def note_failed_start(args: Namespace, error: Exception) -> Exception:
     """Return a `StartFailed` if the script has raised `error` in its start, and a restart may help. Otherwise `error`."""
-    if not ray.is_initialized() or _has_begun(args):
+    if not ray.is_initialized() or (Run.current is not None and Run.current.has_begun):
         return error
     # The options of a restart have passed the framework's checks before, which an outage of the storage can make fail.
     if is_refusal(error) or (names_an_option(args, error) and not RestartState.current().is_restart):
@@ -29,25 +27,13 @@ def note_failed_start(args: Namespace, error: Exception) -> Exception:
     logger.error("The run has failed in its start.", exc_info=error)
     # Ray nests the errors of actors that have called each other, so the last one is the first that has failed.
     actors = re.findall(r"actor_id[=:] ?([0-9a-f]{32})", str(error))
-    # The servers start before anything has opened the event log, which a restart needs. Later, an actor may hold it.
+    # The servers start before anything has opened the event log, which a restart needs.
     with contextlib.suppress(OSError, LogInUse):
         run = Run.current or run_of(args.output_dir, args.num_trainer_cells, args.check_weights, ())
         run.relocation.suspect(map(node_of_actor, actors[-1:]))
     failure = StartFailed(f"it did not come up ({_innermost_line(error)})")
     failure.__cause__ = error
     return failure
-
-
-def _has_begun(args: Namespace) -> bool:
-    """Return whether this launch's start is over. If the `Run` lives in an actor, only the event log tells."""
-    if Run.current is not None:
-        return Run.current.has_begun
-    driver, is_this_launch = RestartState.current().driver, False
-    for event in readable_events([Path(args.output_dir, "events.jsonl")]):
-        is_this_launch |= event.kind == "loaded" and event["saves_as"] == driver
-        if is_this_launch and (event.kind == "accepted" or (event.kind == "refit" and event["ok"])):
-            return True
-    return False
 
 
 def _innermost_line(error: Exception) -> str:

@@ -16,7 +16,6 @@ from fractions import Fraction
 from megatron_rollout.runtime.placement import connected_ray
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.frameworks.driver.growth import GpuRequest
-from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.settings import Settings, option, roles
 
 logger = logging.getLogger(__name__)
@@ -40,8 +39,6 @@ def sizes(args: Namespace) -> list[Size]:
     all_cells = args.num_trainer_cells
     all_rollout = args.rollout_num_gpus or 0
     cell_gpus = args.actor_num_nodes * args.actor_num_gpus_per_node // all_cells
-    if option(args, "use_critic") and is_package():  # The critic of miles-rl has its own GPUs.
-        cell_gpus *= 2
     has_engines = not (args.debug_train_only or args.rollout_external)
     # These options give each group of engines a fixed number of GPUs.
     fixed = any(option(args, name) for name in ("sglang_config", "prefill_num_servers", "eval_num_gpus"))

@@ -104,7 +104,7 @@ def record_settings(
         or (is_colocated and "--no-offload-rollout" not in typed_options)
     )
     if offloads if framework == "slime" else is_colocated:
-        options = _without_prefill_graphs(framework, args) | options
+        options = _without_prefill_graphs(args) | options
     if (
         framework == "miles"
         and is_colocated
@@ -197,10 +197,8 @@ def _sets(action: argparse.Action, name: str, value: object) -> bool:
     return action.nargs == 0 and action.const == value
 
 
-def _without_prefill_graphs(framework: str, args: argparse.Namespace) -> Options:
+def _without_prefill_graphs(args: argparse.Namespace) -> Options:
     """Return the option with which the framework turns off SGLang's prefill graphs where it offloads its servers."""
     if "sglang_cuda_graph_backend_prefill" in args:
         return {"--sglang-cuda-graph-backend-prefill": ["disabled"]}
-    if framework == "miles" and "sglang_disable_piecewise_cuda_graph" in args:
-        return {"--sglang-disable-piecewise-cuda-graph": []}
     return {}

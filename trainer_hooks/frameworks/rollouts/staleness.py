@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 from trainer_hooks.audit.staleness import find_stale, is_allowed
@@ -43,16 +43,9 @@ class VersionCheck:
     Args:
         serves_frozen_models: Whether the run also serves frozen models, whose servers correctly keep their initial
             weights.
-        versions_of: Returns the versions that generated a sample.
     """
 
-    def __init__(
-        self,
-        args: Namespace,
-        serves_frozen_models: bool,
-        versions_of: Callable[[Any], Iterable[object]] = lambda sample: sample.weight_versions,
-    ) -> None:
-        self._versions_of = versions_of
+    def __init__(self, args: Namespace, serves_frozen_models: bool) -> None:
         self.within_rollout = (
             args.rollout_function_path in OWN_ROLLOUTS
             and str(Settings(args).given_data_source_path or args.data_source_path).startswith(_OWN_DATA_SOURCES)
@@ -70,7 +63,7 @@ class VersionCheck:
             has_restarted: Whether a server has been restarted. Before that, none of ours can have its initial weights.
         """
         flat = list(flattened(samples))
-        versions = [set(map(str, self._versions_of(sample))) for sample in flat]
+        versions = [set(map(str, sample.weight_versions)) for sample in flat]
         seen = set().union(*versions)
         # Versions are compared only once the servers are seen to label their replies with our version numbers.
         self._labels_agree |= any(is_allowed(version, max(first, 1), last) for version in seen)

@@ -53,7 +53,7 @@ _LAST_PORT = 32000
 class GroupLayout:
     """Reads and writes the actors of a framework's server group.
 
-    This base class is for slime and miles-rl, where `all_engines` holds actor handles or None.
+    This base class is for slime, where `all_engines` holds actor handles or None.
     """
 
     def actors(self, group: ServerGroup, span: slice) -> list[ActorHandle | None]:

@@ -1,4 +1,4 @@
-"""Mixins that give the rollout manager of slime, Miles v0.1.0 and miles-rl a `ServerService`."""
+"""Mixins that give the rollout manager of slime or Miles a `ServerService`."""
 
 from __future__ import annotations
 

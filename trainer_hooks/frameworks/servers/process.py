@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import logging
@@ -34,7 +33,7 @@ from trainer_hooks.frameworks.servers.drafts import OUR_DRAFTS
 from trainer_hooks.frameworks.servers.interpreter import compare_version
 from trainer_hooks.frameworks.servers.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
-from trainer_hooks.frameworks.servers.states import EXIT_S, Probe
+from trainer_hooks.frameworks.servers.states import Probe
 from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
@@ -146,32 +145,11 @@ def refuses(url: str) -> bool:
     return False
 
 
-async def listens(url: str) -> bool:
-    """Return whether the server accepts connections. Unlike a health check, this is quick on a busy server."""
-    address = httpx.URL(url)
-    try:
-        async with asyncio.timeout(_CONNECT_S):
-            _, writer = await asyncio.open_connection(address.host, address.port)
-    except OSError:
-        return False
-    writer.close()
-    return True
-
-
-async def one_ends(urls: Sequence[str]) -> bool:
-    """After a failed call, wait up to `EXIT_S` and return whether one of these servers stops accepting connections."""
-    for _ in range(int(EXIT_S)):
-        if not all(await asyncio.gather(*map(listens, urls))):
-            return True
-        await asyncio.sleep(1.0)
-    return False
-
-
-def _spawn(words: Sequence[str], **options: Any) -> tuple[subprocess.Popen[bytes], socket.socket]:
+def _spawn(words: Sequence[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
     """Start a process, and return it with a socket that is connected to its standard input."""
     parent_end, child_end = socket.socketpair()
     with child_end:
-        return subprocess.Popen(words, stdin=child_end.fileno(), **options), parent_end
+        return subprocess.Popen(words, stdin=child_end.fileno()), parent_end
 
 
 class StandbyServer:
@@ -180,15 +158,14 @@ class StandbyServer:
     Args:
         args: The framework's options.
         ranks: The number of ranks on this node.
-        **options: Passed to `subprocess.Popen`.
     """
 
-    def __init__(self, args: Namespace, ranks: int, **options: object) -> None:
+    def __init__(self, args: Namespace, ranks: int) -> None:
         command = server_command(args)
         self._launcher = command[: command.index(_MODULE) + 1]
         self._environment = dict(os.environ)
         words = [*self._launcher[:-1], f"{_MODULE}.standby", str(ranks), args.hf_checkpoint]
-        self.process, self.channel = _spawn(words, **options)
+        self.process, self.channel = _spawn(words)
 
     def become(self, words: Sequence[str]) -> bool:
         """Turn the spare into the server with the command line `words`. If it cannot be, stop it and return False."""

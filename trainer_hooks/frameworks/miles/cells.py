@@ -1,4 +1,4 @@
-"""Trainer cells in place of the `RayTrainGroup` of Miles v0.1.0 and miles-rl. This is the part that both share."""
+"""Trainer cells in place of the `RayTrainGroup` of Miles."""
 
 from __future__ import annotations
 
@@ -7,7 +7,12 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import ray
+from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 from miles.ray import placement_group
+from miles.ray.rollout import train_data_conversion
+from miles.ray.train import actor_factory
+from miles.utils import object_store
+from miles.utils.ft_utils.indep_dp import IndepDPInfo
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch
@@ -19,21 +24,30 @@ from trainer_hooks.frameworks.checkpoints.roles import miles_critic_options
 from trainer_hooks.frameworks.driver.updates import UpdatingCells
 from trainer_hooks.frameworks.driver.weight_update import Assignment, Sender, Sent
 from trainer_hooks.frameworks.launcher.launch import derive_actor, tie_to_driver
-from trainer_hooks.frameworks.miles.rollout_manager.manager import with_replaceable_engines
+from trainer_hooks.frameworks.miles import store as miles_store
+from trainer_hooks.frameworks.miles.actor import MilesRank
+from trainer_hooks.frameworks.miles.manager import with_replaceable_engines
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.step_plan import whole_trainer
-from trainer_hooks.frameworks.trainer_protocols import Placement
+from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
+
+#: The fraction of its GPU that Miles reserves for a train actor.
+_GPUS_PER_ACTOR = 0.4
 
 
 class Engines(NamedTuple):
-    """The engines of a weight update. Miles v0.1.0 reads these fields by name, and miles-rl by position."""
+    """The engines of a weight update. Miles reads these fields by name."""
 
     rollout_engines: list[ActorHandle]
     rollout_engine_lock: object
     has_new_engines: bool
     engine_gpu_counts: list[int]
     engine_gpu_offsets: list[int]
+
+
+class CellActor(MilesRank, MegatronTrainRayActor):
+    """The train actor of a trainer cell."""
 
 
 class RayWithActorClass(RayWithThreads):
@@ -47,8 +61,25 @@ class RayWithActorClass(RayWithThreads):
         return lambda _: decorate(self._actor_class)
 
 
-class ManagedCells(UpdatingCells):
-    """Trainer cells that get their batches and engines from a `RolloutManager`."""
+class MilesCells(UpdatingCells):
+    """Replaces Miles' `RayTrainGroup`, the driver's handle on the train actors, with one such group per cell."""
+
+    def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
+        args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
+        args.use_fault_tolerance = False  # Cells have their own heartbeats, and the driver replaces the engines.
+        options = self._options | {"indep_dp_info": IndepDPInfo.create_trivial()}
+        role = options.pop("role")  # The other options are keywords of the actors' `init`.
+        made[:] = actor_factory.allocate_gpus_for_actor(args, self.size, places, _GPUS_PER_ACTOR, None, role, index)
+        return actor_factory.ray.get([actor.init.remote(args, role, **options) for actor in made])
+
+    def fetch(self, rollout_data: Any) -> Batch:
+        return object_store.get_instance().get(rollout_data["data_ref"]).value
+
+    def store(self, batch: Batch) -> Batch:
+        return miles_store.store(self.args, batch)
+
+    def _scheduler(self) -> tuple[BuildDpSchedule, str]:
+        return train_data_conversion.build_dp_schedule, "num_rollouts"
 
     def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
         """Keep the manager in the driver. Ranks receive it with each update, so that replacements need no setup."""
@@ -64,7 +95,7 @@ class _MilesSender(Sender):
     group_name = "miles"
     is_independent = False
 
-    def __init__(self, owner: ManagedCells) -> None:
+    def __init__(self, owner: MilesCells) -> None:
         self._owner = owner
         self.can_retry = wants_megatron(owner.args)
 
@@ -91,7 +122,7 @@ class _MilesSender(Sender):
 class AsyncGroup:
     """A train group with the coroutines that Miles' training scripts await. Each blocks the driver until it is done."""
 
-    def __init__(self, cells: ManagedCells, rollout_manager: ActorHandle) -> None:
+    def __init__(self, cells: MilesCells, rollout_manager: ActorHandle) -> None:
         self.cells = cells
         self.args = cells.args
         self.rollout_manager = rollout_manager
@@ -125,29 +156,30 @@ class AsyncGroup:
         self.cells.clear_memory()
 
 
-def use_group(cells: type[ManagedCells], group_class: type[AsyncGroup] = AsyncGroup) -> None:
-    """Make Miles' `create_training_models` create `cells`, and prepare its rollout manager for them."""
+def _allocate(
+    args: Namespace,
+    num_nodes: int,
+    num_gpus_per_node: int,
+    pg: Placement,
+    rollout_manager: ActorHandle | None = None,
+    **options: object,
+) -> AsyncGroup:
+    args = miles_critic_options(args) if options["role"] == "critic" else args
+    return AsyncGroup(MilesCells(args, num_nodes, num_gpus_per_node, pg, **options), rollout_manager)
 
-    def allocate(
-        args: Namespace,
-        num_nodes: int,
-        num_gpus_per_node: int,
-        pg: Placement,
-        rollout_manager: ActorHandle | None = None,
-        **options: object,
-    ) -> AsyncGroup:
-        args = miles_critic_options(args) if options["role"] == "critic" else args
-        group = cells(args, num_nodes, num_gpus_per_node, pg, num_gpus_per_actor=0.4, **options)
-        return group_class(group, rollout_manager)
 
+def use_trainer_cells(args: Namespace) -> None:
+    """Make Miles train in cells, and prepare its rollout manager for them. Call this in the driver."""
+    args.delay_split_train_data_by_dp = True  # Only the driver knows which cells are alive.
+    patch(actor_factory, "ray", RayWithActorClass(CellActor), reason="Create the train actors as ranks of cells.")
     require_rendezvous_port("miles")
-    for derive in (with_early_position, with_replaceable_engines):
+    for derive in (miles_store.with_stored_samples, with_early_position, with_replaceable_engines):
         derive_actor("miles.ray.placement_group", "RolloutManager", derive)
     tie_to_driver(placement_group.RolloutManager)
     patch(
         placement_group,
         "allocate_train_group",
-        allocate,
+        _allocate,
         reason="Train in independent cells.",
         params=("args", "num_nodes", "num_gpus_per_node", "pg"),
     )

@@ -1,4 +1,4 @@
-"""The rollout manager of Miles v0.1.0 and miles-rl, whose servers `ServerSupervisor` watches.
+"""The rollout manager of Miles, whose servers `ServerSupervisor` watches.
 
 With trainer cells, the supervisor also restarts dead servers. Miles' own manager would wait until every server is back
 on the GPUs that it started on.
@@ -11,21 +11,19 @@ from collections.abc import Sequence
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import require
-from trainer_hooks.frameworks.releases.miles_version import is_package
 from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServerGroup
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.manager import (
     AsyncManager,
-    BlockingManager,
     WatchingManager,
     while_servers_can_return,
     with_mixin,
 )
 
 
-class _ReleaseLayout(GroupLayout):
-    """The `GroupLayout` of Miles v0.1.0, which keeps each actor handle in a `ServerEngine` together with its state."""
+class _MilesLayout(GroupLayout):
+    """The `GroupLayout` of Miles, which keeps each actor handle in a `ServerEngine` together with its state."""
 
     def actors(self, group: ServerGroup, span: slice) -> list[ActorHandle | None]:
         return [entry.actor_handle if entry.is_allocated else None for entry in group.all_engines[span]]
@@ -52,12 +50,12 @@ class _ReleaseLayout(GroupLayout):
         return calls, cursors.next_base_port()
 
 
-class _ReleaseManager(AsyncManager):
-    _layout = _ReleaseLayout()
+class _MilesManager(AsyncManager):
+    _layout = _MilesLayout()
 
 
-class _ReleaseWatchingManager(WatchingManager):
-    _layout = _ReleaseLayout()
+class _MilesWatchingManager(WatchingManager):
+    _layout = _MilesLayout()
     _health_monitors: Sequence[HealthMonitor]
 
     async def generate(self, rollout_id: int) -> object:
@@ -74,11 +72,11 @@ class _ReleaseWatchingManager(WatchingManager):
 
 def with_watch(manager: type) -> type:
     """Derive a class from Miles' rollout manager that takes dead servers out of service within seconds."""
-    return with_mixin(WatchingManager if is_package() else _ReleaseWatchingManager, manager)
+    return with_mixin(_MilesWatchingManager, manager)
 
 
 def with_replaceable_engines(manager: type) -> type:
     """Derive the rollout manager class for trainer cells."""
     for name in ("generate", "eval", "offload", "onload", "onload_weights", "onload_kv", "_get_updatable_server"):
         require(manager, name, reason="Miles' rollout manager carries on without dead servers.")
-    return with_mixin(BlockingManager if is_package() else _ReleaseManager, manager)
+    return with_mixin(_MilesManager, manager)

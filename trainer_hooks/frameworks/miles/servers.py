@@ -1,4 +1,4 @@
-"""Megatron rollout servers for Miles v0.1.0 and miles-rl, whose `RolloutManager` starts an actor for each engine."""
+"""Megatron rollout servers for Miles, whose `RolloutManager` starts an actor for each engine."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
 from trainer_hooks.frameworks.launcher.launch import derive_actor
-from trainer_hooks.frameworks.miles.rollout_manager.manager import with_watch
-from trainer_hooks.frameworks.releases.miles_version import is_package
+from trainer_hooks.frameworks.miles.manager import with_watch
 from trainer_hooks.frameworks.server_protocols import RolloutManager
 from trainer_hooks.frameworks.servers.actors import probe_generation
 from trainer_hooks.frameworks.servers.process import (
@@ -46,12 +45,9 @@ class MilesServerActor(ServerActor, SGLangEngine):
 
 def prepare_manager(args: Namespace) -> None:
     """Patch the rollout manager's process before it starts its engines."""
-    if is_package():
-        patch("miles.ray.rollout", "SGLangEngine", MilesServerActor, reason="Start Megatron servers in miles-rl.")
-    else:
-        patch("miles.ray.rollout.server_group", "SGLangEngine", MilesServerActor, reason="Start Megatron servers.")
+    patch("miles.ray.rollout.server_group", "SGLangEngine", MilesServerActor, reason="Start Megatron servers.")
     _replace_proxies(args)
-    use_engine_spares("miles.ray.rollout" if is_package() else "miles.ray.rollout.server_group", args)
+    use_engine_spares("miles.ray.rollout.server_group", args)
     authorize_rollout_functions(args)
 
     @wrapper_of(httpx.AsyncClient, "send")
@@ -66,17 +62,15 @@ def prepare_manager(args: Namespace) -> None:
 
 
 def _replace_proxies(args: Namespace) -> None:
-    starter = "miles.ray.rollout.router_manager"  # miles-rl has none, and imports these functions when it calls them.
+    starter = "miles.ray.rollout.router_manager"
     if args.use_miles_router:
-        from trainer_hooks.frameworks.miles.router import router, run_router
+        from trainer_hooks.frameworks.miles.router import run_router
 
-        owner, name = (router, "run_router") if is_package() else (starter, "run_miles_router")
-        patch(owner, name, run_router, reason="Miles' router tries the other servers if one has died.")
+        patch(starter, "run_miles_router", run_router, reason="Miles' router tries the other servers if one has died.")
     if args.use_session_server:
-        from trainer_hooks.frameworks.miles.sessions import run_session_server, upstream
+        from trainer_hooks.frameworks.miles.sessions import run_session_server
 
-        owner = upstream if is_package() else starter
-        patch(owner, "run_session_server", run_session_server, reason="Miles' session server repeats a failed turn.")
+        patch(starter, "run_session_server", run_session_server, reason="Miles' session server repeats a failed turn.")
 
 
 def stop_dead_engines(manager: RolloutManager) -> None:
@@ -93,17 +87,11 @@ def _with_megatron_servers(base: type) -> type:
             if self.servers:
                 check_router(args, next(iter(self.servers.values())))
 
-    class SyncManager(Manager):
-        def recover_updatable_engines(self) -> Any:
-            stop_dead_engines(self)
-            return super().recover_updatable_engines()
-
-    class AsyncManager(Manager):
         async def recover_updatable_engines(self) -> Any:
             await asyncio.to_thread(stop_dead_engines, self)
             return await super().recover_updatable_engines()
 
-    return SyncManager if is_package() else AsyncManager
+    return Manager
 
 
 def use_servers() -> None:

@@ -1,4 +1,4 @@
-"""Send a LoRA adapter through the weight updaters of Miles v0.1.0, to servers that may die, restart or change cells."""
+"""Send a LoRA adapter through the weight updaters of Miles, to servers that may die, restart or change cells."""
 
 from __future__ import annotations
 
