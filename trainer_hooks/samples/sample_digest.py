@@ -21,6 +21,8 @@ _GENERATION = (
     "mask_offpolicy_in_partial_rollout", "fully_async",
 )  # fmt: skip
 _REWARDS = ("rm_type", "custom_rm_path", "group_rm", "reward_key", "rollout_sample_hook_path")
+#: The values of an option that is off, as JSON text.
+_OFF = ("false", "0", "[]")
 
 
 def sample_digest(args: Namespace, prompts: Iterable[Any] | None = None) -> dict[str, str]:
@@ -32,6 +34,8 @@ def sample_digest(args: Namespace, prompts: Iterable[Any] | None = None) -> dict
         rewards = _REWARDS if option("dynamic_sampling_filter_path") else ()
         names = (*_GENERATION, *rewards, "rollout_batch_size", "dynamic_sampling_filter_path")
     digest = {name: _text(option(name)) for name in names}
+    if not option("opd_log_prob_top_k"):  # The strategy then has a default, but no effect.
+        del digest["opd_top_k_strategy"]
     if prompts is not None:
         content = hashlib.sha256()
         for record in prompts:
@@ -43,9 +47,11 @@ def sample_digest(args: Namespace, prompts: Iterable[Any] | None = None) -> dict
 def changed_options(saved: Mapping[str, str], own: Mapping[str, str]) -> list[str]:
     """Return the flags whose values differ between two results of `sample_digest`.
 
-    An option that `saved` lacks, because an earlier release did not record it, counts as unchanged.
+    An option that `saved` lacks, because an earlier release did not record it, counts as unchanged. So does one that
+    is off now and was None then, because the framework has gained it in an upgrade.
     """
-    return [f"--{name.replace('_', '-')}" for name, text in own.items() if saved.get(name, text) != text]
+    changed = [name for name, text in own.items() if saved.get(name, text) != text]
+    return [f"--{name.replace('_', '-')}" for name in changed if not (saved[name] == "null" and own[name] in _OFF)]
 
 
 def _text(value: object) -> str:

@@ -1,0 +1,26 @@
+"""Saved samples are continued unless an option that shapes them has changed."""
+
+from argparse import Namespace
+
+import pytest
+
+from trainer_hooks.samples.sample_digest import changed_options, sample_digest
+
+#: The defaults of options that Miles v0.1.0 has, and that earlier versions lack.
+GAINED = dict(use_opd=False, opd_log_prob_top_k=0, opd_top_k_strategy="only-student", rollout_sample_hook_path=[])
+TOP_K = GAINED | dict(opd_log_prob_top_k=4)
+
+
+@pytest.mark.parametrize(
+    ("saved", "own", "flags"),
+    [
+        ({}, GAINED, []),
+        ({}, GAINED | dict(use_opd=True), ["--use-opd"]),
+        (dict(use_opd=True), GAINED, ["--use-opd"]),
+        (GAINED, TOP_K, ["--opd-log-prob-top-k"]),
+        (TOP_K, GAINED, ["--opd-log-prob-top-k"]),
+        (TOP_K, TOP_K | dict(opd_top_k_strategy="union"), ["--opd-top-k-strategy"]),
+    ],
+)
+def test_an_option_that_an_upgrade_adds_is_no_change_while_it_is_off(saved, own, flags):
+    assert changed_options(sample_digest(Namespace(**saved)), sample_digest(Namespace(**own))) == flags
