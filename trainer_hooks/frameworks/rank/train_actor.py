@@ -76,7 +76,6 @@ class FrameworkRank(StatefulRank):
     step: Position = (-1, -1)
     #: What `train_one_step` returns for a skipped step: metrics and the gradient norm.
     skipped_result: tuple[object, ...] = ({}, float("nan"))
-    in_step = False
     #: Whether the current step is skipped, because an earlier attempt committed it.
     skipped = False
     data: CellData | None = None
@@ -349,11 +348,7 @@ class FrameworkRank(StatefulRank):
             self.skip_step(iterators, num_microbatches)
             return self.skipped_result
         self.padding.begin_step(num_microbatches - self.fillers)
-        self.in_step = True
-        try:
-            answer = take()
-        finally:
-            self.in_step = False
+        answer = take()
         if skipped := self.skipped_samples:
             means, *rest = answer
             answer = means_of_trained(means, skipped.trained_shares[step[1]]), *rest
