@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import re
+import secrets
 import shutil
 import signal
 import subprocess
@@ -18,7 +19,7 @@ from pathlib import Path
 
 import psutil
 
-from megatron_rollout.distributed.ports import TOKEN_VARIABLE, bind_socket
+from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE, bind_socket
 from megatron_rollout.runtime.ray_utils import process_stat
 from megatron_rollout.serve.sglang_plugin import VARIABLE as REPLACES_SGLANG
 from trainer_hooks.compare.client import Client, ServerError
@@ -172,7 +173,9 @@ class Servers(contextlib.ExitStack):
 
     def _spawn(self, name: str, command: Sequence[str]) -> None:
         inherited = {key: value for key, value in os.environ.items() if key not in (TOKEN_VARIABLE, REPLACES_SGLANG)}
-        self._processes.append(Process(name, command, verbose=self._verbose, variables=_VARIABLES | inherited))
+        # Nobody gets this token, because the replay only generates. Other users of the node could read the responses.
+        variables = _VARIABLES | inherited | {ADMIN_TOKEN_VARIABLE: secrets.token_urlsafe(32)}
+        self._processes.append(Process(name, command, verbose=self._verbose, variables=variables))
         self.callback(self._processes[-1].kill)
 
     def _check(self) -> None:

@@ -1,4 +1,7 @@
-"""`--rollout-http-token`: protect the rollout servers with a bearer token, and make the RL framework send it."""
+"""`--rollout-http-token`: protect all routes of the servers with one bearer token, and make the RL framework send it.
+
+Without that option, generation is open, and `admin_token.py` protects the rest.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def choose_token(args: Namespace) -> None:
 
     External servers use the token in the environment instead, unless the user gave one.
     """
-    if option(args, "rollout_external") and args.rollout_http_token in ("auto", NO_TOKEN):
+    if option(args, "rollout_external") and args.rollout_http_token in (None, "auto", NO_TOKEN):
         args.rollout_http_token = os.environ.get(TOKEN_VARIABLE) or NO_TOKEN
     elif args.rollout_http_token == "auto":
         args.rollout_http_token = secrets.token_urlsafe(32)

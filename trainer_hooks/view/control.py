@@ -1,4 +1,4 @@
-"""The control API of a live run. It listens on loopback by default, and every change requires the run's token.
+"""The control API of a live run. It listens on loopback by default, and changes and samples require the run's token.
 
     GET   /                     The dashboard.
     GET   /status, /cells       The state of the run and its cells, as JSON.
@@ -12,7 +12,6 @@ Suspending a busy cell is handled as a cell failure.
 from __future__ import annotations
 
 import json
-import os
 import secrets
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -26,9 +25,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from megatron_rollout.distributed.ports import bind_socket, is_loopback
+from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
 from megatron_rollout.http.protocol import read_json_object
+from megatron_rollout.runtime.directories import write_private
 from trainer_hooks.cells.faults import FaultPlan, parse_fault
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet
 from trainer_hooks.events.log_schema import SIDES
@@ -65,7 +65,7 @@ class ControlServer:
         self._faults, self._trainers, self._owner, self._facts = faults, trainers, owner, facts
         run = Path(args.output_dir)
         served = [  # Starlette runs the read-only endpoints in its thread pool.
-            *routes(run, None if is_loopback(args.control_host) else self.token),
+            *routes(run, self.token),
             Route("/status", lambda request: JSONResponse(self.status())),
             Route("/cells", self._cells),
             Route("/metrics", lambda request: Response(prometheus(self.status()), media_type=CONTENT_TYPE_LATEST)),
@@ -78,9 +78,7 @@ class ControlServer:
         self._handle = serve(app, bind_socket(args.control_host, args.control_port))
         self.url = self._handle.url
         self._file = run / "control.json"
-        self._file.unlink(missing_ok=True)
-        with open(os.open(self._file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-            json.dump({"url": self.url, "token": self.token}, file)
+        write_private(self._file, json.dumps({"url": self.url, "token": self.token}))
 
     def status(self) -> dict[str, Any]:
         """Return the current state of the run. It is safe to call from any thread."""

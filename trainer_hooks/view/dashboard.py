@@ -31,20 +31,24 @@ _LOGS = ("events.jsonl", "metrics.jsonl")
 _POLICY = "default-src 'self' 'unsafe-inline' data:; frame-ancestors 'none'"
 
 
-def routes(run: Path, token: str | None = None) -> list[Route]:
+def routes(run: Path, token: str | None = None, *, open_logs: bool = True) -> list[Route]:
     """Return the routes of the dashboard and of its data files in the output directory `run`.
 
-    If `token` is set, prompts and responses require it as a bearer token. The dashboard reads it from the URL's `/#TOKEN`.
+    If `token` is set, prompts and responses require it as a bearer token, and without `open_logs` so do the events and
+    the metrics. The dashboard reads it from the URL's `/#TOKEN`.
     """
     condensed = LogSummary(run / "events.jsonl")
+    log_token = None if open_logs else token
 
     def summary(request: Request) -> Response:
+        require_token(request, log_token, "events need this run's token")
         return Response(condensed.since(request.path_params["start"] - 1), media_type="application/json")
 
     def page(request: Request) -> Response:
         return FileResponse(_PAGE, headers={"Content-Security-Policy": _POLICY})
 
     def log(request: Request) -> Response:
+        require_token(request, log_token, "logs need this run's token")
         return _file(run / request.url.path.removeprefix("/"))
 
     def rollouts(request: Request) -> Response:
@@ -88,9 +92,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             next(iter_events(log), None)
     except (UnsupportedFormat, LogCorrupt) as error:
         return reject(error)
-    app = Starlette(routes=routes(options.run))
+    token = secrets.token_urlsafe(24)  # Every user of this machine can reach the port.
+    app = Starlette(routes=routes(options.run, token, open_logs=False))
     server = serve(app, bind_socket("127.0.0.1", options.port))
-    print(f"{server.url}  (press Ctrl-C to stop)", flush=True)
+    print(f"{server.url}/#{token}  (press Ctrl-C to stop)", flush=True)
     with suppress(KeyboardInterrupt):
         server.join()
     server.stop()

@@ -12,8 +12,9 @@ import socket
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
-#: The environment variable from which standalone servers and their clients read the token.
+#: The environment variables from which standalone servers and their clients read the tokens.
 TOKEN_VARIABLE = "MEGATRON_ROLLOUT_TOKEN"
+ADMIN_TOKEN_VARIABLE = "MEGATRON_ROLLOUT_ADMIN_TOKEN"
 
 
 @dataclass(frozen=True)
@@ -23,12 +24,13 @@ class FrontendSettings:
     Attributes:
         host: The address to bind. Set a token for any address but loopback.
         token: The bearer token that calls must present.
-        admin_token: If set, calls that change the cell must present this token instead.
+        admin_token: If set, calls that change the cell or read other callers' text must present this token instead.
         separate_reasoning: Whether chat responses put reasoning in `reasoning_content`.
         chat_template: Replaces the tokenizer's template.
         tool_call_parser: The tool call format, or "auto" to detect it from each response.
         request_timeout_s: How long a call waits while the engine takes no step, before it gets a 504. None means one hour.
         return_top_p_token_ids: Whether `/generate` answers all top-p requests with nuclei, as slime expects.
+        max_new_tokens: If set, no response is longer, whatever its request asks for.
         scale_prompt_logprobs: Whether the sampling temperature scales prompt logprobs.
         score_centering: Whether `/generate` answers with the binary logprobs that slime's score centering expects.
         served_model_name: The model's name in responses. The default is that of its directory.
@@ -53,6 +55,7 @@ class FrontendSettings:
     inline_reasoning: bool = False
     health_timeout_s: float | None = None
     openai_as_sglang: bool = True
+    max_new_tokens: int | None = None
 
     def __post_init__(self) -> None:
         if self.request_timeout_s is not None and not 0 < self.request_timeout_s < float("inf"):

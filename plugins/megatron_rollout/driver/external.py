@@ -17,7 +17,7 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE
 from megatron_rollout.runtime.directories import directory_of
 from megatron_rollout.runtime.ray_utils import own_host, ray
 from megatron_rollout.runtime.threads import take_all, wait_until
@@ -211,9 +211,9 @@ class ExternalEngine:
 
 
 def external_engine(address: str) -> Any:
-    """Create the proxy actor for the server at `address`, with the token from `MEGATRON_ROLLOUT_TOKEN`."""
+    """Create the proxy actor for the server at `address`, with the token that the environment has."""
     actor = ray.remote(num_cpus=0, max_concurrency=8, max_restarts=0, concurrency_groups={"health": 2})(ExternalEngine)
-    return actor.remote(address, os.environ.get(TOKEN_VARIABLE) or None)
+    return actor.remote(address, os.environ.get(TOKEN_VARIABLE) or os.environ.get(ADMIN_TOKEN_VARIABLE) or None)
 
 
 def payload(request: GenerationRequest) -> dict[str, Any]:

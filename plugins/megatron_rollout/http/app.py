@@ -66,6 +66,13 @@ ROUTES: tuple[control.Endpoint, ...] = (
     ("POST", "/partial_responses", partial_responses),
     *control.ROUTES,
 )
+#: Rollout functions and agents call these control routes themselves, so they need no more than generation does.
+_CLIENT_ROUTES = ("/abort_request", "/flush_cache")
+#: The routes that change the cell or return other callers' text, and so need the admin token.
+ADMIN_ROUTES = frozenset(
+    [path for methods, paths, _ in control.ROUTES if "POST" in methods for path in paths.split()]
+    + ["/partial_responses"]
+).difference(_CLIENT_ROUTES)
 
 
 def build_app(client: LeaderClient, settings: FrontendSettings | None = None) -> Starlette:
@@ -91,16 +98,17 @@ def _endpoint(
     frontend: Frontend, metrics: Metrics, path: str, handler: control.Handler
 ) -> Callable[[Request], Awaitable[Response]]:
     """Wrap a handler with the token check, error responses and metrics."""
-    settings = frontend.settings
-    token = (path in control.ADMIN_ROUTES and settings.admin_token) or settings.token
-    expected = b"Bearer " + token.encode() if token and path not in PUBLIC_ROUTES else None
+    accepted = [f"Bearer {token}".encode() for token in _tokens_for(path, frontend.settings)]
+    refusal = "a valid bearer token is required (Authorization: Bearer ...)"
+    if path in ADMIN_ROUTES and frontend.settings.admin_token:
+        refusal += "; send the admin token, whose file the launcher of slime or Miles names at its start"
 
     async def endpoint(request: Request) -> Response:
         started = time.perf_counter()
         try:
             authorization = request.headers.get("authorization", "").encode("latin-1")
-            if expected is not None and not hmac.compare_digest(authorization, expected):
-                raise RequestError(401, "a valid bearer token is required (Authorization: Bearer ...)")
+            if accepted and not any(hmac.compare_digest(authorization, expected) for expected in accepted):
+                raise RequestError(401, refusal)
             response = await handler(frontend, request)
         except Exception as error:  # Every error becomes a response.
             response = _error_response(to_http_error(error))
@@ -109,6 +117,17 @@ def _endpoint(
         return response
 
     return endpoint
+
+
+def _tokens_for(path: str, settings: FrontendSettings) -> list[str]:
+    """Return the tokens that a route accepts, or none if it is open."""
+    if path in ADMIN_ROUTES and settings.admin_token:
+        return [settings.admin_token]
+    if path in PUBLIC_ROUTES or not settings.token:
+        return []
+    if path in _CLIENT_ROUTES and settings.admin_token:
+        return [settings.token, settings.admin_token]
+    return [settings.token]
 
 
 def _error_response(error: HTTPException) -> Response:

@@ -258,12 +258,14 @@ class Frontend:
     def token_budget(self, length: int, limit: int | None) -> int:
         """Return the maximum response length for a prompt of `length` tokens: `limit`, capped by the context length.
 
-        A `limit` of None means as many tokens as fit. A prompt that fills the context still gets one token.
+        A `limit` of None means as many tokens as fit. A prompt that fills the context still gets one token. The server's
+        own `max_new_tokens` caps the result too.
         """
         if limit is None:
             self.check_serving()  # A cell has no KV cache before its first weights.
             limit = max(self.client.max_request_tokens - length, 1)
-        return min(limit, max(self.client.spec.engine.max_sequence_length - length, 1))
+        room = max(self.client.spec.engine.max_sequence_length - length, 1)
+        return min(limit, room, self.settings.max_new_tokens or room)
 
     def add_samples(
         self,

@@ -397,5 +397,3 @@ ROUTES: tuple[Endpoint, ...] = (
     ("POST", "/load_lora_adapter /update_weights_from_ipc /pull_weights /encode /classify", unsupported_route),
     ("GET", "/get_remote_instance_transfer_engine_info", unsupported_route),
 )
-#: The routes that change the cell, and so need the admin token.
-ADMIN_ROUTES = frozenset(path for methods, paths, _ in ROUTES if "POST" in methods for path in paths.split())

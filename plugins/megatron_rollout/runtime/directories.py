@@ -60,6 +60,13 @@ def write_atomically(path: Path, text: str) -> None:
         file.write(text.encode())
 
 
+def write_private(path: Path, text: str) -> None:
+    """Replace the file at `path` with a new one that only its owner can read."""
+    path.unlink(missing_ok=True)
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        file.write(text)
+
+
 def set_aside(path: Path) -> None:
     """Rename `path`, if it exists, to the first free name among PATH.1, PATH.2 and so on."""
     if path.exists():

@@ -23,7 +23,7 @@ from typing import Any
 from megatron_rollout import __version__
 from megatron_rollout.config.engine import ENGINE_FLAGS, EngineConfig
 from megatron_rollout.config.flags import ConfigError, count, field_values, option_group, positive, raise_if
-from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
+from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache.cache_size import cache_size, default_max_requests
 from megatron_rollout.http.chat.tools import INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
@@ -117,7 +117,8 @@ def parser() -> argparse.ArgumentParser:
     add("--port", int, "Port to listen on (default: any free port).", 0)
     token = os.environ.get(TOKEN_VARIABLE)
     add("--api-key", str, f"Bearer token that callers must send (default: ${TOKEN_VARIABLE}).", token)
-    add("--admin-api-key", str, "Separate bearer token for control routes and weight updates.")
+    admin = f"Separate bearer token for control routes and weight updates (default: ${ADMIN_TOKEN_VARIABLE})."
+    add("--admin-api-key", str, admin, os.environ.get(ADMIN_TOKEN_VARIABLE))
     add("--served-model-name", str, "The model's name in responses (default: that of its directory).")
     add("--chat-template", str, "Jinja file that chats are rendered with (default: the model's own template).")
     add("--tool-call-parser", ("auto", *TOOL_CALL_PARSERS), "Parse only this tool call format (default: detect it).")
@@ -421,10 +422,11 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
     return FrontendSettings(
         host=args.host,
         token=args.api_key or None,
-        admin_token=args.admin_api_key,
+        admin_token=args.admin_api_key or None,
         tool_call_parser=args.tool_call_parser or "auto",
         request_timeout_s=args.request_timeout,
         health_timeout_s=variables_of(args).health_timeout_s or getattr(args, "watchdog_timeout", WATCHDOG_S),
+        max_new_tokens=variables_of(args).max_new_tokens,
         return_top_p_token_ids=args.enable_return_top_p_token_ids,
         scale_prompt_logprobs=args.scale_prompt_logprobs,
         score_centering=args.enable_score_centering,

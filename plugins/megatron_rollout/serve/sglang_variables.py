@@ -13,13 +13,14 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from megatron_rollout.config.flags import ConfigError
+
 logger = logging.getLogger(__name__)
 
-FOLLOWED = ("HEALTH_CHECK_TIMEOUT", "RETURN_ORIGINAL_LOGPROB", "FORCE_SHUTDOWN")
+FOLLOWED = ("HEALTH_CHECK_TIMEOUT", "RETURN_ORIGINAL_LOGPROB", "FORCE_SHUTDOWN", "MAX_NEW_TOKENS_LIMIT")
 
 #: What differs from SGLang, by patterns of the start of a name.
 RESULT = {
-    "MAX_NEW_TOKENS_LIMIT": "only a request's own limit and --context-length end a response",
     "MAX_THINK_TOKENS": "only a request's thinking_token_budget limits its reasoning",
     "(DEFAULT|ENABLE)_THINKING|.*REASONING_EFFORT": "only the request and the chat template decide about reasoning",
     "TOOL_STRICT_LEVEL": "only a request's tools and tool_choice constrain its calls",
@@ -92,11 +93,13 @@ class Variables:
         health_timeout_s: How long `/health_generate` waits for a step, if that is set.
         raw_logprobs: Whether logprobs leave out the temperature.
         force_shutdown: Whether SIGTERM ends the server without finishing its requests.
+        max_new_tokens: The cap on the length of every response, if there is one.
     """
 
     health_timeout_s: float | None = None
     raw_logprobs: bool = False
     force_shutdown: bool = False
+    max_new_tokens: int | None = None
 
 
 def read_variables(environment: Mapping[str, str], *, true_on_policy: bool = False) -> Variables:
@@ -125,11 +128,20 @@ def read_variables(environment: Mapping[str, str], *, true_on_policy: bool = Fal
         health_timeout_s=_health_timeout(followed.get("HEALTH_CHECK_TIMEOUT", "")),
         raw_logprobs=raw_logprobs and not true_on_policy,
         force_shutdown=followed.get("FORCE_SHUTDOWN") in _ON,
+        max_new_tokens=_token_limit(followed.get("MAX_NEW_TOKENS_LIMIT", "")),
     )
 
 
 def _difference(name: str) -> str:
     return next((text for start, text in (RESULT | SURVIVAL).items() if re.match(start, name)), "")
+
+
+def _token_limit(text: str) -> int | None:
+    """Parse SGLANG_MAX_NEW_TOKENS_LIMIT. As in SGLang, a number below 1 sets no limit. Raises ConfigError."""
+    try:
+        return max(int(text or 0), 0) or None
+    except ValueError:
+        raise ConfigError([f"SGLANG_MAX_NEW_TOKENS_LIMIT={text}: give a number of tokens, or unset it"]) from None
 
 
 def _health_timeout(text: str) -> float | None:

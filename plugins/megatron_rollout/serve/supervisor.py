@@ -137,12 +137,8 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
     host, _, port = (args.dist_init_addr if args.nnodes > 1 else "127.0.0.1:0").rpartition(":")
     store, http = (host.strip("[]"), int(port)), None
     if args.node_rank == 0:
-        if not args.api_key and not is_loopback(args.host):
-            logger.warning(
-                "--host %s without --api-key: whoever reaches this server can use and change it. "
-                "In slime or Miles, --rollout-http-token auto sets a key.",
-                args.host,
-            )
+        if not (settings.token or settings.admin_token or is_loopback(args.host)):
+            logger.warning("--host %s without --api-key: whoever reaches this server can use and change it.", args.host)
         http, meeting = HeldPort(args.host, args.port), HeldPort(*store)  # Held until this process exits.
         store = meeting.host, meeting.port
         if args.gated_launch_port:

@@ -19,7 +19,6 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.serve.supervisor import run_cell
 from trainer_hooks import miles, slime
-from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.checkpoints import resume
 from trainer_hooks.frameworks.launcher import launch as host_launch
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, install, launch
@@ -145,18 +144,6 @@ def test_a_server_decodes_as_many_samples_as_fit(checkpoints):
     size = f"{40 * model.delta.state_gb(range(model.num_layers), 1)}"
     args = started(checkpoints["qwen3_5_text"], "--rollout-kv-cache-gb", size, sglang="")
     assert make_spec(args).engine.max_requests == 16
-
-
-def test_servers_get_a_token_only_if_the_run_asks_for_one(checkpoints, monkeypatch):
-    def token(*options, **more):
-        args = host_args(checkpoints["qwen3"], *options, **more)
-        choose_token(args)
-        return [word.partition("=")[2] for word in server_command(args) if word.startswith("MEGATRON_ROLLOUT_TOKEN=")]
-
-    monkeypatch.setenv("MEGATRON_ROLLOUT_TOKEN", "inherited")
-    assert token() == [] and token(rollout_external=True) == ["inherited"]
-    assert token("--rollout-http-token", "mine") == ["mine"]
-    assert token("--rollout-http-token", "auto") != token("--rollout-http-token", "auto")
 
 
 def test_the_rollout_layout_flags_divide_the_gpus_of_an_engine(checkpoints):

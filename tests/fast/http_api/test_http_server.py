@@ -19,7 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from megatron_rollout.distributed.ports import FrontendSettings, bind_socket, is_loopback
 from megatron_rollout.http import protocol
-from megatron_rollout.http.app import build_app, serve
+from megatron_rollout.http.app import ROUTES, build_app, serve
 from megatron_rollout.http.calls import choice_seed
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.types import EngineFailed
@@ -78,6 +78,37 @@ def test_mutating_routes_require_the_admin_token_if_set():
             for token in ("user", "admin"):
                 response = httpx.post(handle.url + path, json=body, headers={"authorization": f"Bearer {token}"})
                 assert response.status_code == (200 if token == allowed else 401), (path, token)
+        for token, status in (("user", 200), ("admin", 200), ("wrong", 401)):
+            headers = {"authorization": f"Bearer {token}"}
+            assert httpx.post(f"{handle.url}/abort_request", json={"rid": "a"}, headers=headers).status_code == status
+
+
+def test_an_admin_token_alone_leaves_only_generation_and_status_open():
+    generation = "/generate /v1/completions /v1/chat/completions /abort_request /flush_cache"
+    tokenization = "/tokenize /v1/tokenize /detokenize /v1/detokenize"
+    with (
+        served(FakeEngine(TOKENIZER), settings={"admin_token": "admin"}) as handle,
+        httpx.Client(base_url=handle.url) as client,
+    ):
+        posted = [path for methods, paths, _ in ROUTES if "POST" in methods for path in paths.split()]
+        answered = {path for path in posted if client.post(path, json={}).status_code != 401}
+        assert answered == {*generation.split(), *tokenization.split()}
+        assert client.get("/release_memory_occupation").status_code == 405
+        assert "admin token" in client.post("/partial_responses", json={}).text
+        assert client.post("/generate", json=LONG).status_code == client.get("/model_info").status_code == 200
+
+
+def test_the_servers_own_limit_caps_every_response():
+    with (
+        served(FakeEngine(TOKENIZER), settings={"max_new_tokens": 5}) as handle,
+        httpx.Client(base_url=handle.url) as client,
+    ):
+        for asked, length in ((20, 5), (None, 5), (3, 3)):
+            params = {"max_new_tokens": asked, "ignore_eos": True}
+            meta = client.post("/generate", json={"text": "x", "sampling_params": params}).json()["meta_info"]
+            assert (meta["completion_tokens"], meta["finish_reason"]["type"]) == (length, "length")
+        reply = client.post("/v1/completions", json={"prompt": "x", "max_tokens": 20, "ignore_eos": True}).json()
+        assert reply["usage"]["completion_tokens"] == 5
 
 
 # -- cross-site requests -----------------------------------------------------------------------------------------------

@@ -125,7 +125,9 @@ def test_the_dashboard_serves_the_run(release):
     command = [sys.executable, "-m", "trainer_hooks.view", "grpo"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as view:
         try:
-            with httpx.Client(base_url=view.stdout.readline().split()[0], trust_env=False, timeout=60) as client:
+            url, token = view.stdout.readline().split()[0].split("#")
+            headers = {"Authorization": f"Bearer {token}"}
+            with httpx.Client(base_url=url, headers=headers, trust_env=False, timeout=60) as client:
                 for name in ("events.jsonl", "metrics.jsonl"):
                     assert client.get(name).content == Path("grpo", name).read_bytes()
                 assert client.get("/").is_success and client.get("/samples").is_success

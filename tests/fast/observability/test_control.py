@@ -97,6 +97,11 @@ def test_rejected_requests_change_nothing(bench: Bench) -> None:
     assert bench.done == []
 
 
+def test_samples_need_the_token_also_on_loopback(bench: Bench) -> None:
+    assert bench.client.get("/samples").status_code == bench.client.get("/samples/0").status_code == 401
+    assert bench.client.get("/samples", headers={"authorization": f"Bearer {bench.server.token}"}).status_code == 200
+
+
 def test_cross_origin_requests_are_rejected(bench: Bench) -> None:
     """This includes read-only requests, because the run's data is private."""
     for headers in ({"host": "page.example"}, {"origin": "http://page.example"}, {"sec-fetch-site": "cross-site"}):

@@ -129,7 +129,21 @@ def test_logs_can_be_read_incrementally(run: Path) -> None:
     assert client.get("/samples/4").status_code == client.get("/control.json").status_code == 404
 
 
-def test_samples_require_the_token_outside_loopback(run: Path) -> None:
+def test_view_shows_a_run_only_to_the_holder_of_its_url(run: Path) -> None:
+    command = [sys.executable, "-m", "trainer_hooks.view", str(run)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as view:
+        try:
+            url, token = view.stdout.readline().split()[0].split("#")
+            with httpx.Client(base_url=url, trust_env=False, timeout=60) as client:
+                assert token not in client.get("/").raise_for_status().text
+                for path in ("/samples", "/samples/3", "/events.jsonl", "/metrics.jsonl", "/summary/0"):
+                    assert client.get(path).status_code == 401
+                    assert client.get(path, headers={"authorization": f"Bearer {token}"}).status_code == 200
+        finally:
+            view.kill()
+
+
+def test_samples_require_the_token(run: Path) -> None:
     client = TestClient(Starlette(routes=dashboard.routes(run, "secret")))
     assert client.get("/events.jsonl").status_code == 200
     for path in ("/samples", "/samples/3"):

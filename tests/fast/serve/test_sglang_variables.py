@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.serve.args import make_settings, make_spec, parse
 from megatron_rollout.serve.sglang_variables import Variables, read_variables
 
@@ -37,7 +38,6 @@ def test_the_frameworks_own_variables_and_those_of_other_programs_cause_no_warni
     [
         ("SGLANG_REQ_RUNNING_TIMEOUT", "0.5", "no request is aborted for its age"),
         ("SGLANG_ENABLE_DETERMINISTIC_INFERENCE", "1", "use --enable-deterministic-inference"),
-        ("SGLANG_MAX_NEW_TOKENS_LIMIT", "100", "own limit"),
         ("SGLANG_OF_A_LATER_RELEASE", "0", "do not know these variables"),
         ("SGLANG_HEALTH_CHECK_TIMEOUT", "soon", "must be a positive number of seconds, got 'soon'"),
         ("SGLANG_HEALTH_CHECK_TIMEOUT", "nan", "must be a positive number of seconds"),
@@ -55,6 +55,15 @@ def test_a_health_check_waits_as_long_as_the_watchdog_unless_its_variable_is_set
     assert make_settings(parse([*argv, "--watchdog-timeout", "900"])).health_timeout_s == 900
     monkeypatch.setenv("SGLANG_HEALTH_CHECK_TIMEOUT", "120")
     assert make_settings(parse(argv)).health_timeout_s == 120
+
+
+def test_the_limit_of_new_tokens_reaches_the_server(checkpoints, monkeypatch):
+    argv = ["--model-path", str(checkpoints["qwen3"])]
+    for text, limit in (("5", 5), ("0", None), ("-1", None), ("", None)):
+        monkeypatch.setenv("SGLANG_MAX_NEW_TOKENS_LIMIT", text)
+        assert make_settings(parse(argv)).max_new_tokens == limit
+    with pytest.raises(ConfigError, match="SGLANG_MAX_NEW_TOKENS_LIMIT=4k: give a number"):
+        read_variables({"SGLANG_MAX_NEW_TOKENS_LIMIT": "4k"})
 
 
 def test_original_logprobs_give_way_to_true_on_policy(checkpoints, monkeypatch, caplog):

@@ -7,15 +7,17 @@ import subprocess
 import sys
 from argparse import Namespace
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
 from packaging.version import Version
 
 from megatron_rollout import __version__
+from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.version import RELEASE
 from trainer_hooks.frameworks.servers.interpreter import check_version, compare_version
-from trainer_hooks.frameworks.servers.process import check_backend
+from trainer_hooks.frameworks.servers.process import Server, check_backend
 
 ROOT = Path(__file__).parents[3]
 MODULE = "plugins/megatron_rollout/version.py"
@@ -129,16 +131,25 @@ def warnings(caplog):
     return caplog
 
 
-@pytest.mark.parametrize(
-    ("reported", "named"), [(__version__, None), ("0.1.5", "0.1.5"), (None, "0.2.0")], ids=["same", "other", "old"]
-)
-def test_servers_of_another_version_are_reported_once_per_node(monkeypatch, warnings, reported, named):
-    info = {"backend": "megatron"} | ({"plugin_version": reported} if reported else {})
+@pytest.mark.parametrize(("info", "named"), [({"plugin_version": "0.1.5"}, "0.1.5"), ({}, "0.2.0")])
+def test_a_server_of_another_release_is_refused(monkeypatch, info, named):
+    reply = httpx.Response(200, json={"backend": "megatron"} | info, request=httpx.Request("GET", "http://node:1"))
+    monkeypatch.setattr(httpx.Client, "send", lambda *_, **__: reply)
+    started = SimpleNamespace(is_alive=lambda: True)
+    for check in (check_backend, lambda url: Server.wait_until_healthy(started, url, None)):
+        with pytest.raises(ConfigError, match=f"but a server on node has {named}. Run install.py"):
+            check("http://node:1")
+
+
+@pytest.mark.parametrize("is_same_build", [True, False])
+def test_another_build_of_the_release_is_reported_once_per_node(monkeypatch, warnings, is_same_build):
+    info = {"backend": "megatron", "plugin_version": __version__ if is_same_build else f"{RELEASE}.2+gabc"}
     monkeypatch.setattr(httpx, "get", lambda *_, **__: httpx.Response(200, json=info))
     for url in ("http://node:1", "http://node:2"):
         check_backend(url)
-    expected = [f"The launcher has megatron-rollout {__version__}, but a server on node has {named}"] if named else []
-    assert [message.partition(". ")[0] for message in warnings.messages] == expected
+    assert [f"a server on node has {RELEASE}.2+gabc" in text for text in warnings.messages] == [True] * (
+        not is_same_build
+    )
 
 
 def test_the_launcher_examines_the_servers_interpreter_before_it_starts_one(tmp_path, warnings):
@@ -155,5 +166,5 @@ def test_the_launcher_examines_the_servers_interpreter_before_it_starts_one(tmp_
         warnings.clear()
     (packages,) = tmp_path.glob("env/lib/python*/site-packages")
     (packages / "megatron_rollout.py").write_text('__version__ = "0.2.0"')
-    check_version(Namespace(rollout_python=str(tmp_path / "env/bin/python")))
-    assert "env/bin/python has 0.2.0. " in warnings.text and "install.py" in warnings.text
+    with pytest.raises(ConfigError, match="env/bin/python has 0.2.0. Run install.py"):
+        check_version(Namespace(rollout_python=str(tmp_path / "env/bin/python")))

@@ -8,6 +8,7 @@ import torch
 from framework_runs import LIMIT_S, PYTHON, running
 from server_deaths import kill_a_server, pause_for_the_death
 from test_agents import TEMPLATE, TOOL
+from token_checks import check_servers_refuse_strangers, finish_without_a_leak
 from tokenizers import Tokenizer, decoders
 from tokenizers.pre_tokenizers import ByteLevel, Sequence
 
@@ -56,10 +57,11 @@ def test_all_episodes_get_their_reward_although_a_server_dies(tmp_path, monkeypa
         --use-miles-router --use-session-server --custom-agent-function-path {__name__}.agent
         --custom-generate-function-path miles.rollout.generate_hub.agentic_tool_call.generate
         --custom-rm-path {__name__}.reward --rollout-max-response-len 100
-        --save-debug-rollout-data {saved}/{{rollout_id}}.pt"""
+        --save-debug-rollout-data {saved}/{{rollout_id}}.pt --save {tmp_path}/checkpoints --save-interval 2"""
     with running(job, log, *options.split()) as run:
+        check_servers_refuse_strangers(run, log, saved, output)
         kill_a_server(run, log, saved)
-        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+        finish_without_a_leak(run, log, output)
     events = read_events(output / "events.jsonl")
     assert audit(events).problems == []
     assert [event["side"] for event in events if event.kind == "cell_dead"] == ["rollout"]

@@ -14,6 +14,7 @@ from framework_runs import LIMIT_S, PYTHON, running
 from server_deaths import kill_a_server, pause_for_the_death
 from starlette.applications import Starlette
 from starlette.testclient import TestClient
+from token_checks import check_servers_refuse_strangers, finish_without_a_leak
 
 from tests.chaos.testbed.job import make_job
 from tests.chaos.testbed.train_host import WORDS
@@ -75,10 +76,11 @@ def test_right_answers_get_the_full_reward_although_a_server_dies(tmp_path):
     options = f"""--num-rollout 2 --num-trainer-cells 1 --rollout-python {PYTHON} --output-dir {output}
         --custom-generate-function-path {__name__}.generate --custom-rm-path {__name__}.reward
         --rollout-temperature 0.1 --rollout-max-response-len 96 --lr 1e-6
-        --save-debug-rollout-data {saved}/{{rollout_id}}.pt"""
+        --save-debug-rollout-data {saved}/{{rollout_id}}.pt --save {tmp_path}/checkpoints --save-interval 2"""
     with running(tmp_path / "job", log, *options.split()) as run:
+        check_servers_refuse_strangers(run, log, saved, output)
         kill_a_server(run, log, saved)
-        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+        finish_without_a_leak(run, log, output)
     events = read_events(output / "events.jsonl")
     assert audit(events).problems == []
     assert [event["side"] for event in events if event.kind == "cell_dead"] == ["rollout"]

@@ -18,6 +18,7 @@ from megatron_rollout.runtime.ray_utils import send_signal
 from tests.chaos.testbed.nodes import session_commands
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
+from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.auth import token_of
 
 LENGTH, SAMPLES = 200, 16
@@ -25,7 +26,7 @@ LENGTH, SAMPLES = 200, 16
 
 def kill_a_server_in_the_middle(args):
     """Hold both servers until the manager has polled them, and kill one. Record its tokens and the survivor's load."""
-    headers = {"Authorization": f"Bearer {token}"} if (token := token_of(args)) else {}
+    headers = {"Authorization": f"Bearer {token_of(args) or admin_token()}"}
     with httpx.Client(headers=headers, trust_env=False, timeout=60) as http:
 
         def post(url, route, **body):

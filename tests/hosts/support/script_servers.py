@@ -15,7 +15,7 @@ class Started(Exception):
     """Carries a command line out of the code that would run it."""
 
 
-def carry(command, **_):
+def carry(command, *_):
     raise Started(command)
 
 

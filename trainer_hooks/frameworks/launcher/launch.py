@@ -33,6 +33,7 @@ from megatron_rollout.patches import Original, PatchError, wrapper_of
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.failures import needed_directory, reject, reject_usage, suggestion
+from trainer_hooks.frameworks.admin_token import choose_admin_token
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
@@ -232,6 +233,8 @@ def install(framework: Framework) -> None:
             write_run_facts(args, installed.version)
             if args.recovery_save_interval:
                 logger.warning("--recovery-save-interval has no effect, because this run has no trainer cells.")
+        if Feature.ROLLOUTS in features and installed.layout in (Layout.SLIME, Layout.MILES_0_1):  # Others send none.
+            choose_admin_token(args)
         if installed.has(Feature.OPEN_SAMPLES):
             keep_open_samples(args)
         if not framework.is_tested(installed.version):

@@ -12,6 +12,7 @@ from miles.backends.sglang_utils.sglang_engine import SGLangEngine
 
 from megatron_rollout.patches import Original, patch, require, wrapper_of
 from trainer_hooks.frameworks.actor_start import use_engine_spares
+from trainer_hooks.frameworks.admin_token import send_admin_token, with_admin_token
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
 from trainer_hooks.frameworks.launcher.launch import derive_actor
 from trainer_hooks.frameworks.miles.manager import with_watch
@@ -35,6 +36,7 @@ class MilesServerActor(ServerActor, SGLangEngine):
 
     def init(self, *given: object, **named: object) -> Any:
         use_our_server(sglang_engine, self.args, self._start)
+        send_admin_token(self)
         return super().init(*given, **named)
 
     def _start(self, options: sglang_engine.ServerArgs) -> Server:
@@ -45,7 +47,8 @@ class MilesServerActor(ServerActor, SGLangEngine):
 
 def prepare_manager(args: Namespace) -> None:
     """Patch the rollout manager's process before it starts its engines."""
-    patch("miles.ray.rollout.server_group", "SGLangEngine", MilesServerActor, reason="Start Megatron servers.")
+    engine_class = with_admin_token(MilesServerActor)
+    patch("miles.ray.rollout.server_group", "SGLangEngine", engine_class, reason="Start Megatron servers.")
     _replace_proxies(args)
     use_engine_spares("miles.ray.rollout.server_group", args)
     authorize_rollout_functions(args)
@@ -80,7 +83,7 @@ def stop_dead_engines(manager: RolloutManager) -> None:
 
 
 def _with_megatron_servers(base: type) -> type:
-    class Manager(with_watch(base)):  # type: ignore[misc]
+    class Manager(with_admin_token(with_watch(base))):  # type: ignore[misc]
         def __init__(self, args: Namespace, pg: Placement) -> None:
             prepare_manager(args)
             super().__init__(args, pg)

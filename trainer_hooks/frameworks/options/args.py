@@ -17,7 +17,7 @@ from megatron_rollout.model.hf_config import Architecture, read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, add_skipping_argument, out_of_range
-from trainer_hooks.frameworks.auth import NO_TOKEN, token_of
+from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, option, roles
 from trainer_hooks.samples.zero_advantages import LEAN
@@ -64,7 +64,8 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
         "Seconds for which a server, also SGLang's with trainer cells, may answer no request before it is stopped"
     )
     add("--rollout-silence-timeout", positive, unanswered, 120.0)
-    add("--rollout-http-token", str, "Bearer token that the servers require; auto makes a new one per run", NO_TOKEN)
+    token = "Bearer token for all calls to the servers; auto draws one, and none leaves the servers open"
+    add("--rollout-http-token", str, f"{token} (default: generation is open, and the rest needs a drawn admin token)")
     add = option_group(parser, "Independent trainer cells")
     log = "Directory of the event log. An existing run there is resumed (default: runs/FRAMEWORK-DATE)"
     add("--output-dir", str, log)

@@ -1,4 +1,4 @@
-"""Check the servers' interpreter, and warn if it has another version of the plugin. Such a pair is not tested."""
+"""Check the servers' interpreter, and refuse another release of the plugin. An older one keeps its faults."""
 
 import contextlib
 import functools
@@ -8,7 +8,7 @@ import subprocess
 from argparse import Namespace
 
 from megatron_rollout import __version__
-from megatron_rollout.config.flags import raise_if
+from megatron_rollout.config.flags import ConfigError, raise_if
 from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
@@ -16,15 +16,24 @@ logger = logging.getLogger(__name__)
 
 @functools.cache  # A node has many servers.
 def compare_version(place: str, version: str) -> None:
-    """Warn if the environment or server that `place` names has another version of the plugin than this process."""
+    """Raise ConfigError if the environment or server that `place` names has another release than this process.
+
+    Another build of the same release gets a warning, because a checkout that is edited during a run changes its build.
+    """
+    remedy = "Run install.py again on every node"
+    problem = f"The launcher has megatron-rollout {__version__}, but {place} has {version}. {remedy}"
+    if version.split(".")[:3] != __version__.split(".")[:3]:
+        raise ConfigError([problem])
     if version != __version__:
-        remedy = "If a server refuses a flag or a request, this is the likely cause. Run install.py again on every node"
-        logger.warning("The launcher has megatron-rollout %s, but %s has %s. %s.", __version__, place, version, remedy)
+        logger.warning("%s.", problem)
 
 
 def _run_python(python: str, code: str, *arguments: str) -> list[str]:
-    command = [python, "-E", "-P", "-c", code, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=300, check=True).stdout.split()
+    # As for a server, the framework's paths are removed, and those that a wrapper of the interpreter sets still apply.
+    variables = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
+    command = [python, "-P", "-c", code, *arguments]
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=300, check=True)
+    return done.stdout.split()
 
 
 def ask_python(python: str, code: str, *arguments: str) -> list[str]:
@@ -47,7 +56,7 @@ def check_version(args: Namespace) -> None:
     An interpreter that fails here gets only a warning, because the servers may run on other nodes.
 
     Raises:
-        ConfigError: The option names a directory.
+        ConfigError: The option names a directory, or an environment with another release.
     """
     if not (python := option(args, "rollout_python")):
         return

@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from argparse import Namespace
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
@@ -22,15 +22,16 @@ import httpx
 
 from megatron_rollout.config.engine import ENGINE_FLAGS
 from megatron_rollout.config.flags import server_words
-from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from megatron_rollout.distributed.ports import ADMIN_TOKEN_VARIABLE, TOKEN_VARIABLE
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.patches import patch, require
 from megatron_rollout.serve.exits import NOT_FINITE
 from megatron_rollout.serve.ignored_flags import NO_WARNINGS
 from megatron_rollout.serve.speculation_flags import BY_DEFAULT
+from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.auth import authorize_engine_actor, token_of
 from trainer_hooks.frameworks.servers.drafts import OUR_DRAFTS
-from trainer_hooks.frameworks.servers.interpreter import compare_version
+from trainer_hooks.frameworks.servers.interpreter import check_version, compare_version
 from trainer_hooks.frameworks.servers.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.states import Probe
@@ -59,13 +60,18 @@ _NEED_A_COPY = (
 )
 
 
+def token_variables(args: Namespace) -> dict[str, str]:
+    """Return the environment variables that give a server its tokens. Every user could read them on a command line."""
+    tokens = {TOKEN_VARIABLE: token_of(args), ADMIN_TOKEN_VARIABLE: admin_token()}
+    return {name: token for name, token in tokens.items() if token}
+
+
 def server_command(args: Namespace) -> list[str]:
     """Return the part of the server's command line before SGLang's flags: environment, interpreter and our own flags."""
     python = option(args, "rollout_python")
-    unset = [TOKEN_VARIABLE]
+    unset = [name for name in (TOKEN_VARIABLE, ADMIN_TOKEN_VARIABLE) if name not in token_variables(args)]
     unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
     command = ["env", *(word for name in unset for word in ("-u", name))]
-    command += [f"{TOKEN_VARIABLE}={token}"] if (token := token_of(args)) else []
     command += [python or sys.executable, "-m", _MODULE, "--end-with-parent", NO_WARNINGS, BY_DEFAULT]
     command += server_words(ENGINE_FLAGS, args)
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
@@ -117,8 +123,7 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
         raise RuntimeError(
             f"--rollout-backend megatron, but the engine at {url} is {backend}: this framework version is not supported"
         )
-    # Releases that do not report their version were all 0.2.0.
-    compare_version(f"a server on {httpx.URL(url).host}", answer.json().get("plugin_version", "0.2.0"))
+    _check_release(url, answer.json())
     if fingerprint := answer.json().get("true_on_policy"):
         compare_in_job(f"the server at {url}", fingerprint)
     trainer = nccl_version()
@@ -135,6 +140,11 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
         logger.warning("%s. %s", problem, remedy)
 
 
+def _check_release(url: str, server_info: Mapping[str, Any]) -> None:
+    # Releases that do not report their version were all 0.2.0.
+    compare_version(f"a server on {httpx.URL(url).host}", server_info.get("plugin_version", "0.2.0"))
+
+
 def refuses(url: str) -> bool:
     """Return whether the server's port refuses connections. An unreachable node gives False."""
     address = httpx.URL(url)
@@ -145,11 +155,11 @@ def refuses(url: str) -> bool:
     return False
 
 
-def _spawn(words: Sequence[str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start a process, and return it with a socket that is connected to its standard input."""
+def _spawn(words: Sequence[str], variables: Mapping[str, str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start a process with more environment `variables`. Return it, and a socket connected to its standard input."""
     parent_end, child_end = socket.socketpair()
     with child_end:
-        return subprocess.Popen(words, stdin=child_end.fileno()), parent_end
+        return subprocess.Popen(words, stdin=child_end.fileno(), env={**os.environ, **variables}), parent_end
 
 
 class StandbyServer:
@@ -165,7 +175,7 @@ class StandbyServer:
         self._launcher = command[: command.index(_MODULE) + 1]
         self._environment = dict(os.environ)
         words = [*self._launcher[:-1], f"{_MODULE}.standby", str(ranks), args.hf_checkpoint]
-        self.process, self.channel = _spawn(words)
+        self.process, self.channel = _spawn(words, token_variables(args))
 
     def become(self, words: Sequence[str]) -> bool:
         """Turn the spare into the server with the command line `words`. If it cannot be, stop it and return False."""
@@ -187,18 +197,25 @@ class Server:
     """A server that runs as a child process, with the parts of `multiprocessing.Process` that the frameworks use."""
 
     def __init__(
-        self, command: Sequence[str], options: dict[str, object], standby: StandbyServer | None = None
+        self,
+        command: Sequence[str],
+        options: dict[str, object],
+        standby: StandbyServer | None = None,
+        variables: Mapping[str, str] | None = None,
     ) -> None:
         """Start the server, in the warm spare `standby` if possible.
 
-        `options` has the fields of SGLang's `ServerArgs` that differ from their defaults.
+        `options` has the fields of SGLang's `ServerArgs` that differ from their defaults. `variables` are added to the
+        environment.
         """
         words = [*command, "--faults-from-stdin"]
         for name, value in options.items():
             values = value if isinstance(value, list | tuple) else [] if value is True else [value]
             words += [f"--{name.replace('_', '-')}", *map(str, values)]
-        warm = standby is not None and standby.become(words)
-        self._process, self._channel = (standby.process, standby.channel) if standby and warm else _spawn(words)
+        if standby is not None and standby.become(words):
+            self._process, self._channel = standby.process, standby.channel
+        else:
+            self._process, self._channel = _spawn(words, variables or {})
         self._answers = self._channel.makefile()
         self._reading = threading.Lock()
         self.pid = self._process.pid
@@ -208,12 +225,17 @@ class Server:
         return self._process.poll() is None
 
     def wait_until_healthy(self, url: str, api_key: str | None) -> None:
-        """Wait until the server generates. Raise RuntimeError if it exits first, as it does after its startup timeout."""
+        """Wait until the server generates.
+
+        Raises:
+            RuntimeError: It has exited first, as it does after its startup timeout.
+            ConfigError: It is of another release.
+        """
         with server_client(url, api_key, 30.0) as client:
             while self.is_alive():
                 try:
                     if client.get("/health_generate").status_code == httpx.codes.OK:
-                        return
+                        return _check_release(url, client.get("/server_info").raise_for_status().json())
                 except httpx.TransportError:
                     pass  # It is not listening yet.
                 time.sleep(_POLL_S)
@@ -334,7 +356,9 @@ def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Se
     if option(args, "lora_adapter_path"):  # The trainer loads that adapter, and sends it before the first rollout.
         non_default.pop("lora_paths", None)
     non_default["host"] = str(options.host).strip("[]")
-    server = Server([*server_command(args), *flags], non_default, ServerActor.standby)
+    if options.node_rank:  # Only the first node's process answers over HTTP.
+        check_version(args)
+    server = Server([*server_command(args), *flags], non_default, ServerActor.standby, token_variables(args))
     if options.node_rank == 0:
         server.wait_until_healthy(url := f"http://{options.host}:{options.port}", options.api_key)
         if option(args, "true_on_policy"):  # A replacement may run on another type of GPU.

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 import httpx
 
 from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.admin_token import admin_token
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.rollouts.token_budget import apply_budgets, one_budget
 from trainer_hooks.frameworks.servers.partial_response import PartialResponse, known, updated
@@ -176,8 +177,10 @@ class RequestMigration:
     def _poll(self, url: str) -> None:
         with self._lock:
             before = self._saved.setdefault(url, {})
+        headers = {"Authorization": f"Bearer {admin_token()}"} if admin_token() else {}
         try:
-            reply = self._http.post(f"{url}/partial_responses", json={"known": known(before)}).raise_for_status().json()
+            answer = self._http.post(f"{url}/partial_responses", json={"known": known(before)}, headers=headers)
+            reply = answer.raise_for_status().json()
         except httpx.HTTPError as error:
             logger.info("The partial responses of the server at %s were not updated: %r", url, error)
             return

@@ -6,6 +6,7 @@ import sys
 from argparse import Namespace
 
 from megatron_rollout.patches import patch
+from trainer_hooks.frameworks.admin_token import with_admin_token
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
 from trainer_hooks.frameworks.servers.router import extend_retries
 from trainer_hooks.frameworks.servers.router_fields import check_router
@@ -27,9 +28,10 @@ def with_megatron_servers(owner: type) -> type:
         def __init__(self, *given: object, **named: object) -> None:
             from trainer_hooks.frameworks.slime.server import SlimeServerActor, check_engines
 
+            engine_class = with_admin_token(SlimeServerActor)
             for name, module in list(sys.modules.items()):  # Which modules import the class depends on the commit.
                 if name.startswith("slime.") and hasattr(module, "SGLangEngine"):
-                    patch(module, "SGLangEngine", SlimeServerActor, reason="slime starts Megatron servers.")
+                    patch(module, "SGLangEngine", engine_class, reason="slime starts Megatron servers.")
             super().__init__(*given, **named)
             args = getattr(self, "args", None)
             authorize_rollout_functions(args)
@@ -38,4 +40,4 @@ def with_megatron_servers(owner: type) -> type:
             if args is not None and self.servers:
                 check_router(args, next(iter(self.servers.values())))
 
-    return WithMegatronServers
+    return with_admin_token(WithMegatronServers)

@@ -10,6 +10,7 @@ import ray
 from ray.actor import ActorHandle
 from slime.backends.sglang_utils import sglang_engine as upstream
 
+from trainer_hooks.frameworks.admin_token import send_admin_token
 from trainer_hooks.frameworks.servers.process import (
     Server,
     ServerActor,
@@ -28,6 +29,7 @@ class SlimeServerActor(ServerActor, upstream.SGLangEngine):
 
     def init(self, *given: object, **named: object) -> Any:
         use_our_server(upstream, self.args, self._start)
+        send_admin_token(self)
         return super().init(*given, **named)
 
     def _start(self, options: upstream.ServerArgs) -> Server:
