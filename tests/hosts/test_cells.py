@@ -262,6 +262,10 @@ def test_cells_with_dp_resume_with_their_optimizer_state(dense: Path, tmp_path: 
 
 @slime
 def test_each_cell_saves_the_data_that_it_trains(dense: Path, tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    torch.save(
+        {"samples": [{"rollout_position": 0}]}, tmp_path / "data/0-cell2.pt"
+    )  # An earlier launch had three cells.
     train_in_cells(dense, tmp_path, "--save-debug-train-data", f"{tmp_path}/data/{{rollout_id}}.pt", rollouts=1)
     found = [torch.load(path, weights_only=False) for path in (tmp_path / "data").iterdir()]
     assert sorted(s["rollout_position"] for cell in found for s in cell["samples"]) == list(range(PROMPTS * ANSWERS))

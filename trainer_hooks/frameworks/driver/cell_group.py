@@ -15,7 +15,6 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 from math import isfinite
 from numbers import Real
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -43,6 +42,7 @@ from trainer_hooks.frameworks.driver.shares import sample_ids, split_batch
 from trainer_hooks.frameworks.driver.skipping import Omissions, longest_trained, zero_share
 from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
+from trainer_hooks.frameworks.driver.train_dumps import delete_dumps, dump_of_cell
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import option, roles_in
 from trainer_hooks.frameworks.step_plan import plan_of
@@ -212,7 +212,7 @@ class FrameworkCells:
         args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
         args.save_retain_interval = None  # The driver prunes, because only it knows what the other role has saved.
         if option(args, "save_debug_train_data"):  # Each cell saves the data that it trained on.
-            args.save_debug_train_data = _dump_of_cell(args, index)
+            args.save_debug_train_data = dump_of_cell(args, index)
         return args
 
     def _place(self, index: int) -> Placement:
@@ -253,6 +253,8 @@ class FrameworkCells:
         batch = self._omissions.mark(rollout_id, batch, steps, self.timeouts.progress_s)
         if self.args.offload_train:  # Offloaded ranks have left the cross-cell process group.
             self.cells.disconnect()
+        if self.role == "actor" and option(self.args, "save_debug_train_data"):
+            delete_dumps(self.args, rollout_id, self.size)
         self.cells.pace.begin_batch(longest_trained(batch))
         self.cells.train(
             [Step(self.role, rollout_id, index) for index in range(len(steps))],
@@ -437,15 +439,6 @@ class FrameworkCells:
             if option(self.args, "use_wandb"):
                 finish_wandb_on_ranks(self.cells)
             self.cells.shutdown()
-
-
-def _dump_of_cell(args: Namespace, index: int) -> str:
-    """Return a cell's own template for --save-debug-train-data."""
-    path = Path(args.save_debug_train_data)
-    if option(args, "dump_details") and path.stem.endswith("_{rank}"):
-        # Miles' dashboard reads a number there, and waits for the file of rank 0. Rank 3 of cell 1 is 100003.
-        return str(path.with_stem(path.stem.replace("{rank}", f"{index}{{rank:05d}}")) if index else path)
-    return str(path.with_stem(f"{path.stem}-cell{index}"))
 
 
 def _remote_call(name: str, *arguments: object, **options: object) -> Callable[[ActorHandle], ObjectRef]:
