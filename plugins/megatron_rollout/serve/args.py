@@ -35,10 +35,10 @@ from megatron_rollout.serve.costly_flags import flag_costs
 from megatron_rollout.serve.ignored_flags import DIFFERENCES, HARMLESS, NO_WARNINGS, OTHER_NAMES, PARSED
 from megatron_rollout.serve.memory import can_shard, describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.rank_process import START_S
-from megatron_rollout.serve.sglang_variables import Variables, read_variables
+from megatron_rollout.serve.sglang_variables import Variables, read_variables, variable_problems
 from megatron_rollout.serve.slowdowns import Server, slowdowns
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings, with_draft_defaults
-from megatron_rollout.serve.spelling import spelling_warnings, with_dashes
+from megatron_rollout.serve.spelling import spelling_problems, with_dashes
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
@@ -149,12 +149,11 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the command line. Raise ConfigError listing all unsupported flags and model features."""
     arg_parser = parser()
     args, rest = arg_parser.parse_known_args(argv)
-    for warning in spelling_warnings(argv, arg_parser._option_string_actions):
-        logger.warning(warning)
     names = [word.partition("=")[0].removeprefix("--").replace("_", "-") for word in rest if word.startswith("--")]
     names += [name for name in PARSED if getattr(args, name.replace("-", "_"))]
     options = dict.fromkeys(names) | {"chat-template": args.chat_template}
     problems = [f"--{line}" for line in option_problems(options, warn=not args.log_no_ignored_flags)]
+    problems += [*spelling_problems(argv, arg_parser._option_string_actions), *variable_problems(os.environ)]
     if not 0 <= (args.mem_fraction_static or 0) <= 1:
         problems.append(f"--mem-fraction-static {args.mem_fraction_static:g}: must be between 0 and 1")
     if args.dp_size != 1 and not args.enable_dp_attention:
@@ -165,7 +164,6 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     _settle_timeouts(args)
     args.rollout_drafts &= not args.no_rollout_drafts
     args.disable_cuda_graph |= args.cuda_graph_backend_decode == "disabled"
-    args.variables = read_variables(os.environ, true_on_policy=args.true_on_policy)
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
@@ -184,6 +182,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         sizes = args.tp_size, args.pp_size, args.context_length
         problems += model_problems(args.model_path, *sizes, exact=args.true_on_policy)
     raise_if(problems)
+    args.variables = read_variables(os.environ, true_on_policy=args.true_on_policy)
     _settle_layout(args, read_architecture(args.model_path))
     return args
 

@@ -1,7 +1,7 @@
 """How the server treats SGLang's environment variables, grouped by what they affect: results, survival, or speed.
 
-The server follows those that `read_variables` returns. Any other of the first two classes gets a warning that says what
-differs, and so does an unknown one. Those of the third class are ignored silently, since the frameworks set many.
+The server follows those that `read_variables` returns. Any other of the first two classes is refused, or gets a warning
+that says what differs, as does an unknown one. Those of the third class are ignored silently: the frameworks set many.
 Names are written without the prefix `SGLANG_`, or the older `SGL_`.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from megatron_rollout.config.flags import ConfigError
@@ -19,15 +19,21 @@ logger = logging.getLogger(__name__)
 
 FOLLOWED = ("HEALTH_CHECK_TIMEOUT", "RETURN_ORIGINAL_LOGPROB", "FORCE_SHUTDOWN", "MAX_NEW_TOKENS_LIMIT")
 
-#: What differs from SGLang, by patterns of the start of a name.
-RESULT = {
+#: What differs from SGLang, by patterns of the start of a name. These would change prompts, responses or the model.
+REFUSED = {
     "MAX_THINK_TOKENS": "only a request's thinking_token_budget limits its reasoning",
     "(DEFAULT|ENABLE)_THINKING|.*REASONING_EFFORT": "only the request and the chat template decide about reasoning",
     "TOOL_STRICT_LEVEL": "only a request's tools and tool_choice constrain its calls",
     "FORWARD_UNKNOWN_TOOLS": "the call of an unknown tool stays in the content",
     "ENABLE_DETERMINISTIC_INFERENCE": "use --enable-deterministic-inference",
-    "ALLOW_OVERWRITE_LONGER_CONTEXT_LEN": "the model's config.json decides which --context-length is allowed",
     "IMAGE_MAX_PIXELS|RESIZE_RESAMPLE": "images are resized as the checkpoint's processor says",
+    "USE_MODELSCOPE": "a model's name refers to the Hugging Face Hub",
+    "ENABLE_REQUEST_(DECOMPRESSION|HEADER_OVERRIDES)": "a request is read from its plain JSON body alone",
+    "EXTERNAL_": "the server runs only its own models and code",
+}
+#: The same for those that affect only rounding, checks or debugging.
+RESULT = {
+    "ALLOW_OVERWRITE_LONGER_CONTEXT_LEN": "the model's config.json decides which --context-length is allowed",
     "MAMBA_(CONV|SSM)_DTYPE": "recurrent states are always kept in float32",
     "SIMULATE_|SKIP_SOFTMAX_|NGRAM_FORCE_GREEDY_VERIFY": "samples always follow the model's exact distribution",
     "DSA_TOPK_FLASHINFER_|(DSA|NSA)_PREFILL_DENSE_ATTN": "sparse attention selects keys with the server's own kernels",
@@ -35,9 +41,7 @@ RESULT = {
         "INT4_WEIGHT|CPU_QUANTIZATION|USE_DYNAMIC_MXFP4|FP[48]_IGNORED_LAYERS|QUANT_ALLOW_DOWNCASTING|NVFP4_CKPT_|"
         "MOE_NVFP4_DISPATCH|FLASHINFER_NVFP4_|ENABLE_DP_GATHER_FP8|DSV4_FP4_|HUMMING_.*QUANT"
     ): "only the checkpoint, --rollout-fp8-weights and --kv-cache-dtype decide about quantization",
-    "EXTERNAL_|DISABLED_MODEL_ARCHS|SOURCE_PATCHER": "the server runs only its own models and code",
-    "USE_MODELSCOPE": "a model's name refers to the Hugging Face Hub",
-    "ENABLE_REQUEST_(DECOMPRESSION|HEADER_OVERRIDES)": "a request is read from its plain JSON body alone",
+    "DISABLED_MODEL_ARCHS|SOURCE_PATCHER": "the server runs only its own models and code",
 }
 SURVIVAL = {
     "REQ_(RUNNING|WAITING)_TIMEOUT": "no request is aborted for its age, so give the client a timeout; a disconnect aborts",
@@ -105,14 +109,10 @@ class Variables:
 def read_variables(environment: Mapping[str, str], *, true_on_policy: bool = False) -> Variables:
     """Read the SGLang environment variables that the server supports, and warn about ignored ones that may matter."""
     followed, unknown = {}, []
-    for variable, text in sorted(environment.items()):
-        prefix, _, name = variable.partition("_")
-        if prefix not in ("SGLANG", "SGL"):
-            continue
-        value = text.strip().lower()
+    for variable, name, value in _sglang_variables(environment):
         if name in FOLLOWED:
             followed[name] = value
-        elif difference := _difference(name):
+        elif difference := _difference(name, REFUSED | RESULT | SURVIVAL):
             if value not in _OFF:
                 logger.warning("%s has no effect on Megatron rollouts: %s", variable, difference)
         elif not name.startswith(SPEED):
@@ -132,8 +132,25 @@ def read_variables(environment: Mapping[str, str], *, true_on_policy: bool = Fal
     )
 
 
-def _difference(name: str) -> str:
-    return next((text for start, text in (RESULT | SURVIVAL).items() if re.match(start, name)), "")
+def variable_problems(environment: Mapping[str, str]) -> list[str]:
+    """Return one message for each variable with which SGLang would generate something else than this server."""
+    return [
+        f"{variable} has no effect on Megatron rollouts: {difference}; unset it"
+        for variable, name, value in _sglang_variables(environment)
+        if value not in _OFF and (difference := _difference(name, REFUSED))
+    ]
+
+
+def _sglang_variables(environment: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
+    """Yield each of SGLang's variables, with its name without the prefix, and its value in lower case."""
+    for variable, text in sorted(environment.items()):
+        prefix, _, name = variable.partition("_")
+        if prefix in ("SGLANG", "SGL"):
+            yield variable, name, text.strip().lower()
+
+
+def _difference(name: str, differences: Mapping[str, str]) -> str:
+    return next((text for start, text in differences.items() if re.match(start, name)), "")
 
 
 def _token_limit(text: str) -> int | None:

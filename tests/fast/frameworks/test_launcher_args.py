@@ -146,6 +146,12 @@ def test_a_server_decodes_as_many_samples_as_fit(checkpoints):
     assert make_spec(args).engine.max_requests == 16
 
 
+def test_the_launcher_refuses_a_variable_that_its_servers_would_refuse(checkpoints, monkeypatch):
+    monkeypatch.setenv("SGLANG_MAX_THINK_TOKENS", "100")
+    (problem,) = slime.problems(host_args(checkpoints["qwen3"]))
+    assert problem.startswith("SGLANG_MAX_THINK_TOKENS")
+
+
 def test_the_rollout_layout_flags_divide_the_gpus_of_an_engine(checkpoints):
     args = started(checkpoints["qwen3"], "--rollout-pipeline-model-parallel-size", "2", sglang="--tp 2")
     assert (args.tp_size, args.pp_size) == (1, 2)

@@ -138,9 +138,11 @@ def test_only_a_new_directory_or_an_earlier_trials_is_accepted(parse, scratch, t
 
 
 def test_what_cannot_move_is_named(parse, caplog):
-    parse(agent_log_dir="/real/agents", prompt_data="/real/prompts", rollout_external=True)
+    parse(agent_log_dir="/real/agents", prompt_data="/real/prompts")
     assert "agent_log_dir, and leaves it at /real/agents" in caplog.text and "prompt_data" not in caplog.text
-    assert "external servers" in caplog.text
+    for external in ({"rollout_external": True}, {"sglang_router_ip": "router"}):
+        with pytest.raises(ConfigError, match="cannot isolate external servers or routers"):
+            parse(**external)
     with pytest.raises(ConfigError, match="multi-LoRA"):
         parse({"multi_lora": True})
 

@@ -132,19 +132,23 @@ def test_a_flag_with_underscores_takes_effect(checkpoints, caplog):
 
 
 @pytest.mark.parametrize(
-    ("flags", "ignored"),
+    ("flags", "problem"),
     [
-        ("no-rollout-drafts", ["'no-rollout-drafts' has no effect; did you mean --no-rollout-drafts?"]),
-        ("--enable-metrics true_on_policy", ["'true_on_policy' has no effect; did you mean --true-on-policy?"]),
-        ("--seed=1 -tp", ["'-tp' has no effect; did you mean --tp?"]),
-        ("--disable-radix-cache false", ["'false' has no effect; leave it out"]),
-        ("--port 0 1", ["'1' has no effect; leave it out"]),
-        ("--cuda-graph-bs 1 2 4 --chunked-prefill-size -1 --served-model-name model", []),
+        ("no-rollout-drafts", "'no-rollout-drafts' belongs to no flag; did you mean --no-rollout-drafts"),
+        ("--enable-metrics true_on_policy", "'true_on_policy' belongs to no flag; did you mean --true-on-policy"),
+        ("--seed=1 -tp", "'-tp' belongs to no flag; did you mean --tp"),
+        ("--disable-radix-cache false", "'false' belongs to no flag; leave it out"),
+        ("--port 0 1", "'1' belongs to no flag; leave it out"),
+        ("--cuda-graph-bs 1 2 4 --chunked-prefill-size -1 --served-model-name model", ""),
     ],
 )
-def test_a_word_that_belongs_to_no_flag_gets_a_warning(checkpoints, caplog, flags, ignored):
-    parse(["--model-path", str(checkpoints["qwen3"]), *flags.split()])
-    assert [line.removeprefix("the word ") for line in caplog.messages if line.startswith("the word ")] == ignored
+def test_a_word_that_belongs_to_no_flag_is_refused(checkpoints, flags, problem):
+    argv = ["--model-path", str(checkpoints["qwen3"]), *flags.split()]
+    if problem:
+        with pytest.raises(ValueError, match=problem):
+            parse(argv)
+    else:
+        assert parse(argv).served_model_name == "model"
 
 
 def _tokenizer_in_use(rank, world, argv):

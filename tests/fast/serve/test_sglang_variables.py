@@ -37,7 +37,6 @@ def test_the_frameworks_own_variables_and_those_of_other_programs_cause_no_warni
     ("name", "value", "warning"),
     [
         ("SGLANG_REQ_RUNNING_TIMEOUT", "0.5", "no request is aborted for its age"),
-        ("SGLANG_ENABLE_DETERMINISTIC_INFERENCE", "1", "use --enable-deterministic-inference"),
         ("SGLANG_OF_A_LATER_RELEASE", "0", "do not know these variables"),
         ("SGLANG_HEALTH_CHECK_TIMEOUT", "soon", "must be a positive number of seconds, got 'soon'"),
         ("SGLANG_HEALTH_CHECK_TIMEOUT", "nan", "must be a positive number of seconds"),
@@ -64,6 +63,18 @@ def test_the_limit_of_new_tokens_reaches_the_server(checkpoints, monkeypatch):
         assert make_settings(parse(argv)).max_new_tokens == limit
     with pytest.raises(ConfigError, match="SGLANG_MAX_NEW_TOKENS_LIMIT=4k: give a number"):
         read_variables({"SGLANG_MAX_NEW_TOKENS_LIMIT": "4k"})
+
+
+@pytest.mark.parametrize(
+    "name", ["MAX_THINK_TOKENS", "DEFAULT_THINKING", "ENABLE_DETERMINISTIC_INFERENCE", "IMAGE_MAX_PIXELS"]
+)
+def test_a_variable_that_would_change_the_samples_is_refused(checkpoints, monkeypatch, name):
+    argv = ["--model-path", str(checkpoints["qwen3"])]
+    monkeypatch.setenv(f"SGLANG_{name}", "0")
+    parse(argv)
+    monkeypatch.setenv(f"SGLANG_{name}", "1")
+    with pytest.raises(ConfigError, match=f"SGLANG_{name} has no effect.*; unset it"):
+        parse(argv)
 
 
 def test_original_logprobs_give_way_to_true_on_policy(checkpoints, monkeypatch, caplog):

@@ -204,6 +204,8 @@ def install(framework: Framework) -> None:
         installed.require(*features)
         if installed.has(Feature.DUMP_SETTINGS):
             record_settings(framework.name, args, seen, sys.argv[1:])
+        if args.recovery_save_interval and args.num_trainer_cells is None:
+            raise ConfigError(["--recovery-save-interval saves only in trainer cells; add --num-trainer-cells 1"])
         if args.skip_zero_advantages:
             raise_if(skip_problems(args), SKIP)
         if args.max_rollouts_ahead:
@@ -231,8 +233,6 @@ def install(framework: Framework) -> None:
             use_trainer_cells(framework, args)
         else:
             write_run_facts(args, installed.version)
-            if args.recovery_save_interval:
-                logger.warning("--recovery-save-interval has no effect, because this run has no trainer cells.")
         if Feature.ROLLOUTS in features and installed.layout in (Layout.SLIME, Layout.MILES_0_1):  # Others send none.
             choose_admin_token(args)
         if installed.has(Feature.OPEN_SAMPLES):

@@ -186,10 +186,8 @@ def _check_the_rest(args: Namespace) -> None:
         raise ConfigError([f"{FLAG} cannot move the `save` of each adapter with multi-LoRA; try a single adapter"])
     has_external_services = option(args, "rollout_external") or option(args, "sglang_router_ip")
     if has_external_services and not option(args, "debug_train_only"):
-        logger.warning(
-            "%s does not isolate external servers or routers. This run changes them, so no other run may use them.",
-            FLAG,
-        )
+        problem = f"{FLAG} cannot isolate external servers or routers, which the real run may use"
+        raise ConfigError([f"{problem}; let the framework start its own, or leave out {FLAG}"])
     for key, value in vars(args).items():
         is_path = isinstance(value, str) and value.startswith(("/", "./", "../", "~/")) and not key.endswith("endpoint")
         if is_path and listed_name(key) not in READ | WRITTEN.keys() | {"scratch_dir"}:

@@ -16,6 +16,7 @@ from megatron_rollout.config.flags import ConfigError, count, natural, option_gr
 from megatron_rollout.model.hf_config import Architecture, read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
+from megatron_rollout.serve.sglang_variables import variable_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, add_skipping_argument, out_of_range
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
@@ -139,7 +140,7 @@ def token_problems(args: argparse.Namespace) -> list[str]:
 
 def common_problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option of both frameworks that Megatron rollouts do not support."""
-    problems = token_problems(args) + rule_problems(args, ROLLOUTS)
+    problems = token_problems(args) + rule_problems(args, ROLLOUTS) + variable_problems(os.environ)
     if option(args, "use_rollout_indexer_replay") and (model := model_of(args)) and model.indexer is None:
         problems.append(f"--use-rollout-indexer-replay: the model of {args.hf_checkpoint} has no sparse attention")
     if option(args, "multimodal_keys"):
