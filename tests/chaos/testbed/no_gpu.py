@@ -13,6 +13,7 @@ import importlib.util
 import os
 import sys
 import types
+from pathlib import Path
 from typing import Any
 
 import wrapt
@@ -69,6 +70,21 @@ def _connect_from_this_host(_: Any) -> None:
     """
     if ADDRESS_VARIABLE in os.environ and sys.orig_argv[1:3] == ["-m", f"trainer_hooks.{FRAMEWORK}"]:
         start_ray(address=os.environ["RAY_ADDRESS"], _node_ip_address=os.environ[ADDRESS_VARIABLE])
+
+
+@wrapt.when_imported("trainer_hooks.frameworks.releases.training_step")
+def _know_the_tests_functions(training_step: Any) -> None:
+    """Let the specs and trainer functions in tests/ and benchmarks/ count as read. All other code meets the usual gate."""
+    is_known, root = training_step.is_known_function, Path(__file__).resolve().parents[3]
+
+    def is_known_or_ours(path: str) -> bool:
+        package = path.partition(".")[0]
+        if package in ("tests", "benchmarks"):
+            return True
+        origin = getattr(importlib.util.find_spec(package), "origin", None) or "/"
+        return is_known(path) or not {root / "tests", root / "benchmarks"}.isdisjoint(Path(origin).resolve().parents)
+
+    _stand_in(training_step, "is_known_function", is_known_or_ours)
 
 
 @wrapt.when_imported(f"{FRAMEWORK}.utils.arguments")

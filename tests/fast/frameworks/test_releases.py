@@ -157,7 +157,7 @@ def test_an_unknown_step_omits_work_only_if_the_user_vouches(known, tmp_path, ca
     args = options(trust_training_step=is_trusted, **{name: True})
     assert gate_omissions(fork, args) == getattr(args, name) == is_trusted
     ((_, level, message),) = caplog.record_tuples
-    assert level == logging.WARNING and "because of slime/loss.py" in message and "--trust-training-step" in message
+    assert level == logging.WARNING and "has not read: slime/loss.py" in message and "--trust-training-step" in message
     assert "advantage is zero add nothing" in message and ("--kl-loss-coef" in message) == (name == "lean_steps")
     assert "--lean-steps" not in fork.alternatives()
 

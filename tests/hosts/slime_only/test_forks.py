@@ -81,5 +81,13 @@ def test_a_rightly_trusted_step_omits_work_and_trains_the_same_weights(omissions
 
 @pytest.mark.slow
 def test_a_heal_copies_a_coefficient_that_the_fork_adapts(fork):
-    results = run_cases(fork, {theirs: (theirs, TWO_CELLS) for theirs in HEALS})
+    results = run_cases(fork, {theirs: (theirs, f"{TWO_CELLS} --trust-training-step") for theirs in HEALS})
     assert all(result.get("difference", 1) < EQUAL for result in results.values()), results
+
+
+@pytest.mark.slow
+def test_several_cells_and_low_memory_logprobs_are_refused(fork):
+    results = run_cases(fork, {ours: ("", ours) for ours in (TWO_CELLS, "--low-memory-logprobs")})
+    for ours, result in results.items():
+        assert result.get("refused", "").startswith(f"{ours} cannot run this: "), result
+        assert "slime/backends/megatron_utils/loss.py" in result["refused"]

@@ -13,7 +13,8 @@ from tests.chaos.testbed.train_host import live_options
 
 pytestmark = pytest.mark.only("slime")
 
-ROLLOUTS, CELLS = "--rollout-backend megatron", "--num-trainer-cells 2 --actor-num-gpus-per-node 2"
+ROLLOUTS = "--rollout-backend megatron"
+CELLS = "--num-trainer-cells 2 --actor-num-gpus-per-node 2 --trust-training-step"
 LEAN = "--lean-steps --use-kl-loss --kl-loss-coef 0 --num-trainer-cells 1 --rollout-backend sglang"
 STARTS = {
     "doctor": "",
@@ -62,5 +63,5 @@ def test_what_is_unsupported_gets_one_line(starts, line):
 
 def test_lean_steps_omit_work_only_if_the_user_vouches_for_the_step(starts):
     plain, trusted = starts["lean steps"], starts["trusted lean steps"]
-    assert not plain.options["lean_steps"] and "because of slime/backends/megatron_utils/actor.py" in plain.messages
+    assert not plain.options["lean_steps"] and "has not read: slime/backends/megatron_utils/actor.py" in plain.messages
     assert "--lean-steps omits the reference pass" in trusted.messages and "you vouch that" in trusted.messages

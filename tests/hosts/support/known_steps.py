@@ -1,9 +1,9 @@
-"""Add the training steps of some trees to those in which `--lean-steps` and `--skip-zero-advantages` omit work.
+"""Add the training steps of some trees, and the specs and trainer functions that they ship, to those that we have read.
 
     python tests/hosts/support/known_steps.py CHECKOUT [REVISION ...] [--name NAME]
 
 Without a revision, it takes the files in CHECKOUT, under NAME. **Read the differences first**: it prints the files that
-differ from the nearest known step, and changes the record only with --write. `frameworks/launcher/step_gate.py` says what
+differ from the nearest known version, and changes the records only with --write. `frameworks/launcher/step_gate.py` says what
 must hold. It needs no framework environment.
 """
 
@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 
 from trainer_hooks.frameworks.releases.source import Source
-from trainer_hooks.frameworks.releases.training_step import KNOWN_STEPS, digest
+from trainer_hooks.frameworks.releases.training_step import KNOWN_FUNCTIONS, KNOWN_STEPS, digest
 
 #: The modules that build the model and the micro-batches, and that run the passes. A framework has only some of them.
 PASSES = [
@@ -27,10 +27,34 @@ PASSES = [
 #: The modules of the advantages and losses. What these import from the framework belongs to the step too. The imports of
 #: utilities are not followed, because they lead to trackers and dashboards.
 LOSSES = ["backends.megatron_utils.loss", "backends.training_utils.loss"]
+#: The specs and trainer functions that we have read. Each uses only the TP and CP groups, keeps no state between steps, and
+#: leaves the logits alone. No spec attaches a loss. The mismatch helper can normalize its weights, but within a micro-batch.
+FUNCTIONS = {
+    "slime": """
+        slime_plugins.models.glm4.get_glm_spec
+        slime_plugins.models.glm5.glm5.get_glm5_spec
+        slime_plugins.models.minimax_m2.get_minimax_m2_layer_spec
+        slime_plugins.models.qwen3_5.get_qwen3_5_spec
+        slime_plugins.models.qwen3_5_vl.get_qwen3_5_vl_model_provider
+        slime_plugins.models.qwen3_next.get_qwen3_next_spec
+        examples.train_infer_mismatch_helper.mis.compute_mis_weights_with_cp""",
+    "miles": """
+        miles_plugins.models.deepseek_v4.deepseek_v4.get_dsv4_spec
+        miles_plugins.models.glm4.get_glm_spec
+        miles_plugins.models.glm5.glm5.get_glm5_spec
+        miles_plugins.models.inkling.model.get_inkling_spec
+        miles_plugins.models.inkling.model.inkling_mm_model_provider
+        miles_plugins.models.inkling.model.inkling_model_provider
+        miles_plugins.models.qwen3_5.get_qwen3_5_spec
+        miles_plugins.models.qwen3_next.get_qwen3_next_spec
+        examples.experimental.DrGRPO.custom_reducer.get_pg_loss_reducer
+        examples.infra_features.train_infer_mismatch_helper.mis.compute_mis_weights_fsdp
+        examples.infra_features.train_infer_mismatch_helper.mis.compute_mis_weights_with_cp""",
+}
 
 
 def imports(source: Source, module: str) -> set[str]:
-    """Return the framework's modules that `module` imports, also inside functions."""
+    """Return the modules of the same package that `module` imports, also inside functions."""
     names = set()
     for node in ast.walk(source.parse(source.file_of(module))):
         if isinstance(node, ast.Import):
@@ -52,16 +76,35 @@ def step_of(package: Path) -> dict[str, str]:
     return {file: digest(source, file) for file in files}
 
 
-def steps_in(checkout: Path, revisions: list[str], name: str):
-    """Yield (framework, name, step) for each revision, or for the files in the checkout."""
-    framework = "slime" if (checkout / "slime/utils").is_dir() else "miles"
+def files_of(tree: Path, function: str) -> dict[str, str]:
+    """Return the digests of a function's module and of what it imports from its package, or {} if the tree lacks it."""
+    source, module = Source(tree / function.partition(".")[0]), function.rpartition(".")[0]
+    modules = {module} if source.file_of(module) else set()
+    while added := {name for module in modules for name in imports(source, module)} - modules:
+        modules |= added
+    files = sorted(str(source.file_of(module).relative_to(source.package)) for module in modules)
+    return {file: digest(source, file) for file in files}
+
+
+def trees_in(checkout: Path, revisions: list[str], name: str):
+    """Yield (name, directory) for each revision, or for the files in the checkout."""
     if not revisions:
-        yield framework, name, step_of(checkout / framework)
+        yield name, checkout
     for revision in revisions:
         with tempfile.TemporaryDirectory() as directory:
-            archive = subprocess.check_output(["git", "-C", checkout, "archive", revision, framework])
+            archive = subprocess.check_output(["git", "-C", checkout, "archive", revision])
             subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
-            yield framework, revision, step_of(Path(directory, framework))
+            yield revision, Path(directory)
+
+
+def add_version(known: dict[str, dict[str, str]], subject: str, name: str, files: dict[str, str]) -> None:
+    """Add `files` to the `known` versions if they are new, and print how they differ from the nearest one."""
+    if files in known.values():
+        return
+    differences = {other: [file for file in files if known[other].get(file) != files[file]] for other in known}
+    nearest = min(reversed(differences), key=lambda other: len(differences[other]), default=None)
+    print(f"{subject} of {name or 'this checkout'} differs from {nearest} in", *differences.get(nearest, files))
+    known[name] = files
 
 
 def main() -> None:
@@ -73,18 +116,16 @@ def main() -> None:
     args = parser.parse_args()
     if args.write and not (args.revisions or args.name):
         parser.error("--write needs a revision, or --name")
-    record = json.loads(KNOWN_STEPS.read_text())
-    for framework, name, step in steps_in(args.checkout, args.revisions, args.name):
-        known = record[framework]
-        differences = {
-            other: [file for file in step if files.get(file) != step[file]] for other, files in known.items()
-        }
-        nearest = min(reversed(differences), key=lambda other: len(differences[other]), default=None)
-        if step not in known.values():
-            print(f"{name or args.checkout} differs from {nearest} in", *differences.get(nearest, step))
-            known[name] = step
+    steps, functions = (json.loads(record.read_text()) for record in (KNOWN_STEPS, KNOWN_FUNCTIONS))
+    for name, tree in trees_in(args.checkout, args.revisions, args.name):
+        framework = "slime" if (tree / "slime/utils").is_dir() else "miles"
+        add_version(steps[framework], "The training step", name, step_of(tree / framework))
+        for function in FUNCTIONS[framework].split():
+            if files := files_of(tree, function):
+                add_version(functions.setdefault(function, {}), function, name, files)
     if args.write:
-        KNOWN_STEPS.write_text(json.dumps(record, indent=1) + "\n")
+        KNOWN_STEPS.write_text(json.dumps(steps, indent=1) + "\n")
+        KNOWN_FUNCTIONS.write_text(json.dumps(dict(sorted(functions.items())), indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from pathlib import Path
 CASES = {
     "lean": ("", "--lean-steps"),
     "one-lean-cell": ("", "--lean-steps --num-trainer-cells 1"),
-    "two-cells": ("", "--num-trainer-cells 2"),
+    "two-cells": ("", "--num-trainer-cells 2 --trust-training-step"),
     "engine": ("", "--rollout-backend megatron"),
 }
 #: The largest difference that counts as equal. Training moves a weight by about 4e-3.

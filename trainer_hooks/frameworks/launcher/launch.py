@@ -45,7 +45,7 @@ from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn
 from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.launcher.start_check import StartCheck
-from trainer_hooks.frameworks.launcher.step_gate import gate_omissions
+from trainer_hooks.frameworks.launcher.step_gate import gate_omissions, refuse_unread_code
 from trainer_hooks.frameworks.options.args import (
     add_launcher_arguments,
     raise_if,
@@ -202,6 +202,7 @@ def install(framework: Framework) -> None:
         installed = framework.installed()
         features = _requested_features(args)
         installed.require(*features)
+        refuse_unread_code(installed, args)
         if installed.has(Feature.DUMP_SETTINGS):
             record_settings(framework.name, args, seen, sys.argv[1:])
         if args.recovery_save_interval and args.num_trainer_cells is None:

@@ -42,10 +42,9 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     lean = (
         "In nine of ten rollouts, omit the trainer's work that cannot change the gradient. Some metrics become sparse"
     )
-    add = option_group(parser, "Work without a gradient")
-    add(LEAN, None, lean)
-    trust = "Omit that work also in a training step that the plugin does not know. The start says what you vouch for"
-    add(TRUST_STEP, None, trust)
+    option_group(parser, "Work without a gradient")(LEAN, None, lean)
+    trust = "Allow the command's options with code that the plugin has not read. The start says what you vouch for"
+    option_group(parser, "Your own code in the trainer")(TRUST_STEP, None, trust)
     for action in parser._actions:
         if getattr(action, "needs", "") == "--use-fault-tolerance":  # Here, trainer cells always replace what dies.
             action.needs = ""  # type: ignore[attr-defined]

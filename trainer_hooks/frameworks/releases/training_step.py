@@ -1,13 +1,14 @@
-"""Recognize the code of a framework's training step, in which `--lean-steps` and `--skip-zero-advantages` omit work.
+"""Recognize the code in a framework's trainer that we have read, and that meets the conditions of `launcher/step_gate.py`.
 
-The rules on what has no effect on the gradient come from reading that code, so they hold only for code that has been read.
-`known_steps.json` lists each such step as the digests of its files. tests/hosts/support/known_steps.py writes it.
+`known_steps.json` lists each such training step as the digests of its files. `known_functions.json` does the same for the
+specs and trainer functions that the frameworks ship. tests/hosts/support/known_steps.py writes both.
 """
 
 from __future__ import annotations
 
 import ast
 import hashlib
+import importlib.util
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ from pathlib import Path
 from trainer_hooks.frameworks.releases.source import Source
 
 KNOWN_STEPS = Path(__file__).with_name("known_steps.json")
+KNOWN_FUNCTIONS = Path(__file__).with_name("known_functions.json")
 
 
 def digest(source: Source, file: str) -> str:
@@ -31,6 +33,19 @@ def differing_files(source: Source) -> list[str]:
     digests = {file: digest(source, file) for file in {file for step in steps for file in step}}
     nearest = min(([file for file in step if digests[file] != step[file]] for step in steps), key=len)
     return [f"{source.package.name}/{file}" for file in nearest]
+
+
+def is_known_function(path: str) -> bool:
+    """Return whether we have read the function that this process would import as `path`. This imports nothing."""
+    versions: dict[str, dict[str, str]] = json.loads(KNOWN_FUNCTIONS.read_text()).get(path, {})
+    module = path.rpartition(".")[0]
+    if not versions or (package := importlib.util.find_spec(module.partition(".")[0])) is None:
+        return False
+    # `examples` is a namespace package, which can have several folders.
+    for source in (Source(Path(folder)) for folder in package.submodule_search_locations or ()):
+        if source.file_of(module):
+            return any(all(digest(source, file) == files[file] for file in files) for files in versions.values())
+    return False
 
 
 def _tokens(node: object) -> Iterator[str]:
