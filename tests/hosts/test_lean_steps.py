@@ -295,11 +295,12 @@ def test_a_resume_begins_with_a_complete_rollout(job, stock, tmp_path, has_cell)
 
 
 @slow
-def test_skip_zero_advantages_keeps_its_names_and_skips_in_every_rollout(job, stock, tmp_path):
+def test_skip_zero_advantages_renames_its_means_and_skips_in_every_rollout(job, stock, tmp_path):
     found, counts = in_cells(job, tmp_path, SKIP)
     assert largest_difference(stock, found) == 0 and counts["samples skipped"] == SKIPPED + 2 * 8
-    assert found.having("train/kl_loss") == COMPLETE and len(found.having("train/entropy_loss")) == ROLLOUTS - 1
-    assert not any(name.endswith(OF_TRAINED) for metrics in found.rollouts.values() for name in metrics)
+    assert found.having("train/kl_loss") == [] and found.having(f"train/kl_loss{OF_TRAINED}") == COMPLETE
+    assert found.having("train/entropy_loss") == found.having("rollout/returns") == []
+    assert len(found.having(f"train/entropy_loss{OF_TRAINED}")) == ROLLOUTS - 1
 
 
 def interpret(args):

@@ -21,7 +21,7 @@ from tests.chaos.testbed.job import ANSWERS
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.driver.skipping import zero_advantage_rows
-from trainer_hooks.samples.zero_advantages import LEAN, SHARE, SKIP
+from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SHARE, SKIP
 
 slime = pytest.mark.only("slime")
 
@@ -149,8 +149,9 @@ def test_no_logged_mean_is_scaled_by_the_skipped_share(dense, tmp_path, average)
     whole += [f"rollout/{name}" for name in ("raw_reward", "rewards", "response_lengths", "total_lengths", "truncated")]
     whole += ["train/loss", "train/pg_loss", "train/grad_norm"]
     trained = ["train/entropy_loss", "train/tis", "train/train_rollout_logprob_abs_diff", "rollout/rollout_log_probs"]
-    expected = {name: of_all[name] for name in whole} | {name: of_rest[name] for name in trained}
-    assert len(whole) > 14 and found.keys() >= of_all.keys()
+    expected = {name: of_all[name] for name in whole} | {name + OF_TRAINED: of_rest[name] for name in trained}
+    assert len(whole) > 14 and {name.removesuffix(OF_TRAINED) for name in found} >= of_all.keys()
+    assert found.keys().isdisjoint(trained)
     assert {name: found[name] for name in expected} == pytest.approx(expected, rel=1e-4, abs=1e-6)
 
     def tokens(logged):
@@ -166,7 +167,8 @@ def test_a_rollout_without_signal_logs_no_mean_of_nothing(dense, tmp_path):
     job = job_with(dense, tmp_path / "job", REWARDS[2:])
     found = merged(in_cells(job, tmp_path, PER_TOKEN, "--use-rollout-entropy", cells=1, rollouts=1)[1])
     assert (found["train/loss"], found["train/grad_norm"], found[SHARE], found["rollout/raw_reward"]) == (0, 0, 1, 0.25)
-    assert found.keys().isdisjoint({"train/entropy_loss", "train/ppo_kl", "rollout/log_probs", "rollout/entropy"})
+    names = {name.removesuffix(OF_TRAINED) for name in found}
+    assert names.isdisjoint({"train/entropy_loss", "train/ppo_kl", "rollout/log_probs", "rollout/entropy"})
 
 
 @slime

@@ -109,7 +109,9 @@ class CaseRuns:
         if case.offloads or case.planted:
             hook = "omit_moments" if case.planted else "watch_memory_saver"
             plugin_options += f" --custom-megatron-init-path actor_hooks.{hook}"
-        plugin_options += " --trust-training-step"  # The comparison with the framework alone checks what it vouches for.
+        plugin_options += (
+            " --trust-training-step"  # The comparison with the framework alone checks what it vouches for.
+        )
         if case.server_gpus:
             plugin_options += f" --rollout-num-gpus {case.server_gpus}"
         options = self._options(case, directory, gpus, f"{plugin_options} {case.servers}")

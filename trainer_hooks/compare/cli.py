@@ -49,7 +49,7 @@ def parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     command.error = functools.partial(reject_usage, command)  # type: ignore[method-assign,assignment]
-    command.set_defaults(recorded_options={})
+    command.set_defaults(recorded_options={}, drops_late_groups=False)
     dumps = "Files of --save-debug-rollout-data or of the built-in trainer's spill/ or samples/, or their directory."
     command.add_argument("dumps", nargs="+", type=Path, metavar="DUMP", help=dumps)
     add = option_group(command, "The comparison")

@@ -175,6 +175,8 @@ def _started(text: str, script: argparse.Namespace, others: Options, gpus: int |
             script_options += [name, *values]
     python = sglang_python = shlex.split(args.sglang_python or shlex.quote(sys.executable))
     if kind == MEGATRON:
+        if args.drops_late_groups and not (args.rollout_drafts or "--sglang-speculative-algorithm" in passed):
+            args.no_rollout_drafts = True  # The launcher would do the same.
         flags += [BY_DEFAULT, *_megatron_options(args)]
         if return_nuclei:  # The router drops that field of the requests.
             flags.append("--enable-return-top-p-token-ids")

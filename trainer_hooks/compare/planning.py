@@ -16,6 +16,7 @@ from trainer_hooks.compare.load import OverSampling
 from trainer_hooks.compare.recording import Recording, read_recording
 from trainer_hooks.compare.rounds import Comparison, Settings
 from trainer_hooks.frameworks.rollouts.run_settings import NOT_FOLLOWED, Options
+from trainer_hooks.frameworks.servers.drafts import option_dropping_late_groups
 
 _PREFILL_GRAPHS = ("--sglang-cuda-graph-backend-prefill", "--sglang-disable-piecewise-cuda-graph")
 
@@ -35,8 +36,10 @@ def comparison_of(
     run_gpus = args.rollout_num_gpus or gpus
     used = min(run_gpus, gpus) if gpus else run_gpus  # On the CPU, a process stands for a GPU.
     sampling = sampling_of(args, recordings[0].has_nuclei)
-    engines = engines_of(args, others, used or None, return_nuclei="custom_params" in sampling)
     batch = args.rollout_batch_size or len(recordings[0].groups)
+    dropped = fmean([dump_settings.dropped_groups for dump_settings in saved if dump_settings] or [0])
+    args.drops_late_groups = _drops_late_groups(args, others, batch, has_filtered=dropped > 0)
+    engines = engines_of(args, others, used or None, return_nuclei="custom_params" in sampling)
     settings = Settings(
         sampling=sampling,
         rounds=args.repeats,
@@ -50,7 +53,7 @@ def comparison_of(
         rollouts=args.rollouts_per_start or (1 if all(engine.url for engine in engines) else ROLLOUTS_PER_START),
         over_sampling=OverSampling(
             at_once=max(1.0, (args.over_sampling_batch_size or batch) / batch),
-            dropped=fmean([dump_settings.dropped_groups for dump_settings in saved if dump_settings] or [0]) / batch,
+            dropped=dropped / batch,
         ),
         recorded_kind=saved[0].backend if saved[0] else SGLANG,
         not_followed=_not_followed(args, others, has_settings=saved[0] is not None),
@@ -59,6 +62,19 @@ def comparison_of(
     times = [recording.time.most_s for recording in recordings if recording.time]
     _tell_duration(settings, len(engines), median_low(times) if times else None)  # The first may include a warm-up.
     return Comparison(engines, recordings, settings)
+
+
+def _drops_late_groups(args: argparse.Namespace, others: Options, batch: int, has_filtered: bool) -> bool:
+    """Return whether the recorded run drops the groups that finish late. A dump shows a filter only by its drops."""
+    run = argparse.Namespace(
+        rollout_batch_size=batch,
+        over_sampling_batch_size=args.over_sampling_batch_size,
+        dynamic_sampling_filter_path=has_filtered or "--dynamic-sampling-filter-path" in others,
+        partial_rollout="--partial-rollout" in others,
+        max_rollouts_ahead=others.get("--max-rollouts-ahead", ["0"]) != ["0"],
+        fully_async="--fully-async" in others,
+    )
+    return bool(option_dropping_late_groups(run))
 
 
 def _colocated_gpus(args: argparse.Namespace, gpus: int) -> int | None:

@@ -88,8 +88,10 @@ def _check_features(facts: Facts) -> Iterator[Finding]:
     for subject, feature in (("low memory", Feature.LOW_MEMORY), ("ahead", Feature.AHEAD)):
         yield _outcome(subject, obstacles[feature], f"it has what {feature} needs", _VERSIONS, WARNING)
     if (files := facts["unread_files"]) and not obstacles[Feature.LEAN_STEPS]:
-        text = f"no work is omitted, because the training step is unknown in {', '.join(files)}"
-        yield Finding(WARNING, "lean steps", text, "See --trust-training-step in docs/zero_advantages.md.")
+        text = (
+            f"no work is omitted and several cells are refused, as the training step is unknown in {', '.join(files)}"
+        )
+        yield Finding(WARNING, "lean steps", text, "See --trust-training-step in docs/custom_code.md.")
     else:
         known = f"it has a training step in which {Feature.LEAN_STEPS} omits work"
         yield _outcome("lean steps", obstacles[Feature.LEAN_STEPS], known, _VERSIONS, WARNING)

@@ -38,7 +38,6 @@ class Skipped:
             their episodes.
         trained_shares: For each step, the fraction of its tokens or episodes that is not skipped.
         episodes: The number of episodes in all steps, of which `trained_episodes` are not skipped.
-        renames_means: Whether the means over only the trained samples get their own names, as with --lean-steps.
     """
 
     rows: Sequence[Sequence[int]]
@@ -46,15 +45,13 @@ class Skipped:
     trained_shares: Sequence[float]
     episodes: int
     trained_episodes: int
-    renames_means: bool = False
 
     def correct(self, log: Mapping[str, Metric]) -> dict[str, Metric]:
-        """Make the means in one rank's part of the `rollout/` metrics cover only the trained samples.
+        """Make the means in one rank's part of the `rollout/` metrics cover only the trained samples, and rename them.
 
         If there are none, those means are left out.
         """
         corrected: dict[str, Metric] = {}
-        suffix = OF_TRAINED if self.renames_means else ""
         for name, value in log.items():
             if not isinstance(value, tuple) or name in BATCH_WIDE:
                 corrected[name] = value
@@ -62,7 +59,7 @@ class Skipped:
                 total, count = value
                 if isinstance(count, float):  # It is this rank's part of all episodes.
                     count *= self.trained_episodes / self.episodes
-                corrected[name + suffix] = total, count
+                corrected[name + OF_TRAINED] = total, count
         return corrected
 
 

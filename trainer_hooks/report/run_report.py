@@ -116,6 +116,8 @@ def describe_lean_steps(rows: Sequence[_Row]) -> str:
     """Return how many rollouts were lean, and the latest estimate of what they have saved."""
     if not (lean := count_lean(rows)):
         return "no rollout was lean"
+    if not any(HAS_OMITTED in row for row in rows):  # --skip-zero-advantages renames its means too.
+        return f"{lean} of {len(rows)} rollouts omitted samples"
     text = f"{lean} of {len(rows)} rollouts were lean"
     if not (latest := next((row for row in reversed(rows) if SAVED_TIME in row), None)):
         return f"{text}; the saving is known after 11 rollouts of one launch"

@@ -16,7 +16,7 @@ SKIP = "--skip-zero-advantages"
 LEAN = "--lean-steps"
 #: The metric for the fraction of a rollout's tokens that are in samples whose advantage is zero.
 SHARE = "rollout/zero_advantage_share"
-#: With --lean-steps, this ends the name of a metric that covers only the trained samples.
+#: This ends the name of a metric that covers only the trained samples.
 OF_TRAINED = "_of_trained"
 
 #: The entries of `metrics.jsonl` with --lean-steps: 1 if the rollout has omitted work and otherwise 0, the seconds that
@@ -48,7 +48,7 @@ def means_of_trained(metrics: Mapping[str, float], trained_share: float) -> dict
     }
 
 
-def named_of_trained(metrics: Mapping[str, float], trained_share: float) -> dict[str, float]:
+def named_of_trained(metrics: Mapping[str, float], trained_share: float = 1.0) -> dict[str, float]:
     """Add `OF_TRAINED` to the names of a step's metrics that depend on which samples are trained.
 
     Those metrics are left out if `trained_share` is 0.

@@ -163,7 +163,7 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
         report.samples(rollout_id, samples, data)
     with report.phase("train"):
         steps = [runtime.train_step(rollout_id, i, step) for i, step in enumerate(optimizer_steps(args, data))]
-        report.add_steps(steps, mismatch_moves=args.use_rollout_logprobs)
+        report.add_steps(steps, mismatch_moves=args.use_rollout_logprobs, omits_samples=any(data.get(SKIPPED, ())))
     with report.phase("refit"):
         refit(runtime, report)
     runtime.tokens_per_s = report.end(tokens=tokens, version=runtime.group.version)

@@ -20,6 +20,7 @@ from rich.table import Column, Table
 from megatron_rollout.runtime.tracing import span
 from trainer_hooks.events.stored_samples import store_samples
 from trainer_hooks.failures import optional_file
+from trainer_hooks.samples.zero_advantages import OF_TRAINED, named_of_trained
 from trainer_hooks.trainer.advice import SignalWatch
 from trainer_hooks.trainer.data import Sample
 
@@ -82,19 +83,26 @@ class Report:
         """Add metrics to the current rollout's row."""
         self._row.update(metrics)
 
-    def add_steps(self, steps: Sequence[Mapping[str, float]], *, mismatch_moves: bool = False) -> None:
+    def add_steps(
+        self, steps: Sequence[Mapping[str, float]], *, mismatch_moves: bool = False, omits_samples: bool = False
+    ) -> None:
         """Add the mean of each metric over the rollout's optimizer steps that have it, under `train/`.
 
         With `mismatch_moves`, the train-rollout logprob mismatch is taken from the first step alone, because in later
-        steps it also includes the effect of the optimizer's updates.
+        steps it also includes the effect of the optimizer's updates. With `omits_samples`, the means that cover only
+        the trained samples get their own names.
         """
+        means = {}
         for name in dict.fromkeys(chain(*steps)):
             counted_steps = steps[:1] if mismatch_moves and name in _MISMATCH_METRICS else steps
             if values := [step[name] for step in counted_steps if name in step]:
-                self._row[f"train/{name}"] = sum(values) / len(values)
-        count, first, second = (self._row.pop(f"train/ess_moment_{power}", 0.0) for power in range(3))
+                means[name] = sum(values) / len(values)
+        count, first, second = (means.pop(f"ess_moment_{power}", 0.0) for power in range(3))
         if second:
-            self._row["train/ess"] = first**2 / (count * second)
+            means["ess"] = first**2 / (count * second)
+        if omits_samples:
+            means = named_of_trained(means)
+        self._row |= {f"train/{name}": value for name, value in means.items()}
 
     def samples(self, rollout_id: int, samples: Sequence[Sample], data: Mapping[str, Any]) -> None:
         """Write samples/ROLLOUT.jsonl for the dashboard. `data` is the training batch, including advantages."""
@@ -167,8 +175,8 @@ class Report:
         table = Table("", *(Column(f"{which} rollout", justify="right") for which in ("first", "last")), title="run")
         shown = ["rollout/reward", "train/loss", "train/train_rollout_logprob_abs_diff", "tokens_per_s"]
         shown += [name for name in _CRITIC_METRICS if name in self.rows[-1]]
-        for name in shown:
-            table.add_row(name, *(f"{self.rows[i].get(name, float('nan')):.4g}" for i in (0, -1)))
+        for name in map(self._logged_name, shown):
+            table.add_row(name, *(f"{_value(self.rows[i], name):.4g}" for i in (0, -1)))
         if self.evaluations:
             table.add_row("eval/reward", *(f"{self.evaluations[i]['eval/reward']:.3f}" for i in (0, -1)))
         total = sum(r["seconds/total"] for r in self.rows)
@@ -180,6 +188,10 @@ class Report:
             files += f"\nplot:    {self.plot()}"
         with suppress(OSError):
             Console().print(table, files, highlight=False, markup=False, soft_wrap=True)
+
+    def _logged_name(self, name: str) -> str:
+        """Return a metric's name, with its suffix if it covers only the trained samples in some rollouts."""
+        return name + OF_TRAINED if any(name + OF_TRAINED in row for row in self.rows) else name
 
     def plot(self) -> Path:
         """Plot reward, loss, logprob mismatch and phase times to a PNG file, and return its path."""
@@ -194,8 +206,9 @@ class Report:
             (axes[1, 0], "train/train_rollout_logprob_abs_diff", "mean |train - rollout logprob|"),
         ]
         for axis, name, title in panels:
-            axis.plot(x, [r.get(name, float("nan")) for r in self.rows], marker=".")
-            axis.set(title=title, xlabel="rollout")
+            axis.plot(x, [_value(r, name) for r in self.rows], marker=".")
+            remark = "" if self._logged_name(name) == name else ", of the trained samples"
+            axis.set(title=title + remark, xlabel="rollout")
             axis.grid(alpha=0.3)
         if self.evaluations:
             before = [e["rollout_id"] - 0.5 for e in self.evaluations]
@@ -208,6 +221,12 @@ class Report:
         path = self.directory / "run.png"
         figure.savefig(path, dpi=110)
         return path
+
+
+def _value(row: Mapping[str, float], name: str) -> float:
+    """Return a row's metric under either of its two names, or NaN."""
+    usual = name.removesuffix(OF_TRAINED)
+    return row.get(usual, row.get(usual + OF_TRAINED, math.nan))
 
 
 def _mean(values: Sequence[float]) -> float | None:

@@ -260,6 +260,12 @@ def test_a_drafting_engine_gets_no_forced_lengths_and_no_prompt_twice_in_one_sta
         assert plain(f"{options} --rollout-num-gpus 16")._budget.rollouts == 2
 
 
+@pytest.mark.parametrize(("more", "has_drafts"), [("", False), ("--partial-rollout", True), ("--rollout-drafts", True)])
+def test_our_engine_drafts_as_the_launcher_would_with_over_sampling(more, has_drafts):
+    _, ours = plain(f"--rollout-batch-size 2 --over-sampling-batch-size 4 {more}").engines
+    assert ours.drafts == has_drafts and ("--no-rollout-drafts" in ours.flags) != has_drafts
+
+
 @pytest.mark.parametrize(
     ("at_once", "dropped", "expected"),
     [

@@ -218,6 +218,7 @@ def problems_in_cells(**others) -> list[str]:
         (dict(update_weight_transport="p2p"), "--update-weight-transport p2p: .* use nccl"),
         (dict(moe_router_load_balancing_type=["quantile_balancing"]), "quantile_balancing: .* use aux_loss"),
         (dict(overlap_param_gather=True), "--overlap-param-gather: .* leave it out"),
+        (dict(fp8="e4m3", fp8_recipe="delayed"), "--fp8-recipe delayed: .* use blockwise, tensorwise or one cell"),
         (dict(moe_router_load_balancing_type="global_aux_loss"), "global_aux_loss: .* use aux_loss"),
     ],
 )
@@ -230,6 +231,8 @@ def test_options_supported_in_trainer_cells_are_accepted():
     fine = dict(tensor_model_parallel_size=2, use_critic=True, colocate=True, rollout_num_gpus_per_engine=4)
     fine |= dict(use_opd=True, opd_type="megatron", release_train=False, update_weight_mode="full")
     assert problems_in_cells(**fine) == []
+    assert problems_in_cells(fp8_recipe="delayed") == problems_in_cells(fp8="e4m3", fp8_recipe="blockwise") == []
+    assert problems_in_cells(num_trainer_cells=1, fp8="e4m3", fp8_recipe="delayed") == []
 
 
 @pytest.fixture

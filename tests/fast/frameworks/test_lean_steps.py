@@ -112,6 +112,12 @@ def test_nothing_changes_without_the_option_and_an_unknown_step_gets_no_hint(cap
     assert capsys.readouterr().err == "" and Settings(args).init_hooks == ()
 
 
+def test_skipping_alone_gets_the_hook_that_renames_its_means(capsys):
+    use_lean_steps("slime", args := options(lean_steps=False, skip_zero_advantages=True))
+    assert capsys.readouterr().err == ""
+    assert Settings(args).init_hooks == ("trainer_hooks.frameworks.rank.lean_steps.install",)
+
+
 def marks(monkeypatch, rollouts, model_problems=(), role="actor", **given):
     """Return the rollouts that are not lean, and the rows that the others skip. Rows 8 to 15 have a rounding error."""
     monkeypatch.setattr(skipping, "without", lambda args, batch, steps, rows, timeout_s: batch | {"rows": rows})
@@ -144,7 +150,7 @@ def test_only_the_metrics_of_the_trained_samples_are_renamed():
     step = {"loss": 1.0, "pg_loss": 1.0, "entropy_loss": 2.0}
     assert named_of_trained(step, 0.5) == {"loss": 1.0, "pg_loss": 1.0, "entropy_loss_of_trained": 2.0}
     assert named_of_trained(step, 0.0) == {"loss": 1.0, "pg_loss": 1.0}
-    skipped = Skipped([[0]], [1], [0.5], 2, 1, renames_means=True)
+    skipped = Skipped([[0]], [1], [0.5], 2, 1)
     shard = CellData([], [], [], skipped=skipped, statistics={"rewards": 0.25, "unlogged": 1})
     log = {"rewards": (1, 1), "raw_reward": (1, 2), "pass@1": 0.5, "returns": (3.0, 2.0), "kl": (0, 1), "mine": (7, 1)}
     renamed = {"returns_of_trained": (3.0, 1.0), "kl_of_trained": (0, 1), "mine_of_trained": (7, 1)}

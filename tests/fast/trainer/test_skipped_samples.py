@@ -1,6 +1,7 @@
 """With --skip-zero-advantages, the built-in trainer takes the same steps."""
 
 import random
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -10,9 +11,11 @@ from training_support import TOLERANCE, _trainer
 
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
+from trainer_hooks.report.run_report import describe_lean_steps
 from trainer_hooks.samples.zero_advantages import SHARE, SKIP
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import parse_args, validate
+from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rollout import convert_samples_to_train_data, freeze, optimizer_steps, zero_advantages
 from trainer_hooks.trainer.setup import train_spec
 from trainer_hooks.trainer.step.driver import SKIPPED, metrics_of_trained, split_batch
@@ -76,6 +79,21 @@ def test_the_weights_are_the_same_with_fewer_passes(one_rank, checkpoints, text,
     (of_trained,) = run(f"{text} --global-batch-size 3", False, [1])[1]
     for name in ("entropy_loss", "train_rollout_logprob_abs_diff"):
         assert steps[0][name] == pytest.approx(of_trained[name], rel=1e-5)
+
+
+def test_the_means_of_a_rollout_that_omits_samples_get_their_own_names(tmp_path, capsys, monkeypatch):
+    mismatch = "train_rollout_logprob_abs_diff"
+    report = Report(str(tmp_path), 2)
+    for rollout, omits_samples in enumerate((False, True)):
+        report.begin(rollout, live_cells=(1, 1))
+        report.add_steps([{"loss": 1.0, mismatch: 0.125 * (rollout + 1)}], omits_samples=omits_samples)
+        report.end(tokens=0, version=rollout)
+    logged = [{name for name in row if name.startswith("train/")} for row in report.rows]
+    assert logged == [{"train/loss", f"train/{mismatch}"}, {"train/loss", f"train/{mismatch}_of_trained"}]
+    monkeypatch.setenv("COLUMNS", "120")
+    report.summary()
+    assert re.search(r"abs_diff_of_trained.*0\.125.*0\.25", capsys.readouterr().out)
+    assert describe_lean_steps(report.rows) == "1 of 2 rollouts omitted samples"
 
 
 @pytest.mark.parametrize(

@@ -20,14 +20,12 @@ from trainer_hooks.frameworks.rank.state import StatefulRank
 
 pytestmark = pytest.mark.transformer_engine
 
-#: Transformer Engine's class for each --fp8-recipe.
+#: Transformer Engine's class for each --fp8-recipe that several cells accept.
 RECIPES = {
-    "delayed": "DelayedScaling",
     "tensorwise": "Float8CurrentScaling",
     "blockwise": "Float8BlockScaling",
     "mxfp8": "MXFP8BlockScaling",
 }
-ALLOW_PICKLE = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 WIDTH = 128
 
 
@@ -37,7 +35,6 @@ def gpu_with_every_recipe(monkeypatch):
     quantization = importlib.import_module("transformer_engine.pytorch.quantization")
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda *_: (9, 0))  # Hopper needs the transposes.
     monkeypatch.setattr(quantization, "_MXFP8_SUPPORT", (True, ""))
-    monkeypatch.setenv(ALLOW_PICKLE, "1")
     yield
     quantization.FP8GlobalStateManager.reset()
 
@@ -51,8 +48,8 @@ class Rank(StatefulRank):
         import transformer_engine.pytorch as te
         from transformer_engine.common import recipe as recipes
 
-        self.args = Namespace(fp8="e4m3", fp8_recipe=recipe, num_rollout=2)
-        self.recipe = getattr(recipes, RECIPES[recipe])()
+        self.args = Namespace(num_rollout=2)
+        self.recipe = getattr(recipes, RECIPES.get(recipe, "DelayedScaling"))()
         torch.manual_seed(seed)
         options = dict(bias=False, params_dtype=torch.bfloat16, init_method=lambda w: w.data.normal_(0, 0.1 / seed))
         with te.quantized_model_init(enabled=fp8_weights, recipe=self.recipe):
@@ -157,33 +154,15 @@ def test_a_heal_does_not_revive_an_outdated_transpose():
 
 @pytest.mark.parametrize("fp8_weights", [True, False], ids=["fp8 weights", "bfloat16 weights"])
 @pytest.mark.parametrize("recipe", RECIPES)
-def test_the_self_test_passes_and_changes_nothing(recipe, fp8_weights, monkeypatch):
-    if recipe != "delayed":
-        monkeypatch.delenv(ALLOW_PICKLE)
+def test_the_self_test_passes_and_changes_nothing(recipe, fp8_weights):
     checked, untouched = Rank(recipe, 1, fp8_weights), Rank(recipe, 1, fp8_weights)
     checked.check_state()
     assert_same_training(untouched, checked)
     checked.check_state()
 
 
-def test_the_self_test_ignores_the_history_of_a_layer_that_never_runs_in_fp8(monkeypatch):
+def test_the_self_test_ignores_the_history_of_a_layer_that_never_runs_in_fp8():
     """The frameworks build such a layer, as with --first-last-layers-bf16, with Transformer Engine's default recipe."""
-    monkeypatch.delenv(ALLOW_PICKLE)
     rank = Rank("delayed", 1)
-    rank.args.fp8_recipe = "blockwise"
     rank.check_state()
     assert not any(isinstance(value, bytes) for value in rank.state()["model"][0].values())
-
-
-def test_delayed_scaling_is_rejected_before_training_if_its_history_could_not_be_loaded(monkeypatch):
-    monkeypatch.delenv(ALLOW_PICKLE)
-    source, target = Rank("delayed", 1, fp8_weights=False), Rank("delayed", 2, fp8_weights=False)
-    with pytest.raises(
-        RuntimeError, match=f"--fp8-recipe delayed.*tensorwise.*{ALLOW_PICKLE}=1.*--max-cell-restarts 0"
-    ):
-        source.check_state()
-    source.args.num_rollout = 0
-    source.check_state()
-    source.step()
-    with pytest.raises(RuntimeError, match="Refusing to load"):
-        heal(source, target)

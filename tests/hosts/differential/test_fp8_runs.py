@@ -1,7 +1,6 @@
 """FP8 training in the framework's own trainer, in cells. Run these with `pytest --transformer-engine`."""
 
 import importlib
-import os
 
 import pytest
 from drawn_options import OPTIONS, Trial
@@ -13,7 +12,6 @@ pytestmark = pytest.mark.transformer_engine
 
 FP8 = ("--fp8-format", "e4m3", "--data-pad-size-multiplier", "32")
 KILL = ("--inject-fault", "before_vote:SIGKILL:trainer:1@0")
-WARNING = "the gradients differ from those of a run without cells"
 
 
 @pytest.fixture
@@ -28,9 +26,9 @@ def make(tmp_path_factory, tmp_path):
     return make
 
 
-def norms_in_cells(job, *options, **actor):
+def norms_in_cells(job, *options):
     """Train two rollouts, and return the gradient norms of their three steps."""
-    with job.in_cells(*FP8, *options, **actor) as cells:
+    with job.in_cells(*FP8, *options) as cells:
         cells.train(0)
         cells.train(1)
     report = audit(read_events(job.directory / "run/events.jsonl"))
@@ -42,41 +40,16 @@ def norms_in_cells(job, *options, **actor):
 
 
 @pytest.mark.parametrize("recipe", ["blockwise", "tensorwise"])
-def test_a_heal_within_a_step_keeps_the_gradient_of_fp8_weights(make, recipe, caplog):
+def test_a_heal_within_a_step_keeps_the_gradient_of_fp8_weights(make, recipe):
     options = "--fp8-recipe", recipe, "--fp8-param-gather"
     expected = norms_in_cells(make("unharmed"), *options)
     assert norms_in_cells(make("healed"), *options, *KILL) == expected
-    assert WARNING not in caplog.text
 
 
-def test_delayed_scaling_is_rejected_before_the_first_rollout(make):
-    with pytest.raises(RuntimeError, match="--fp8-recipe delayed.*Pass --fp8-recipe tensorwise"):
-        with make("rejected").in_cells(*FP8):
-            pass
-
-
-def test_delayed_scaling_heals_with_a_warning_if_the_train_actors_allow_the_pickle(make, caplog):
-    job = make("allowed")
-
-    class Allowing(importlib.import_module("inspected_actor").InspectedActor):
-        def init(self, *arguments, **options):
-            os.environ["NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"] = "1"  # The fake of Ray ignores --train-env-vars.
-            return super().init(*arguments, **options)
-
-    norms_in_cells(job, *KILL, actor=Allowing)
-    assert caplog.text.count(WARNING) == 1
-
-
-def test_delayed_scaling_runs_with_a_warning_without_replacements(make, caplog):
-    norms_in_cells(make("warned"), "--max-cell-restarts", "0")
-    assert caplog.text.count(WARNING) == 1
-
-
-def test_one_cell_with_delayed_scaling_has_the_frameworks_gradients(make, caplog, monkeypatch):
+def test_one_cell_with_delayed_scaling_has_the_frameworks_gradients(make, monkeypatch):
     monkeypatch.setitem(OPTIONS["cells"], "1", "")
     job = make("single", cells="1")
     with job.alone(*FP8) as alone:
         alone.train(0)
         alone.train(1)
     assert norms_in_cells(job) == pytest.approx([row["train/grad_norm"] for row in job.metrics("alone")], rel=1e-4)
-    assert WARNING not in caplog.text

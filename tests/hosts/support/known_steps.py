@@ -3,8 +3,8 @@
     python tests/hosts/support/known_steps.py CHECKOUT [REVISION ...] [--name NAME]
 
 Without a revision, it takes the files in CHECKOUT, under NAME. **Read the differences first**: it prints the files that
-differ from the nearest known version, and changes the records only with --write. `frameworks/launcher/step_gate.py` says what
-must hold. It needs no framework environment.
+differ from the nearest known version, and changes the records only with --write. `frameworks/launcher/step_gate.py` says
+what must hold. It needs no framework environment.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.memory import weight_bytes
 from megatron_rollout.serve.slowdowns import Server, slowdowns
 from trainer_hooks.frameworks.options.lean_steps import Needs, Work, omitted
+from trainer_hooks.frameworks.servers.drafts import option_dropping_late_groups
 
 #: Approximate device memory in bytes, as CUDA reports it.
 GPUS = {"H100 80 GB": 79 * 2**30, "H200 141 GB": 139 * 2**30}
@@ -41,7 +42,7 @@ class Memory:
         caches: For each of `GPUS`, its attention DP groups and the tokens of each, or None if one response does not fit.
         asked_groups: The groups that it has with enough memory.
         weights, slowdowns: On the larger GPU, its bytes per GPU, why it will be slower than SGLang, and what to use instead.
-        drafts: Its speculative algorithm, or else "deterministic" if that mode turns speculative decoding off.
+        drafts: Its speculative algorithm, or else "deterministic" or "late groups" if that turns the default one off.
     """
 
     gpus: int
@@ -90,13 +91,15 @@ def estimate_memory(args):
         model.with_attention_dp(groups),
         (flags.mem_fraction_static or _SGLANG_FRACTION) * max(GPUS.values()),
     )
+    is_deterministic = roomy.engine.deterministic
+    why_off = "deterministic" if is_deterministic else "late groups" if option_dropping_late_groups(args) else None
     return Memory(
         gpus=args.rollout_num_gpus_per_engine,
         caches=caches,
         asked_groups=roomy.attention_dp,
         weights=weight_bytes(model, tp, pp),
         slowdowns=slowdowns(Server(args.hf_checkpoint, model, tp, pp, args.num_gpus_per_node, flags.dp_size, budget)),
-        drafts=roomy.engine.speculative_algorithm or ("deterministic" if roomy.engine.deterministic else None),
+        drafts=roomy.engine.speculative_algorithm or why_off,
     )
 
 
@@ -142,6 +145,7 @@ If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem
 
 **{drafts["ngram"]}** scripts get [speculative decoding](../servers.md#speculative-decoding) with n-grams, and
 **{drafts["mtp"]}** ask for the MTP head of their checkpoint.
+**{drafts["late groups"]}** get none, because they drop the groups that finish late.
 
 "Most cells" is the largest `--num-trainer-cells` that the script's GPUs, parallel sizes and options allow.
 [Memory](../fault_tolerance.md#choosing-the-number-of-trainer-cells) can lower it. **{single}** scripts allow only one cell,
@@ -251,7 +255,7 @@ def _memory_columns(memory):
     if memory is None:
         return ["no rollouts", "", *[""] * len(GPUS), ""]
     fits = [_capacity(cache, memory.asked_groups) for cache in memory.caches]
-    drafts = {"ngram": "n-grams", "mtp": "MTP", "deterministic": "none: deterministic", None: "none"}[memory.drafts]
+    drafts = {"ngram": "n-grams", "mtp": "MTP", None: "none"}.get(memory.drafts, f"none: {memory.drafts}")
     return [str(memory.gpus), f"{memory.weights / 1e9:.1f} GB", *fits, drafts]
 
 

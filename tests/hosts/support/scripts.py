@@ -34,6 +34,7 @@ if __name__ == "__main__":
     sys.path[:0] = [str(HERE), str(HERE.parents[2] / "plugins"), str(HERE.parents[2]), sys.argv[1]]
 
 from framework_modules import framework_module  # noqa: E402
+from installed_framework import installed  # noqa: E402
 from script_tables import Example, estimate_memory, render  # noqa: E402
 
 from megatron_rollout.config.engine import EngineConfig  # noqa: E402
@@ -42,6 +43,7 @@ from megatron_rollout.model.families import FAMILIES  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
 from tests.chaos.testbed.no_gpu import FRAMEWORK  # noqa: E402
 from trainer_hooks.frameworks.launcher.launch import install, launch  # noqa: E402
+from trainer_hooks.frameworks.launcher.step_gate import refuse_unread_code, unread_code  # noqa: E402
 from trainer_hooks.frameworks.options.args import trainer_cell_problems  # noqa: E402
 from trainer_hooks.frameworks.options.lean_steps import needs_of  # noqa: E402
 from trainer_hooks.frameworks.options.trainer_memory import low_memory_problems  # noqa: E402
@@ -148,6 +150,12 @@ def starts(checkout: Path) -> Iterator[tuple[Path, list[str]]]:
             yield path, words
         elif path.suffix == ".py" and re.search(r"(execute|launch)_train\(|ray job submit", text := path.read_text()):
             yield path, ["train", *words] if re.search(r"@app.command\(\)\n(@.*\n)*def train\(", text) else words
+
+
+def import_from(checkout: Path) -> None:
+    """Find modules in the checkout first, as its train.py does. The environment also has an older `miles_plugins`."""
+    sys.path.insert(0, str(checkout))
+    sys.modules.pop("miles_plugins", None)
 
 
 def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> list[str]:
@@ -299,12 +307,21 @@ def exact_problems(directory: str) -> list[str]:
     return []
 
 
+def unread_problems(args: argparse.Namespace, **options: object) -> list[str]:
+    """Return why the launcher's gate for unread code refuses these further options."""
+    try:
+        refuse_unread_code(installed(), argparse.Namespace(**vars(args) | options))
+    except ConfigError as error:
+        return error.problems
+    return []
+
+
 def most_cells(args: argparse.Namespace) -> int | list[str]:
     """Return the largest number of trainer cells that the launcher accepts, or its problems with one."""
 
     def problems(cells: int) -> list[str]:
         own = argparse.Namespace(**vars(args) | {"num_trainer_cells": cells})
-        found = trainer_cell_problems(own)
+        found = trainer_cell_problems(own) + unread_problems(args, num_trainer_cells=cells)
         if FRAMEWORK == "miles" and not found:
             try:
                 importlib.import_module("trainer_hooks.frameworks.miles.options").check_trainer_cells(own)
@@ -342,6 +359,7 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             options = command[next(i for i, word in enumerate(command) if word.endswith(".py")) + 1 :]
             model = config(options, checkout)
             os.chdir(checkout)
+            import_from(checkout)
             args = parse(options, model, Path(directory))
         except ConfigError as error:
             return Example(script, model["model_type"], [_short(line, directory) for line in error.problems])
@@ -352,7 +370,10 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
         unskippable = skip_problems(argparse.Namespace(**vars(args) | {"num_trainer_cells": 1}))
         memory, inexact, cells = estimate_memory(args), exact_problems(directory), most_cells(args)
         in_cells = argparse.Namespace(**vars(args) | {"num_trainer_cells": 1 if isinstance(cells, int) else None})
-        savings = unskippable, low_memory_problems(FRAMEWORK, args), needs_of(FRAMEWORK, in_cells)
+        needs_logits = low_memory_problems(FRAMEWORK, args) + unread_problems(args, low_memory_logprobs=True)
+        unread = list(unread_code(installed(), args).step)
+        needs = {work: unread or options for work, options in needs_of(FRAMEWORK, in_cells).items()}
+        savings = unskippable + unread, needs_logits, needs
         return Example(script, model["model_type"], [], "", memory, inexact, cells, *savings)
 
 
@@ -371,6 +392,7 @@ def examples(checkout: Path) -> Iterator[Example]:
     framework_module("backends.megatron_utils.arguments")
     framework_module("utils.external_utils.command_utils")
     framework_module("backends.sglang_utils.sglang_engine")
+    assert not installed().unread_files, "the tables describe a training step that we have read"
     gc.freeze()  # This makes forking cheap.
     for path, words in starts(checkout):
         yield alone(examine, path, words, checkout)

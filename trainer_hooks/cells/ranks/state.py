@@ -71,13 +71,8 @@ def replicated_weights(model: torch.nn.Module) -> Iterator[Tensor]:
         yield from weight_values(weight)
 
 
-def model_state(model: torch.nn.Module, *, delayed_scaling: bool = False) -> dict[str, Raw | bytes]:
-    """Return the model's own parameters and buffers, and the serialized FP8 scaling history of each module that has one.
-
-    Args:
-        delayed_scaling: Whether the model trains with that recipe. FP8 weights then have a history that matters even
-            before the first forward pass.
-    """
+def model_state(model: torch.nn.Module) -> dict[str, Raw | bytes]:
+    """Return the model's own parameters and buffers, and the serialized extra state of each module that has one."""
     state: dict[str, Raw | bytes] = {
         name: raw_tensor(value)
         for name, value in model.state_dict(keep_vars=True).items()
@@ -85,22 +80,10 @@ def model_state(model: torch.nn.Module, *, delayed_scaling: bool = False) -> dic
     }
     for name, module in model.named_modules():
         if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
-            extra = _with_initial_history(module) if delayed_scaling else module.get_extra_state()
+            extra = module.get_extra_state()
             if isinstance(extra, Tensor) and extra.numel():
                 state[name] = extra.cpu().numpy().tobytes()
     return state
-
-
-def _with_initial_history(module: Any) -> object:
-    """Return a module's extra state, which Transformer Engine would leave empty until the first forward pass."""
-    if not getattr(module, "fp8_meta_tensors_initialized", False):
-        return module.get_extra_state()
-    was_set = module.fp8_meta["fp8_checkpoint"]
-    module.fp8_meta["fp8_checkpoint"] = True
-    try:
-        return module.get_extra_state()
-    finally:
-        module.fp8_meta["fp8_checkpoint"] = was_set
 
 
 def load_model_state(model: torch.nn.Module, state: Mapping[str, Raw | bytes]) -> None:

@@ -167,7 +167,6 @@ def without(args: Namespace, batch: Batch, steps: Sequence[Sequence[int]], rows:
         ],
         episodes=episodes(planned),
         trained_episodes=episodes([row for row in planned if row not in rows]),
-        renames_means=not option(args, "skip_zero_advantages"),
     )
     # The frameworks derive their TFLOPS and tokens per second from these lengths.
     stored = batch[STORED]

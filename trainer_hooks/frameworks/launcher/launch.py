@@ -32,7 +32,7 @@ from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.patches import Original, PatchError, wrapper_of
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
-from trainer_hooks.failures import needed_directory, reject, reject_usage, suggestion
+from trainer_hooks.failures import needed_directory, reject, reject_usage
 from trainer_hooks.frameworks.admin_token import choose_admin_token
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
@@ -46,13 +46,13 @@ from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.launcher.start_check import StartCheck
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions, refuse_unread_code
+from trainer_hooks.frameworks.launcher.unread_options import refuse_unknown, used_parsers
 from trainer_hooks.frameworks.options.args import (
     add_launcher_arguments,
     raise_if,
     trainer_cell_problems,
     wants_megatron,
 )
-from trainer_hooks.frameworks.options.delayed_scaling import warn_about_delayed_scaling
 from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.options.zero_advantages import skip_problems
@@ -61,7 +61,7 @@ from trainer_hooks.frameworks.releases.needs import Feature, Layout
 from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.restart.launches import choose_gpus, handle_failure, watch_launch
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
-from trainer_hooks.frameworks.servers.drafts import announce_speculation
+from trainer_hooks.frameworks.servers.drafts import choose_speculation
 from trainer_hooks.frameworks.servers.interpreter import check_version
 from trainer_hooks.frameworks.servers.nccl import check_nccl
 from trainer_hooks.frameworks.settings import Settings, option
@@ -194,11 +194,11 @@ def install(framework: Framework) -> None:
                 parser.error = partial(reject_usage, parser)  # type: ignore[method-assign, assignment]
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
-        with _explained(framework):
+        with _explained(framework), used_parsers() as used:
             args, parsed = framework.read(lambda: parse_into_scratch(module, lambda: original(add, **more)))
         if framework.parsers is not None:
             seen += framework.parsers()
-            refuse_unknown(sys.argv[1:], args, seen, framework.name)
+            refuse_unknown(sys.argv[1:], seen, used, framework.name)
         installed = framework.installed()
         features = _requested_features(args)
         installed.require(*features)
@@ -217,7 +217,7 @@ def install(framework: Framework) -> None:
                 raise_if(framework.problems(args))
                 check_version(args)
                 check_nccl(args)
-                announce_speculation(args)
+                choose_speculation(args)
                 framework.use_servers(args)
         if args.scratch_dir and installed.has(Feature.INIT_HOOKS):
             add_init_hook(framework.name, args, "trainer_hooks.frameworks.rank.step_lines.install")
@@ -268,19 +268,6 @@ def _check_start(framework: str, installed: Installed, args: argparse.Namespace,
             check.install(framework)
 
 
-def refuse_unknown(
-    argv: Sequence[str], args: argparse.Namespace, parsers: Iterable[argparse.ArgumentParser], framework: str
-) -> None:
-    """Raise a ConfigError for options that the framework would silently ignore, such as misspelled ones."""
-    known = {option for parser in parsers for option in parser._option_string_actions}
-    known |= {"--" + name.replace("_", "-") for name in vars(args)}
-    flags = [text.partition("=")[0] for text in argv if text.startswith("--") and len(text) > 2]
-    unknown = [option for option in flags if not any(name.startswith(option.replace("_", "-")) for name in known)]
-    if unknown:
-        problem = f"{framework} does not know {', '.join(unknown)} and would ignore it"
-        raise ConfigError([problem + suggestion(unknown, known)])
-
-
 def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     """Enable trainer cells, and resume the run in --output-dir if there is one. Raises ConfigError."""
     problems = trainer_cell_problems(args)
@@ -289,7 +276,6 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     if option(args, "recovery_save_interval") and not option(args, "save"):
         problems.append(f"--recovery-save-interval {args.recovery_save_interval} needs a directory; add --save")
     raise_if(problems, "--num-trainer-cells")
-    warn_about_delayed_scaling(args)
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     if only_evaluates := option(args, "num_rollout") == 0:  # An evaluation must not resume or roll back the run.
         args.output_dir = f"{args.output_dir}/evaluations/{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"

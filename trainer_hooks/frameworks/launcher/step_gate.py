@@ -30,7 +30,7 @@ _FINDING = "the trainer of {} runs code that the plugin has not read: {}"
 #: What must hold of the trainer's code, so that each option trains the same weights.
 _INDEPENDENT = (
     "this code reduces nothing over the data-parallel group, which spans only one cell, and keeps no state between steps "
-    "outside the model, the optimizer and `args`, because a replacement cell would lack that state"
+    "outside the model, the optimizer and floating-point values in `args`, because a heal copies nothing else"
 )
 _SOFTMAX = "the loss uses the model's logits only for the logprobs and the entropy of a plain softmax"
 _ZEROS = (
@@ -104,13 +104,13 @@ def gate_omissions(installed: Installed, args: Namespace) -> bool:
     given = [flag for flag, is_given in ((LEAN, args.lean_steps), (SKIP, args.skip_zero_advantages)) if is_given]
     if not given and args.num_trainer_cells is None:  # Only a run with cells gets a hint on these options.
         return False
-    obstacle = installed.obstacle(Feature.LEAN_STEPS)
-    if obstacle and args.lean_steps:
-        logger.warning("%s omits nothing, because %s. %s.", LEAN, obstacle, installed.alternatives())
-        args.lean_steps = False
-        given.remove(LEAN)
+    if obstacle := installed.obstacle(Feature.LEAN_STEPS):
+        for flag in given:
+            logger.warning("%s omits nothing, because %s. %s.", flag, obstacle, installed.alternatives())
+        args.lean_steps = args.skip_zero_advantages = False
+        return False
     if not (unread := unread_code(installed, args).step):
-        return not obstacle
+        return True
     if not given:
         return False
     options = " and ".join(given)
@@ -118,7 +118,7 @@ def gate_omissions(installed: Installed, args: Namespace) -> bool:
     finding = _FINDING.format(installed.version, ", ".join(unread))
     if args.trust_training_step:
         _warn_of_trust(finding, condition, options)
-        return not obstacle
+        return True
     logger.warning(
         "The run omits nothing for %s, because %s. To omit that work, add %s, with which you vouch that %s.",
         *(options, finding, TRUST_STEP, condition),

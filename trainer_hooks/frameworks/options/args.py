@@ -19,6 +19,7 @@ from megatron_rollout.serve.args import model_problems, option_problems
 from megatron_rollout.serve.sglang_variables import variable_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, add_skipping_argument, out_of_range
 from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.options.rules import CELLS, ROLLOUTS, TOKEN, rule_problems
 from trainer_hooks.frameworks.settings import SETTINGS, Settings, option, roles
 from trainer_hooks.samples.zero_advantages import LEAN
@@ -119,7 +120,8 @@ def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
         problems.append(
             f"--rollout-num-gpus-per-engine {engine}: with --colocate an engine must lie within one trainer cell"
         )
-    return problems + rule_problems(args, CELLS)
+    of_roles = (problem for options in options_by_role(args).values() for problem in rule_problems(options, CELLS))
+    return problems + list(dict.fromkeys(of_roles))
 
 
 def wants_megatron(args: argparse.Namespace) -> bool:

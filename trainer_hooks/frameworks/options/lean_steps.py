@@ -15,7 +15,6 @@ from collections.abc import Mapping
 
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.init_hooks import add_init_hook
-from trainer_hooks.frameworks.options.delayed_scaling import uses_delayed_scaling
 from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.options.zero_advantages import skip_obstacles, trainer_functions
 from trainer_hooks.frameworks.settings import Settings, option
@@ -73,9 +72,10 @@ def _given(flags: Mapping[str, object]) -> list[str]:
 
 def _needing_everything(args: Namespace) -> list[str]:
     independent_replicas = "--ft-components train" if "train" in (option(args, "ft_components") or ()) else "--indep-dp"
+    has_delayed_scaling = option(args, "fp8") and option(args, "fp8_recipe") == "delayed"
     return _given(
         {
-            "--fp8-format with the delayed recipe": uses_delayed_scaling(args),  # Every forward pass moves the scales.
+            "--fp8-format with the delayed recipe": has_delayed_scaling,  # Every forward pass moves the scales.
             "--qk-clip": option(args, "qk_clip"),  # Every forward pass records its attention logits.
             # --dump-details implies this option, but Miles' dashboard reads its dumps without the logprobs too.
             "--save-debug-train-data": option(args, "save_debug_train_data") and not option(args, "dump_details"),
@@ -166,12 +166,13 @@ def _listed(names: list[str]) -> str:
 
 
 def use_lean_steps(framework: str, args: Namespace) -> None:
-    """In a training step that may omit work, say what --lean-steps omits, and add the train actors' hook."""
+    """In a training step that may omit work, say what --lean-steps omits, and add both options' init hook."""
     Settings(args).supports_lean_steps = True  # The hint of a run without the option reads this too.
-    if not args.lean_steps or option(args, "debug_rollout_only"):
+    if not (args.lean_steps or args.skip_zero_advantages) or option(args, "debug_rollout_only"):
         return
-    announcement = describe(needs_of(framework, options_by_role(args)["actor"]))
-    if args.skip_zero_advantages:
-        announcement += f" {SKIP} omits its samples in every rollout."
-    print(announcement, file=sys.stderr)
+    if args.lean_steps:
+        announcement = describe(needs_of(framework, options_by_role(args)["actor"]))
+        if args.skip_zero_advantages:
+            announcement += f" {SKIP} omits its samples in every rollout."
+        print(announcement, file=sys.stderr)
     add_init_hook(framework, args, "trainer_hooks.frameworks.rank.lean_steps.install")

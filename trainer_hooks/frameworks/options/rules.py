@@ -127,6 +127,12 @@ RULES: dict[tuple[str, str], list[Rule]] = {
             when=lambda args: args.num_trainer_cells > 1,
         ),
         Rule(
+            "--fp8-recipe delayed",
+            "with FP8, each of several cells would take its scales from its own micro-batches, which changes the "
+            "gradients; use blockwise, tensorwise or one cell",
+            when=lambda args: option(args, "fp8") and args.num_trainer_cells > 1,
+        ),
+        Rule(
             "--check-weights",
             f"only weights that are broadcast to servers of {ROLLOUTS} are compared; leave it out",
             when=lambda args: option(args, "rollout_backend") != "megatron" or args.colocate or _writes_weights(args),

@@ -1,4 +1,4 @@
-"""`--lean-steps` in a train actor: omit a lean rollout's idle forward passes, and rename the means that it changes."""
+"""In a train actor, omit a lean rollout's idle forward passes, and rename the means of any rollout that omits samples."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def install(args: Namespace) -> None:
     actor = importlib.import_module(f"{framework}.backends.megatron_utils.actor")
     model = importlib.import_module(f"{framework}.backends.megatron_utils.model")
     expose_to_patches(actor.MegatronTrainRayActor, _PATCHED_METHODS)
-    omitted_work = omitted(needs_of(framework, args))
+    omitted_work = omitted(needs_of(framework, args)) if args.lean_steps else []
     # Without cells, the framework's driver names its first rollout, or else learns it from these processes.
     first_rollout_id = args.start_rollout_id
     if first_rollout_id is not None and option(args, "use_critic"):
@@ -46,8 +46,8 @@ def install(args: Namespace) -> None:
                     _omit_reference(actor, rank.args, lean)
                 if Work.OLD_LOGPROBS in omitted_work:
                     _omit_old_logprobs(actor, model, rank.args, lean)
-                if shard and shard.skipped and shard.skipped.renames_means:
-                    _rename_means(model, rank, shard.skipped, lean)
+            if shard and shard.skipped:
+                _rename_means(model, rank, shard.skipped, lean)
             return original(rank, rollout_id, *rest, **options)
 
 

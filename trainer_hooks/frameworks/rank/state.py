@@ -34,7 +34,6 @@ from trainer_hooks.cells.ranks.state_transfer import round_trip
 from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.checkpoints.background import finalize_write
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
-from trainer_hooks.frameworks.options.delayed_scaling import check_scaling_history, uses_delayed_scaling
 from trainer_hooks.frameworks.rank.changed_options import ChangedOptions
 from trainer_hooks.frameworks.rank.offloading import Offloading
 from trainer_hooks.frameworks.settings import option
@@ -213,7 +212,6 @@ class StatefulRank(CellRank):
 
         if self.args.num_rollout == 0:  # An evaluation trains nothing, so it does not depend on heals.
             return
-        check_scaling_history(self.args)  # The round trip would fail only after the first rollout has made a history.
         with self._onloaded("check"):
             try:
                 round_trip(self.state, load)
@@ -233,7 +231,7 @@ class StatefulRank(CellRank):
         algorithm, keys, *position = np.random.get_state()
         numpy_state = algorithm, np.asarray(keys).tolist(), *position  # torch loads no arrays from a file.
         state: dict[str, Any] = {
-            "model": [model_state(chunk, delayed_scaling=uses_delayed_scaling(self.args)) for chunk in self.model],
+            "model": [model_state(chunk) for chunk in self.model],
             "optimizer": live_optimizer_state(self.optimizer),
             "scheduler": self.opt_param_scheduler.state_dict(),
             "random": [torch.get_rng_state(), random_states(), random.getstate(), numpy_state],

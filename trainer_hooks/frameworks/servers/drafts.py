@@ -1,4 +1,4 @@
-"""Announce the n-gram speculative decoding that our servers use by default, and enable the frameworks' metrics for it."""
+"""Decide whether our servers use n-gram speculative decoding by default, and enable the frameworks' metrics for it."""
 
 from __future__ import annotations
 
@@ -22,10 +22,35 @@ def makes_ngram_drafts(args: Namespace) -> bool:
     )
 
 
-def announce_speculation(args: Namespace) -> None:
-    """Print a notice if our servers use speculative decoding although no SGLang option has asked for it."""
-    if _has_only_our_drafts(args):
-        print("Speculative decoding with n-gram drafts is on. --no-rollout-drafts turns it off.", file=sys.stderr)
+def option_dropping_late_groups(args: Namespace) -> str:
+    """Return the option with which a run drops the groups that finish late, or "" if it has none."""
+    if option(args, "fully_async"):  # Miles queues the groups beyond a batch, until they are too old.
+        return "--max-weight-staleness" if option(args, "max_weight_staleness") is not None else ""
+    if option(args, "partial_rollout") or option(args, "max_rollouts_ahead"):  # These carry them into the next rollout.
+        return ""
+    if (option(args, "over_sampling_batch_size") or 0) > (option(args, "rollout_batch_size") or 0):
+        return "--over-sampling-batch-size"
+    # These two draw further groups during a rollout, which ends with the first full batch.
+    if option(args, "dynamic_sampling_filter_path"):
+        return "--dynamic-sampling-filter-path"
+    return "--rollout-submission-granularity" if option(args, "rollout_submission_granularity") == "sample" else ""
+
+
+def choose_speculation(args: Namespace) -> None:
+    """Say whether the default speculative decoding is on. Turn it off where it would choose the trained samples.
+
+    N-gram drafts finish repetitive responses first, so a run that drops late groups would train more of those.
+    """
+    if not _has_only_our_drafts(args):
+        return
+    notice = "Speculative decoding with n-gram drafts is on. --no-rollout-drafts turns it off."
+    if (cause := option_dropping_late_groups(args)) and not option(args, "rollout_drafts"):
+        args.no_rollout_drafts = True
+        notice = (
+            f"Speculative decoding is off, because {cause} drops the groups that finish late, and n-gram drafts would "
+            "favor repetitive responses. --rollout-drafts turns it on."
+        )
+    print(notice, file=sys.stderr)
 
 
 def log_acceptance(args: Namespace) -> None:
