@@ -260,6 +260,29 @@ def test_cells_with_dp_resume_with_their_optimizer_state(dense: Path, tmp_path: 
     assert off(run, dense, ()) < 1e-5
 
 
+@pytest.mark.parametrize(("saved", "size", "more"), [(3, 2, ()), pytest.param(2, 1, ("--offload-train",), marks=slime)])
+def test_a_resume_keeps_the_updated_reference(
+    dense: Path, tmp_path: Path, saved: int, size: int, more: tuple[str, ...]
+) -> None:
+    """The reference model becomes the actor after the second rollout. A third moves the actor away from it."""
+    more += ("--use-kl-loss", "--kl-loss-coef", "1", "--kl-loss-type", "k2", "--ref-update-interval", "2")
+    more += ("--ref-load", str(dense / ("iter_0000000" if IS_MILES else "hf")))
+    options = dict(cells=1, size=size, rollouts=saved + 1)
+    with cells_of(
+        dense, tmp_path / "whole", *more, "--save", f"{tmp_path}/saved", "--save-interval", "1", **options
+    ) as (group,):
+        for rollout in range(saved + 1):
+            group.async_train(rollout, rollout_data(group, rollout % ROLLOUTS))
+            if rollout == saved - 1:
+                group.save_model(rollout, force_sync=True)
+        (whole,) = group.cells.on_all(lambda a: a.weights.remote(), 60.0).values()
+    assert len(list(tmp_path.glob("saved/iter_*/reference/*"))) == saved % 2
+    with cells_of(dense, tmp_path / "resumed", *more, "--load", f"{tmp_path}/saved", **options) as (group,):
+        group.async_train(saved, rollout_data(group, saved % ROLLOUTS))
+        (resumed,) = group.cells.on_all(lambda a: a.weights.remote(), 60.0).values()
+    assert distance(whole[0], resumed[0]) == 0
+
+
 @slime
 def test_each_cell_saves_the_data_that_it_trains(dense: Path, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()

@@ -363,17 +363,6 @@ def test_a_resumed_run_keeps_its_wandb_run_and_one_that_starts_over_does_not(arg
     assert run_id(False) != first
 
 
-@pytest.mark.parametrize(
-    ("interval", "warning"), [(2, "until after rollout 5"), (3, "until after rollout 5"), (5, None)]
-)
-def test_a_resume_says_that_a_moved_reference_is_reset(args, caplog, interval, warning):
-    args.ref_update_interval = interval
-    drive(args, range(4))
-    save(args, 3)
-    assert prepare_resume(args)
-    assert warning in caplog.text if warning else "reference" not in caplog.text
-
-
 def test_exclusions_outlive_a_restart_until_an_operator_lifts_them(args):
     with EventLog(drive(args, [0])) as log:
         cell = dict(side="trainer", cell=0, incarnation=1)

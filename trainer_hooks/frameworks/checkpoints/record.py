@@ -70,7 +70,7 @@ class CheckpointRecord:
             """Record what a checkpoint holds."""
             self._layers = _layers_of(chunks)
             parts = [(0, 0)] * dist.get_world_size()
-            dist.all_gather_object(parts, _weights_part(chunks))
+            dist.all_gather_object(parts, weights_part(chunks))
             position = getattr(scheduler, "num_steps", 0)
             model.get_args().trainer_cell_record = _Record(weights=dict(parts), schedule=position)
             original(rollout, chunks, optimizer, scheduler, **options)
@@ -119,7 +119,7 @@ class CheckpointRecord:
         self._position = position
         if self._loaded is None:
             return
-        part, checksum = _weights_part(chunks)
+        part, checksum = weights_part(chunks)
         if self._loaded["weights"].get(part, checksum) != checksum:  # Another layout has other parts.
             raise _damage("other weights", args)
         if Settings(args).resumes_run and position != self._loaded["schedule"]:
@@ -184,7 +184,7 @@ def _parallel_position() -> tuple[tuple[int, int], ...]:
     )
 
 
-def _weights_part(chunks: Sequence[Module]) -> tuple[int, int]:
+def weights_part(chunks: Sequence[Module]) -> tuple[int, int]:
     """Return a number that identifies this rank's part of the model, and a checksum of that part."""
     layers = _layers_of(chunks)
     named = [pair for chunk in chunks for pair in chunk.named_parameters()]

@@ -148,13 +148,6 @@ def _announce(args: Namespace, rollout: int, source: str | None, save: str | Non
     has_moved = save and source and not is_same_directory(source, save)
     moved = f" Its next checkpoints go to the new --save {save}." if has_moved else ""
     logger.warning("Resuming the run in %s after rollout %d, from %s.%s", args.output_dir, rollout, args.load, moved)
-    interval = option(args, "ref_update_interval")
-    if interval and rollout + 1 >= interval and not option(args, "lora_rank"):  # An adapter's checkpoint holds it.
-        logger.warning(
-            "The reference model reverts to --ref-load until after rollout %d, because checkpoints do not hold its "
-            "updates from --ref-update-interval.",
-            ((rollout + 1) // interval + 1) * interval - 1,
-        )
 
 
 def _position_directory(

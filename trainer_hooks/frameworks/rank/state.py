@@ -34,7 +34,9 @@ from trainer_hooks.cells.ranks.state_transfer import round_trip
 from trainer_hooks.cells.supervision.health import Phase, first_line
 from trainer_hooks.frameworks.checkpoints.background import finalize_write
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport, is_complete
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.rank.changed_options import ChangedOptions
+from trainer_hooks.frameworks.rank.moved_reference import has_moved, save_reference, saved_reference
 from trainer_hooks.frameworks.rank.offloading import Offloading
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.trainer_protocols import WeightBackups
@@ -104,9 +106,21 @@ class StatefulRank(CellRank):
             self.keeps_checkpoint = keep_checkpoint
             if not keep_checkpoint:
                 self._writes = rollout_id
+                if self.role == "actor" and has_moved(self.args, rollout_id):
+                    save_reference(self.args, rollout_id, self.model, self._backups())
             with _without(self.args, turned_off), _hide_overwrite_warning(for_recovery):
                 super().save_model(rollout_id, force_sync=force_sync)  # type: ignore[misc]
             return SaveReport(earlier.complete | self._completed(), earlier.failure)
+
+    def restore_reference(self) -> None:
+        """Give the reference model the updates that it had got at the loaded checkpoint."""
+        if self.role != "actor" or not option(self.args, "ref_update_interval"):
+            return
+        rollout = loaded_rollout(self.args)
+        if rollout is not None and has_moved(self.args, rollout) and "ref" in self.weights_backuper.backup_tags:
+            with self._onloaded("check"):
+                self._switch_model("actor")  # The framework has loaded the reference model last.
+                self._load_backup("ref", saved_reference(self.args, rollout, self.model, self._backups()))
 
     def has_finite_weights(self) -> bool:
         """Return whether this rank's weights are free of NaN and infinity.

@@ -124,6 +124,8 @@ class FrameworkRank(StatefulRank):
             chunk.ddp_config.check_for_nan_in_grad = False  # It would raise on one rank and hang the others.
             self.watch_model(chunk, lockstep=True)
             self.padding.watch(chunk)
+        if not place.is_replacement:  # A heal brings it.
+            self.restore_reference()
         self._gpu_meter = GpuMeter()
         if role == "actor" and can_keep_activations(args) and not place.is_replacement:
             self._gpu_meter.watch(self.model)

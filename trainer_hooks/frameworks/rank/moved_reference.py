@@ -1,0 +1,67 @@
+"""Keep the reference model across a resume, once --ref-update-interval has moved it. The frameworks do not save it.
+
+Right after an update, it equals the actor. Otherwise each part of it is saved in the checkpoint's folder `reference`.
+"""
+
+from __future__ import annotations
+
+import logging
+from argparse import Namespace
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn import Module
+
+from megatron_rollout.runtime.directories import replacing
+from trainer_hooks.frameworks.checkpoints.directories import path_of
+from trainer_hooks.frameworks.checkpoints.record import weights_part
+from trainer_hooks.frameworks.settings import option
+
+logger = logging.getLogger(__name__)
+
+type _Backups = Mapping[str, Mapping[str, Any]]
+
+
+def has_moved(args: Namespace, rollout: int | None) -> bool:
+    """Return whether the reference model has been updated by the end of `rollout`. A LoRA checkpoint holds it anyway."""
+    interval = option(args, "ref_update_interval")
+    return bool(interval) and rollout is not None and rollout + 1 >= interval and not option(args, "lora_rank")
+
+
+def save_reference(args: Namespace, rollout: int, chunks: Sequence[Module], backups: _Backups) -> None:
+    """Write the moved reference model before the checkpoint of `rollout` is saved. Collective over the cell."""
+    if "ref" not in backups or _equals_actor(args, rollout):
+        return
+    file = _file(args.save, rollout, chunks)
+    names = [""] * dist.get_world_size()
+    dist.all_gather_object(names, file.name)
+    if names.index(file.name) == dist.get_rank():  # Data-parallel ranks hold the same part.
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with replacing(file) as output:
+            torch.save(backups["ref"], output)
+
+
+def saved_reference(args: Namespace, rollout: int, chunks: Sequence[Module], backups: _Backups) -> Mapping[str, Any]:
+    """Return this rank's part of the reference model at the loaded checkpoint of `rollout`, or {} if it is unknown."""
+    if _equals_actor(args, rollout):
+        return backups["actor"]
+    if (file := _file(args.load, rollout, chunks)).exists():
+        return dict(torch.load(file, map_location="cpu", weights_only=True, mmap=True))
+    logger.warning(
+        "The reference model reverts to --ref-load until its next update, because the checkpoint holds none for this "
+        "layout. To keep it, resume from a rollout at whose end --ref-update-interval has updated it."
+    )
+    return {}
+
+
+def _equals_actor(args: Namespace, rollout: int) -> bool:
+    return bool((rollout + 1) % args.ref_update_interval == 0)
+
+
+def _file(directory: str, rollout: int, chunks: Sequence[Module]) -> Path:
+    """Return the file for this rank's part. Its name has the actor's checksum, so that no other save's is found."""
+    part, checksum = weights_part(chunks)
+    return path_of(directory, rollout) / "reference" / f"{part}-{checksum}.pt"
