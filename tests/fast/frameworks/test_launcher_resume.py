@@ -392,12 +392,10 @@ def test_a_restart_shuts_ray_down_only_to_stop_its_own_node(monkeypatch, is_head
     [
         ({}, []),
         ({"no_save_optim": True}, ["--no-save-optim"]),
-        ({"use_precision_aware_optimizer": True}, ["--dist-ckpt-optim-fully-reshardable"]),
-        ({"use_precision_aware_optimizer": True, "optimizer_cpu_offload": True}, []),
     ],
 )
 def test_options_that_weaken_a_restart_get_a_warning(args, caplog, given, named):
-    vars(args).update({"dist_ckpt_optim_fully_reshardable": True, "optimizer_cpu_offload": False} | given)
+    vars(args).update(given)
     prepare_resume(args)
     assert [message.partition(":")[0] for message in caplog.messages] == named
 

@@ -98,6 +98,8 @@ def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule):
         # These options meet the condition of every rule.
         others = dict(colocate=False, debug_train_only=False, num_trainer_cells=2, context_parallel_size=2)
         others |= dict(moe_router_bias_update_rate=0.001)
+        others |= dict(save="saved", use_precision_aware_optimizer=True, async_save=True)
+        others |= dict(actor_num_nodes=1, actor_num_gpus_per_node=4)
         others["fp8"] = rule.name == "fp8_recipe"
         args = Namespace(**others | {"update_weight_transport": "disk", rule.name: value})
         return rule_problems(args, feature, framework)
@@ -108,6 +110,23 @@ def test_a_rule_rejects_its_option_and_nothing_else(feature, framework, rule):
     assert not rejected or problems([rejected, "other"]) == [problem]
     for value in (None, False, 0, "", *rule.allowed, *(["other"] if rejected else [])):
         assert problems(value) == []
+
+
+@pytest.mark.parametrize(
+    "works",
+    [
+        dict(optimizer_cpu_offload=True, async_save=False),
+        dict(no_save_optim=True, num_trainer_cells=4),
+        dict(lora_rank=8),
+    ],
+)
+def test_only_saves_that_would_fail_are_refused(works):
+    options = dict(save="saved", dist_ckpt_optim_fully_reshardable=True, use_precision_aware_optimizer=True)
+    options |= dict(async_save=True, custom_megatron_post_save_hook_path="own.hook")
+    options |= dict(actor_num_nodes=1, actor_num_gpus_per_node=4, num_trainer_cells=2)
+    for framework in (rules.BOTH, "miles"):
+        assert len(rule_problems(Namespace(**options), rules.CELLS, framework)) == 1
+        assert rule_problems(Namespace(**options | works), rules.CELLS, framework) == []
 
 
 def test_settings_are_plain_values_that_copies_do_not_share():

@@ -52,8 +52,10 @@ def prepare_resume(args: Namespace) -> bool:
     roles = options_by_role(args)
     saving_roles = [role_args for role_args in roles.values() if option(role_args, "save")]
     Settings(args).save_directories = tuple(os.path.abspath(role_args.save) for role_args in saving_roles)
-    for warning in set(map(_weakness, saving_roles)) - {""}:
-        logger.warning(warning)
+    if any(option(role, "no_save_optim") and not option(role, "lora_rank") for role in saving_roles):
+        logger.warning(
+            "--no-save-optim: a restart from a checkpoint resets the optimizer's moments and master weights."
+        )
     _warn_if_unprotected(args)
     if not path.exists():
         note_missing_log(args, path)
@@ -195,23 +197,6 @@ def _warn_if_unprotected(args: Namespace) -> None:
             "This run has one trainer cell and saves no checkpoints, so the failure of any trainer GPU loses all its "
             "training. Add --save DIRECTORY and --save-interval N, or use two cells."
         )
-
-
-def _weakness(args: Namespace) -> str:
-    """Return a warning if a role's saves would fail or a restart from them would lose state, and else ""."""
-    if option(args, "lora_rank"):  # Cells save an adapter's whole state themselves.
-        return ""
-    if option(args, "async_save") and option(args, "custom_megatron_post_save_hook_path"):
-        return (
-            "--async-save: with --custom-megatron-post-save-hook-path, Miles finalizes a save on one rank alone, so a "
-            "cell of several ranks hangs. Leave one of them out."
-        )
-    if option(args, "no_save_optim"):
-        return "--no-save-optim: a restart from a checkpoint resets the optimizer's moments and master weights."
-    on_gpu = option(args, "use_precision_aware_optimizer") and not args.optimizer_cpu_offload
-    if on_gpu and args.dist_ckpt_optim_fully_reshardable:
-        return "--dist-ckpt-optim-fully-reshardable: Megatron cannot restart the precision-aware optimizer from it."
-    return ""
 
 
 def keep_wandb_run(args: Namespace, resumes: bool) -> None:

@@ -74,6 +74,18 @@ def _trains_mtp_layers(args: Namespace) -> bool:
     return bool(option(args, "enable_mtp_training")) or not is_patched
 
 
+def _saves_precision_aware_state(args: Namespace) -> bool:
+    """Return whether Megatron's checkpoints hold the state of a precision-aware optimizer on the GPUs."""
+    saves_optimizer = option(args, "save") and not (option(args, "no_save_optim") or option(args, "lora_rank"))
+    is_on_gpu = option(args, "use_precision_aware_optimizer") and not option(args, "optimizer_cpu_offload")
+    return bool(saves_optimizer and is_on_gpu)
+
+
+def _several_ranks_save_asynchronously(args: Namespace) -> bool:
+    is_asynchronous = option(args, "async_save") and not option(args, "lora_rank")  # Cells save an adapter themselves.
+    return bool(is_asynchronous and args.actor_num_nodes * args.actor_num_gpus_per_node > args.num_trainer_cells)
+
+
 def _all(flags: str, remedy: str) -> list[Rule]:
     return [Rule(flag, remedy) for flag in flags.split()]
 
@@ -114,6 +126,11 @@ RULES: dict[tuple[str, str], list[Rule]] = {
         Rule("--check-lora-weight-equal", "the servers have no adapter checksums; leave it out", when=_sends_adapter),
     ],
     (CELLS, BOTH): [
+        Rule(
+            "--dist-ckpt-optim-fully-reshardable",
+            "Megatron cannot load the precision-aware optimizer from such a checkpoint; leave it out",
+            when=_saves_precision_aware_state,
+        ),
         Rule("--release-train", "trainer cells keep their processes; leave it out"),
         Rule("--update-weight-mode delta", "any cell must be able to send the complete weights; use full"),
         Rule("--rollout-data-transport nixl", "the driver splits batches; use object-store"),
@@ -141,6 +158,11 @@ RULES: dict[tuple[str, str], list[Rule]] = {
         Rule("--moe-router-load-balancing-type quantile_balancing", "cells would drift apart; use aux_loss"),
     ],
     (CELLS, "miles"): [
+        Rule(
+            "--custom-megatron-post-save-hook-path",
+            "with --async-save, a cell of several ranks hangs in its first save; leave one of them out",
+            when=_several_ranks_save_asynchronously,
+        ),
         *_all(
             "--keep-old-actor --multi-lora --enable-witness --check-weights --control-server-port "
             "--rematerialize-param-from-master-weight",
