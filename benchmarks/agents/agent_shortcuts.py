@@ -29,8 +29,9 @@ def _extend_hashes(hashes: list[int], tokens: Sequence[int], block_size: int) ->
         hashes.append(last := hash((last, block)) & (2**63 - 1))
 
 
-def _check_availability(context: Any, request: Any) -> tuple[bool, bool, bool]:
-    match = context._compute_prefix_match(request, request.remaining_prompt_length)
+def _check_availability(context: Any, request: Any, prefill_chunk_length: int | None = None) -> tuple[bool, bool, bool]:
+    length = request.remaining_prompt_length if prefill_chunk_length is None else prefill_chunk_length
+    match = context._compute_prefix_match(request, length)
     allocator = context.kv_block_allocator
     idle = np.count_nonzero(allocator.block_ref_counts.numpy()[match.matched_block_ids] == 0)
     return (

@@ -28,6 +28,7 @@ _OFF = ("false", "0", "[]")
 def sample_digest(args: Namespace, prompts: Iterable[Any] | None = None) -> dict[str, str]:
     """Return the value of each option that affects samples, as JSON text. `prompt_data` gets a hash of `prompts`."""
     option = vars(args).get
+    names: tuple[str, ...]
     if not option("max_rollouts_ahead"):
         names = (*_GENERATION, *_REWARDS, "rollout_function_path")
     else:  # Rewards are computed before a rollout is due only if a dynamic sampling filter needs them.

@@ -12,6 +12,7 @@ from copy import deepcopy
 from io import BufferedReader, StringIO, TextIOWrapper
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 from trainer_hooks.migrations.built_in import legacy_conversation
 from trainer_hooks.trainer.prompt_values import Columns, respelled
@@ -68,6 +69,7 @@ def _sliced[T](items: Iterable[T], part: slice) -> Iterable[T]:
 def _read(name: str, source: str, columns: Columns, part: slice) -> Iterator[tuple[str, object]]:
     try:
         with open(name, "rb") as raw:
+            file: BufferedReader[Any]
             file = BufferedReader(gzip.GzipFile(fileobj=raw)) if raw.peek().startswith(b"\x1f\x8b") else raw
             read = _parquet_records if file.peek().startswith(b"PAR1") else _text_records
             yield from read(file, source, columns, part)
@@ -124,7 +126,7 @@ def _table_records(text: str, source: str, columns: Columns) -> Iterator[tuple[s
             raise ValueError(f"{source}, line {start + 1}: two columns are called {name!r}; rename one")
         logging.getLogger(__name__).warning("%s has two columns called %r; only the last is read.", source, name)
     is_plain = delimiter == "\t" and _has_plain_quotes(lines[start:], source, legacy=columns.legacy)
-    quoting = csv.QUOTE_NONE if is_plain else csv.QUOTE_MINIMAL
+    quoting: Any = csv.QUOTE_NONE if is_plain else csv.QUOTE_MINIMAL
     is_padded = f"{delimiter} " in lines[start]
     rows = csv.reader(lines[start + 1 :], delimiter=delimiter, skipinitialspace=is_padded, quoting=quoting, strict=True)
     where = f"{source}, line {start + 2}"

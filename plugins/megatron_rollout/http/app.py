@@ -218,7 +218,7 @@ def _protocol() -> type[asyncio.Protocol] | Literal["h11"]:
             self._header_bytes = 0
             super().on_body(body)
 
-        def data_received(self, data: bytes) -> None:
+        def data_received(self, data: bytes | memoryview) -> None:
             self._header_bytes += len(data)
             super().data_received(data)
             if self._header_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():

@@ -30,7 +30,7 @@ def with_draft_layer(a: Architecture, engine: EngineConfig) -> Architecture:
     """Return the architecture to use for estimating weight memory, in which an MTP head counts as one more layer."""
     if engine.speculative_algorithm != "mtp":
         return a
-    experts = a.experts and _ExpertsWithHead(**vars(a.experts) | {"layers": a.experts.layers | {a.num_layers}})
+    experts = a.experts and replace(_ExpertsWithHead(**vars(a.experts)), layers=a.experts.layers | {a.num_layers})
     return replace(a, num_layers=a.num_layers + 1, experts=experts)
 
 

@@ -383,7 +383,9 @@ def test_non_finite_logprobs_serialize_to_valid_json():
 
 
 def test_missing_request_body_times_out(caplog):
-    head = b"POST /generate HTTP/1.1\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{"
+    head = (
+        b"POST /generate HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{"
+    )
     with served(FakeEngine(TOKENIZER), body_timeout_s=0.2) as handle:
         with socket.create_connection((handle.host, handle.port), timeout=120) as slow:
             slow.sendall(head)

@@ -18,6 +18,7 @@ from types import SimpleNamespace
 import torch
 import triton
 from triton.backends.compiler import GPUTarget
+from triton.backends.nvidia.compiler import get_ptxas
 from triton.runtime.jit import JITFunction
 
 from megatron_rollout.kernels.exact import attention, products
@@ -93,7 +94,7 @@ def is_serialized(kernel):
     """Return whether ptxas waits after each tensor core instruction, as it does if a register is read too early."""
     with tempfile.TemporaryDirectory() as directory:
         (source := Path(directory, "kernel.ptx")).write_text(kernel.asm["ptx"])
-        command = [triton.knobs.nvidia.ptxas.path, "-v", "--gpu-name=sm_90a", source, "-o", source.with_suffix(".o")]
+        command = [get_ptxas(90).path, "-v", "--gpu-name=sm_90a", source, "-o", source.with_suffix(".o")]
         return "serialized" in subprocess.run(command, capture_output=True, text=True, check=True).stderr
 
 

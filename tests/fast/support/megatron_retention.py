@@ -13,7 +13,12 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
-_HELPERS = ("get_checkpoint_name", "get_checkpoint_tracker_filename", "_async_delete_checkpoint_impl")
+_HELPERS = (
+    "get_checkpoint_name",
+    "get_checkpoint_tracker_filename",
+    "_should_delete_previous_checkpoint",
+    "_async_delete_checkpoint_impl",
+)
 
 
 class _Stub:
@@ -48,6 +53,7 @@ def _code():
 
 def finish_save(directory, rollout, retain_interval):
     """Do what Megatron does once the files of a checkpoint are written. Its deletion runs in the foreground."""
+    options = _Stub(save=str(directory), save_retain_interval=retain_interval)
     names = _Names(
         __builtins__=vars(builtins) | {"__import__": _Stub()},
         os=os,
@@ -56,7 +62,9 @@ def finish_save(directory, rollout, retain_interval):
         open_file=open,
         maybe_msc=SimpleNamespace(os=os, open=open),
         threading=SimpleNamespace(Thread=lambda target, args: SimpleNamespace(start=lambda: target(*args))),
-        args=_Stub(save=str(directory), save_retain_interval=retain_interval),
+        args=options,
+        checkpoint=options,  # From 0.21 on, Megatron reads this section of its run config instead of `args`.
+        save_root=str(directory),
         save_dir=str(directory),
         iteration=rollout,
         release=False,

@@ -27,6 +27,7 @@ def _mend_interpreter() -> None:
     """Patch Triton's interpreter so that it runs our kernels.
 
     - Triton 3.6 calls int() on one-element arrays, which numpy 2.4 rejects.
+    - It gives a comparison the type of its operands, so a scalar one is broadcast as integers, which 3.9 rejects as a mask.
     - It cannot take an integer modulo a tensor's size.
     - It patches its language again for each launch, and computes overflow checks that it then ignores. Both take longer
       than the kernels.
@@ -35,7 +36,7 @@ def _mend_interpreter() -> None:
     - So are exponentials and logarithms, which in float32 may depend on numpy's version.
     """
     import numpy as np
-    from triton.language import constexpr
+    from triton.language import constexpr, int1
     from triton.language.semantic import TritonSemantic
     from triton.runtime import interpreter
 
@@ -49,6 +50,12 @@ def _mend_interpreter() -> None:
     def in_double(function: Any) -> Any:
         return lambda self, x: self.unary_op(x, lambda data: function(data, dtype=np.float64).astype(data.dtype))
 
+    splat = interpreter.InterpreterBuilder.create_splat
+
+    def splat_keeping_booleans(self: Any, kind: Any, x: Any) -> Any:
+        return splat(self, kind, interpreter.TensorHandle(x.data, int1) if x.data.dtype == bool else x)
+
+    interpreter.InterpreterBuilder.create_splat = splat_keeping_booleans
     interpreter.InterpreterBuilder.create_dot = dot
     for name in ("exp", "exp2", "log"):
         setattr(interpreter.InterpreterBuilder, f"create_{name}", in_double(getattr(np, name)))

@@ -22,7 +22,7 @@ from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.checkpoints.retention import delete_unused_open_samples
 from trainer_hooks.frameworks.settings import Settings, load_function, option
 from trainer_hooks.migrations.open_samples import migrate_open_samples
-from trainer_hooks.samples.ahead import OpenRollouts, Response
+from trainer_hooks.samples.ahead import OpenRollouts
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class KeepsOpenSamples:
         self._options = args
         self.groups_per_draw = args.over_sampling_batch_size
         #: The groups that the rollout function has, as they were drawn, by the index of their first sample.
-        self.drawn_groups: dict[int, list[Response]] = {}
+        self.drawn_groups: dict[int, list[Any]] = {}
         #: The drawn groups that have passed the filter, as the framework has returned them.
         self.passed_groups: dict[int, list[Any]] = {}
         #: What a server has said about its context and its cache.

@@ -28,7 +28,8 @@ _RECIPIENT = re.compile(r"\bto=([^\s<]+)")
 def message_reader(tools: Tools, *, parser: str, tags: ReasoningTags, **options: Any) -> MessageReader:
     """Return the chat response parser for a model: gpt-oss's Harmony reader, or else a plain `MessageReader`."""
     if tags is HARMONY or parser == HARMONY_FORMAT:
-        return _HarmonyReader(tools, **options | {"prefix": ""})
+        options["prefix"] = ""
+        return _HarmonyReader(tools, **options)
     return MessageReader(tools, parser=parser, tags=tags, **options)
 
 

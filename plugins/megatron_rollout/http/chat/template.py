@@ -202,7 +202,8 @@ def _template_message(message: dict[str, Any], where: str, keep_parts: bool) -> 
             else {"type": "text", "text": _part_text(part, f"{where}.content.{i}")}
             for i, part in enumerate(message["content"])
         ]
-        plain = plain_message(message | {"content": ""}, where) | {"content": parts}
+        plain = plain_message(message | {"content": ""}, where)
+        plain["content"] = parts
     else:
         plain = plain_message(message, where)
     for call, original_call in zip(plain.get("tool_calls", ()), message.get("tool_calls") or (), strict=True):
