@@ -18,6 +18,8 @@ from megatron_rollout.runtime.threads import in_daemon_thread
 
 #: Megatron truncates and rewrites this file after a checkpoint is complete.
 TRACKER = "latest_checkpointed_iteration.txt"
+#: megatron-core 0.21 loads the checkpoint that this file names, and reads the tracker file only if this one is missing.
+_TRAIN_STATE = "latest_train_state.pt"
 #: The last file of a distributed checkpoint.
 _MARK = "metadata.json"
 #: The tracker and the last file for LoRA. Given Megatron's tracker, Miles alone would look for a whole model, and fail.
@@ -113,6 +115,7 @@ def track(directory: str, rollout: int) -> None:
     """Make the tracker file name the checkpoint of `rollout`."""
     if tracked(directory) != rollout:
         name = _ADAPTER_TRACKER if holds_adapter(directory, rollout) else TRACKER
+        Path(directory, _TRAIN_STATE).unlink(missing_ok=True)
         write_atomically(Path(directory, name), str(rollout))
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 from types import ModuleType
 
 from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.checkpoints.directories import TRACKER
 from trainer_hooks.frameworks.checkpoints.identity import resumed_rollout
 
 
@@ -21,3 +23,15 @@ def load_chosen_checkpoint(model: ModuleType) -> None:
         tracked = original(tracker, *arguments, **options)
         rollout = resumed_rollout(model.get_args(), os.path.dirname(tracker))
         return tracked if rollout is None else (rollout, False)
+
+    checkpointing = importlib.import_module("megatron.training.checkpointing")
+    if not hasattr(checkpointing, "_resolve_load_iteration"):
+        return
+
+    @wrapper_of("megatron.training.checkpointing", "_resolve_load_iteration", params=("load_dir", "ckpt_step"))
+    def resolve_by_tracker(original: Original, load_dir: str | None, *, ckpt_step: int | None = None) -> object:
+        """Follow the tracker file as the driver does, although megatron-core 0.21 prefers `latest_train_state.pt`."""
+        if load_dir is None or not os.path.isfile(tracker := os.path.join(load_dir, TRACKER)):
+            return original(load_dir, ckpt_step=ckpt_step)
+        rollout, is_release = checkpointing.read_metadata(tracker)
+        return ckpt_step or rollout, is_release, tracker

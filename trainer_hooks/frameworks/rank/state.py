@@ -6,6 +6,7 @@ import contextlib
 import functools
 import logging
 import random
+import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -320,10 +321,15 @@ def _hide_overwrite_warning(for_recovery: bool) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _without(args: Namespace, names: Sequence[str]) -> Iterator[None]:
-    """Turn these options off within the block."""
-    previous = {name: value for name in names if (value := option(args, name))}
-    vars(args).update({name: False if value is True else None for name, value in previous.items()})
-    try:
+    """Turn these options of a save off within the block.
+
+    From 0.21 on, Megatron reads them from its run config, into which the framework has copied `args` at its start.
+    """
+    run_config = getattr(sys.modules.get("megatron.training.global_vars"), "_GLOBAL_RUN_CONFIG", None)
+    with contextlib.ExitStack() as restore:
+        for options in (args, run_config.checkpoint) if run_config else (args,):
+            for name in names:
+                if value := getattr(options, name, None):
+                    restore.callback(setattr, options, name, value)
+                    setattr(options, name, False if value is True else None)
         yield
-    finally:
-        vars(args).update(previous)
