@@ -2,8 +2,8 @@
 
 Run it with the Python of the training job. That environment receives the plugin and nothing else, which is enough for
 trainer cells and --lean-steps with SGLang. For --rollout-backend megatron, also give a DIRECTORY. The rollout servers get
-their own environment there, with the tested versions of all dependencies, except that NCCL is the training job's. Run it
-again to upgrade, and after changing the job's torch.
+their own environment there, with the job's Python and NCCL and otherwise the versions of pins/gpu.txt. Run it again to
+upgrade, and after changing the job's torch.
 """
 
 import argparse
@@ -33,7 +33,7 @@ def run(*words: object) -> None:
     """Print and run a command, and exit if it fails."""
     command = [str(word) for word in words]
     print("+", shlex.join(command), flush=True)
-    if status := subprocess.run(command, cwd=SOURCE).returncode:  # In SOURCE, uv applies the pins of pyproject.toml.
+    if status := subprocess.run(command).returncode:
         sys.exit(f"error: the command above failed with status {status}")
 
 
@@ -47,12 +47,10 @@ def find_uv(scratch: str) -> str:
     return os.path.join(scratch, "bin", "uv")
 
 
-def _tested(*packages: str) -> list[str]:
-    """Return the requirements that pin these packages to their tested versions."""
-    import tomllib  # An older Python must get as far as the check of its version.
-
-    pins = tomllib.loads((SOURCE / "pyproject.toml").read_text())["tool"]["uv"]["constraint-dependencies"]
-    return [pin for pin in pins if pin.partition("==")[0] in packages]
+def _pins(torch_backend: str | None) -> str:
+    """Return the constraints of the servers' environment. Another torch build needs other CUDA libraries."""
+    lines = (SOURCE / "pins/gpu.txt").read_text().splitlines(keepends=True)
+    return "".join(line for line in lines if not (torch_backend and line.startswith(("cuda-", "nvidia-"))))
 
 
 def _nccl_of(python: Path | str) -> tuple[str, str] | None:
@@ -82,15 +80,17 @@ def _match_nccl(uv: str, python: Path) -> None:
     )
 
 
-def _install_servers(uv: str, directory: Path, cpu: bool, torch_backend: str | None) -> Path:
+def _install_servers(scratch: str, directory: Path, cpu: bool, torch_backend: str | None) -> Path:
     """Create or upgrade the servers' environment, and return its Python."""
     python = directory / "bin" / "python"
-    run(uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, directory)
+    uv = find_uv(scratch)
+    outside = [uv, "--directory", scratch]  # Inside the checkout, uv would apply the checkout's newer pins.
+    run(*outside, "venv", "--quiet", "--allow-existing", "--python", sys.executable, directory)
     (directory / MARKER).touch()
+    Path(scratch, "pins.txt").write_text(_pins(torch_backend))
     backend = ["--torch-backend", torch_backend] if torch_backend else []
-    # Another torch build needs other CUDA libraries than the pinned ones.
-    pins = ["--no-config", *_tested("torch", "megatron-core")] if backend else []
-    run(uv, *_UV_INSTALL, "--python", python, *backend, *pins, "." if cpu else ".[gpu]")
+    plugin = SOURCE if cpu else f"{SOURCE}[gpu]"
+    run(*outside, *_UV_INSTALL, "--python", python, "--constraints", "pins.txt", *backend, plugin)
     _match_nccl(uv, python)
     return python
 
@@ -106,6 +106,12 @@ def main() -> None:
     directory = args.directory and args.directory.resolve()
     if sys.version_info < (3, 12):  # noqa: UP036
         parser.error(f"the plugin needs Python 3.12 or later, but {sys.executable} is {sys.version.split()[0]}")
+    newest = (SOURCE / ".python-version").read_text().strip()
+    if sys.version_info[:2] > tuple(map(int, newest.split("."))):
+        parser.error(
+            f"{sys.executable} is Python {sys.version.split()[0]}, but the plugin needs Ray, whose tested release has no "
+            f"build beyond {newest}; run this with the training job's Python, which must be 3.12 to {newest}"
+        )
     if directory is None:
         if args.cpu or args.torch_backend:
             parser.error("--cpu and --torch-backend concern the servers' environment; also give its DIRECTORY")
@@ -115,11 +121,11 @@ def main() -> None:
     doctor: list[object] = [sys.executable, "-m", "trainer_hooks.doctor"]
     with tempfile.TemporaryDirectory() as scratch:
         if directory:
-            doctor += ["--rollout-python", _install_servers(find_uv(scratch), directory, args.cpu, args.torch_backend)]
+            doctor += ["--rollout-python", _install_servers(scratch, directory, args.cpu, args.torch_backend)]
         if importlib.util.find_spec("pip"):
-            run(sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--force-reinstall", ".")
+            run(sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--force-reinstall", SOURCE)
         else:
-            run(find_uv(scratch), *_UV_INSTALL, "--python", sys.executable, "--no-deps", ".")
+            run(find_uv(scratch), *_UV_INSTALL, "--python", sys.executable, "--no-deps", SOURCE)
     print(f"\nInstalled. Check it with:\n  {shlex.join(map(str, doctor))}")
 
 

@@ -1,17 +1,20 @@
 #!/usr/bin/env bash
 # make_env.sh sglang|areal|nemo-rl|agents DIR
 # Makes DIR, an environment with SGLang 1.0.1 or AReaL 1.0.4 and what their launcher and client import, or with what a
-# checkout of NeMo RL imports. Run it with the project's environment active: DIR borrows torch and the other large packages
-# from there. SGLang's gets the plugin as a wheel. That for agents has litellm, LangChain and verifiers.
+# checkout of NeMo RL imports. DIR borrows torch and the other large packages from .venv/oldest, because SGLang and AReaL
+# have no build for the checkout's Python. SGLang's gets the plugin as a wheel.
+# That for agents has litellm, LangChain and verifiers.
 set -euo pipefail
 [[ "${1-} $#" =~ ^(sglang|areal|nemo-rl|agents)\ 2$ ]] || { sed -n 2p "$0" >&2; exit 2; }
 project=$(cd "$(dirname "$0")/../.." && pwd)
 python=$2/bin/python
-install() { uv pip install -q --no-config --python "$python" "$@"; }
+install() { python3 -m uv pip install -q --no-config --python "$python" "$@"; }
 packages() { "$1" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 
-uv venv -q --allow-existing --python "$(command -v python)" "$2"
-packages python >"$(packages "$python")/borrowed.pth"
+oldest=$project/.venv/oldest
+"$project/tests/make_oldest_env.sh" "$oldest"
+python3 -m uv venv -q --no-project --allow-existing --python "$oldest/bin/python" "$2"
+packages "$oldest/bin/python" >"$(packages "$python")/borrowed.pth"
 if [[ $1 == sglang ]]; then
   install --no-deps --reinstall-package megatron-rollout "$project" sglang==1.0.1 torchvision==0.26.0
   install blake3 gguf ipython meteorjson msgspec nvidia-ml-py openai==2.8.0 partial-json-parser psutil pybase64 \

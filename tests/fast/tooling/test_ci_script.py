@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 SCRIPT = (Path(__file__).parents[3] / ".ci/run").read_text()
-#: Both processes run this in place of their parts. Like the parts for miles-rl, it has a process substitution.
+#: Both processes run this in place of their parts. Its process substitution changes `$!`.
 TAKE_PARTS = "take_parts() { mapfile lines < <(true); [[ $BASH_SUBSHELL != $failing ]]; }"
 
 

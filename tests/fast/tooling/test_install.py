@@ -5,6 +5,7 @@ import runpy
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -35,12 +36,25 @@ def test_without_a_directory_the_installer_creates_no_environment(monkeypatch, c
     monkeypatch.setattr(sys, "argv", ["install.py"])
     main()
     (command,) = commands
-    assert {sys.executable, "install", "--no-deps", "."} <= set(command)
+    assert {sys.executable, "install", "--no-deps", ROOT.resolve()} <= set(command)
     assert capsys.readouterr().out.endswith(" -m trainer_hooks.doctor\n")
     monkeypatch.setattr(sys, "argv", ["install.py", "--cpu"])
     with pytest.raises(SystemExit):
         main()
     assert "also give its DIRECTORY" in capsys.readouterr().err and len(commands) == 1
+
+
+@pytest.mark.parametrize("words", [[], ["servers"]])
+def test_the_installer_names_ray_as_the_reason_why_a_python_is_too_new(run, monkeypatch, capsys, words):
+    newest = (ROOT / ".python-version").read_text().strip()
+    main = runpy.run_path(str(ROOT / "install.py"))["main"]
+    too_new = (3, int(newest.partition(".")[2]) + 1, 0)
+    main.__globals__.update(run=None, sys=SimpleNamespace(version_info=too_new, version="3.x", executable="python3"))
+    monkeypatch.setattr(sys, "argv", ["install.py", *words])
+    with pytest.raises(SystemExit):
+        main()
+    error = capsys.readouterr().err
+    assert "needs Ray" in error and f"must be 3.12 to {newest}" in error and os.listdir() == []
 
 
 @pytest.mark.parametrize(
@@ -69,13 +83,16 @@ def test_the_servers_get_the_trainers_nccl_unless_their_torch_cannot_load_it(tmp
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("more", [[], ["pip"]])
 def test_the_installer_adds_only_the_plugin(run, more):
-    run("uv", "venv", "-q", "--python", sys.executable, "trainer")
+    run("uv", "venv", "-q", "--python", "3.12", "trainer")  # The frameworks' images have it.
     run("uv", "pip", "install", "-q", "--python", "trainer", "--no-deps", "numpy<2", "megatron-core==0.19.2", *more)
     before = run("uv", "pip", "freeze", "--python", "trainer").splitlines()
     run("trainer/bin/python", ROOT / "install.py", "servers", "--cpu")
     (added,) = set(run("uv", "pip", "freeze", "--python", "trainer").splitlines()) ^ set(before)
     assert added.startswith("megatron-rollout")
-    assert "torch==" in run("uv", "pip", "freeze", "--python", "servers")
+    servers = set(run("uv", "pip", "freeze", "--python", "servers").splitlines())
+    (unpinned,) = servers - set((ROOT / "pins/gpu.txt").read_text().splitlines())
+    assert unpinned.startswith("megatron-rollout") and any(line.startswith("torch==") for line in servers)
+    assert run("servers/bin/python", "-V") == run("trainer/bin/python", "-V")
     assert run("trainer/bin/megatron-rollout", "--version") == run("servers/bin/megatron-rollout", "--version")
 
 
