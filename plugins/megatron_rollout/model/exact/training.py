@@ -131,7 +131,7 @@ class _Layer:
 
         def backward(x: Tensor, grad: Tensor) -> None:
             with self._routed(chosen):
-                out, _ = self._ordinary(hidden_states=x, **options)
+                out, _ = self._ordinary(x, **options)
                 if expected is not None:
                     self._compare(x.detach(), out.detach(), expected)
                 torch.autograd.backward(out, grad)
