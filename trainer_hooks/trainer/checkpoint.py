@@ -310,6 +310,7 @@ class Checkpoints:
             **{name: getattr(self.args, name) for name in sorted(KEPT_OPTIONS)},
             "warmed_up": getattr(self.args, "warmed_up", None),
             "model": model_dimensions(self.args),
+            "configs": getattr(self.args, "configs", {}),
             "shards": shards(self.args),
             "rollout_id": end.rollout_id,
             "version": self.actor.version,

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.config_summary import changed_settings, summarize_config
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.weights import WeightMap, hf_shapes
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, check_digest
@@ -107,6 +108,17 @@ def model_dimensions(args: argparse.Namespace) -> dict[str, int]:
     return {name: value for name, value in vars(args).items() if name in _DIMENSIONS}
 
 
+def model_configs(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the settings of the models' configs, such as their RoPE, which no weight's shape shows."""
+    critic = {f"the critic's {key}": value for key, value in summarize_config(args.critic_load).items()}
+    return summarize_config(args.hf_checkpoint) | critic
+
+
+def saves_where_it_loads(args: argparse.Namespace) -> bool:
+    """Return whether `--load` is the directory in which this run saves its checkpoints."""
+    return args.load is not None and Path(args.load).resolve() == save_directory(args).resolve()
+
+
 def goes_on(args: argparse.Namespace) -> bool:
     """Return whether `--load` resumes the run whose event log is in the output directory."""
     log = Path(args.output_dir) / "events.jsonl"
@@ -157,8 +169,7 @@ def check_checkpoints(args: argparse.Namespace, prompts: PromptData) -> None:
     if args.load is not None:
         _check_load(args, prompts)
     directory = save_directory(args)
-    saves_where_it_loads = args.load is not None and Path(args.load).resolve() == directory.resolve()
-    if (args.save or args.save_interval) and not saves_where_it_loads and (checkpoints := complete(directory)):
+    if (args.save or args.save_interval) and not saves_where_it_loads(args) and (checkpoints := complete(directory)):
         option = "--save" if args.save else "--output-dir"
         raise ValueError(
             f"{option}: {directory} holds checkpoints of another run, up to {checkpoints[-1].name}; "
@@ -181,11 +192,17 @@ def _check_load(args: argparse.Namespace, prompts: PromptData) -> None:
     settings = _settings_of_ranks(checkpoint, state) | state.get("model", {})
     current: dict[str, Any] = model_dimensions(args) | {"use_distributed_optimizer": args.use_distributed_optimizer}
     current["dtype"] = training_dtype(args)
-    if changed := [f"{name} {old} (now {current[name]})" for name, old in settings.items() if old != current[name]]:
+    if changed := changed_settings(settings, current):
         raise ValueError(f"--load: {checkpoint} was saved with {', '.join(changed)}; use its model and options")
     for role in ("actor", "critic") if args.use_critic else ("actor",):
         if files := state["files"].get(role):
             _check_weights(args, checkpoint / role, sorted(files), critic=role == "critic")
+    changed = changed_settings(state.get("configs", {}), model_configs(args))
+    if changed and (goes_on(args) or saves_where_it_loads(args)):
+        raise ValueError(
+            f"--load: {checkpoint} was trained with {', '.join(changed)}; use its model, or change that setting in a "
+            f"new run, with --load {args.load}, a new --output-dir and a new --save"
+        )
     if goes_on(args):
         deque(iter_events(Path(args.output_dir) / "events.jsonl"), maxlen=0)  # Reading verifies the log.
         Spill(Path(args.output_dir) / "spill", args).check_formats()

@@ -19,6 +19,7 @@ from trainer_hooks.samples.zero_advantages import SHARE
 from trainer_hooks.trainer.advice import saving_advice, step_times
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
+from trainer_hooks.trainer.export import note_owner
 from trainer_hooks.trainer.initial_policy import keep_initial_policy
 from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rollout import (
@@ -74,6 +75,8 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
     """Run `--num-rollout` rollouts from where `--load` left off (or from the start)."""
     checkpoints = Checkpoints(job.args, runtime.run, runtime.groups, job.prompts)
     runtime.can_recover = checkpoints.can_recover
+    if job.args.save_hf:
+        note_owner(job.args.save_hf, runtime.run)
     try:
         _train(job, runtime, checkpoints, report)
     except KeyboardInterrupt:

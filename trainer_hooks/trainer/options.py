@@ -213,7 +213,11 @@ def _add_run(parser: argparse.ArgumentParser) -> None:
     add("--save", directory, "Checkpoint directory (default: OUTPUT_DIR/checkpoints with --save-interval).")
     add("--save-interval", count, "Rollouts between checkpoints.")
     add("--load", directory, "Resume from the newest complete checkpoint in this directory.")
-    add("--save-hf", directory, "Export the final policy in Hugging Face format to this empty directory.")
+    add(
+        "--save-hf",
+        directory,
+        "Export the final policy in Hugging Face format. It replaces only this run's earlier export.",
+    )
     add = option_group(parser, "Advanced: layout and run")
     add("--trainer-cell-size", count, "Ranks per trainer cell (default: TP x PP x CP).")
     fewer = "GPU fraction per process. Below 1, single-rank cells share a GPU, which is useful for testing."

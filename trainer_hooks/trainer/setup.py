@@ -18,7 +18,7 @@ from megatron_rollout.config.flags import field_values
 from megatron_rollout.config.rollout import LayoutConfig, RolloutConfig
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.runtime.device import gpu_count, on_gpu
-from megatron_rollout.runtime.directories import claim, lock, set_aside
+from megatron_rollout.runtime.directories import lock, set_aside
 from trainer_hooks.cells.faults import parse_fault
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.trainer.advice import warn_about_options, warn_about_prompts
@@ -28,9 +28,11 @@ from trainer_hooks.trainer.checkpoint_files import (
     first_day,
     goes_on,
     loaded_state,
+    model_configs,
     resume_interrupted,
 )
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
+from trainer_hooks.trainer.export import check_target
 from trainer_hooks.trainer.initial_policy import find_initial_policy
 from trainer_hooks.trainer.on_policy import REPLAY_NOTICE, drop_routing_replay
 from trainer_hooks.trainer.options import (
@@ -94,6 +96,7 @@ def prepare(args: argparse.Namespace) -> Job:
         tokenizer = read_tokenizer(args)
         prompts, held_out, warmup = read_prompts(args, tokenizer)
         check_checkpoints(args, prompts)
+        args.configs = model_configs(args)
         find_initial_policy(args)
         for data in filter(None, (prompts, held_out)):
             check_types(args, data.prompts, data.option)
@@ -141,17 +144,6 @@ def lock_directories(args: argparse.Namespace, opened: ExitStack) -> None:
         except BlockingIOError:
             raise OSError(f"{option}: another run is writing {directory}") from None
         locked.add(os.path.realpath(directory))
-
-
-def check_target(args: argparse.Namespace) -> None:
-    """Raise ValueError if `--save-hf` would overwrite an input model or mix with unrelated files."""
-    for option, source in {"--hf-checkpoint": args.hf_checkpoint, "--critic-load": args.critic_load}.items():
-        if source is not None and os.path.realpath(source) == os.path.realpath(args.save_hf):
-            raise ValueError(f"--save-hf {args.save_hf} is {option}, which it would replace")
-    try:
-        claim(Path(args.save_hf))
-    except ValueError as error:
-        raise ValueError(f"--save-hf: {error}") from error
 
 
 def _has_own_task(args: argparse.Namespace) -> bool:

@@ -4,9 +4,13 @@ import json
 
 import pytest
 
+from megatron_rollout.model.checkpoint import INDEX
+from megatron_rollout.runtime.directories import STAGING, publish, stage
 from trainer_hooks.events.log import EventLog
+from trainer_hooks.trainer.export import note_owner
 from trainer_hooks.trainer.options import parse_args
 from trainer_hooks.trainer.setup import prepare
+from trainer_hooks.trainer.task import task_options
 
 SAVING = "--output-dir runs/default --save-interval 2"
 
@@ -52,3 +56,43 @@ def test_commands_that_started_over_in_earlier_releases_still_do(output, saves, 
     assert start(SAVING if saves else "--output-dir runs/default").args.load is None
     assert (output / "events.jsonl.1").exists()
     assert ("up to rollout 2 cannot be resumed" in caplog.text) == saves
+
+
+def export(directory, run=None):
+    """Leave what a run leaves in its --save-hf. Earlier releases did not name the `run`."""
+    stage(directory)
+    if run:
+        note_owner(str(directory), run)
+    (directory / STAGING / INDEX).write_text("{}")
+    publish(directory, last=INDEX)
+
+
+@pytest.mark.e2e
+def test_only_the_run_that_has_written_an_export_replaces_it(output, tmp_path):
+    for name in ("first", "second", None):
+        export(tmp_path / f"of-{name}", name)
+    for own in ("of-first", "of-None"):
+        assert start(f"{SAVING} --save-hf {own}").args.load
+        with pytest.raises(ValueError, match=f"--save-hf: .*/{own} holds the export of another run; choose a new"):
+            start(f"--output-dir other --save-hf {own}")
+    with pytest.raises(ValueError, match="of-second holds the export of another run"):
+        start(f"{SAVING} --save-hf of-second")
+    in_place = f"--output-dir other --load {output}/checkpoints --save {output}/checkpoints --save-hf of-first"
+    assert start(in_place).args.load
+    note_owner("of-first", "other")  # That launch ends before its first checkpoint.
+    assert start(in_place).args.load
+
+
+@pytest.mark.e2e
+def test_a_resume_with_another_rope_is_refused_but_a_new_run_may_change_it(output):
+    state, config = output / "checkpoints/rollout-0000001/run.json", output / "task/checkpoint/config.json"
+    state.write_text(json.dumps(json.loads(state.read_text()) | {"configs": start(SAVING).args.configs}))
+    assert start(SAVING).args.load
+    settings = json.loads(config.read_text())
+    settings["rope_parameters"]["rope_theta"] = 500.0
+    config.write_text(json.dumps(settings))
+    with pytest.raises(ValueError, match=r"was trained with rope_theta 10000.0 \(now 500.0\); .* a new --output-dir"):
+        start(SAVING)
+    task = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in task_options(output / "task").items())
+    longer = f"--output-dir longer --load {output}/checkpoints {task} --warmup-steps 1 --rollout-max-response-len 4"
+    assert start(longer).args.configs["rope_theta"] == 500
