@@ -30,6 +30,10 @@ def test_two_experiments_with_one_save_directory(dense, tmp_path):
 
     status, output = launch(dense, tmp_path, "b", f"{INTERRUPTED} --entropy-coef 5")
     assert status == 1 and f"--save {tmp_path}/save has the checkpoints of another run" in output, output[-4000:]
+    assert not (tmp_path / "b/events.jsonl").exists()
+    status, output = launch(dense, tmp_path, "b", f"{INTERRUPTED} --entropy-coef 5 --save {tmp_path}/of-b")
+    assert status == 1, output[-4000:]
+    shutil.copytree(tmp_path / "of-b", tmp_path / "save", dirs_exist_ok=True)
 
     before = (tmp_path / "a/events.jsonl").read_bytes()
     status, output = launch(dense, tmp_path, "a")
@@ -43,7 +47,8 @@ def test_two_experiments_with_one_save_directory(dense, tmp_path):
     assert saved == [first["saves_as"], first["saves_as"], second["saves_as"]]
 
     status, output = launch(dense, tmp_path, "c", f"--load {tmp_path}/save")  # As in slime's scripts.
-    assert status == 0 and "This run also continues from them" in output, output[-4000:]
+    assert status == 0, output[-4000:]
+    assert [event["rollout_id"] for event in read_events(tmp_path / "c/events.jsonl") if event.kind == "loaded"] == [1]
 
 
 @pytest.mark.only("slime")

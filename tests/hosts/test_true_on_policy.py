@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import functools
 import importlib
 import json
 import logging
@@ -14,6 +15,7 @@ import torch
 import transformers
 from delta_job import replace_by_delta
 from framework_runs import LIMIT_S
+from installed_framework import installed
 from interpreted_kernels import servers_python, use_interpreter
 from launched import logprob_differences, train
 from moe_job import make_moe_job
@@ -26,8 +28,9 @@ from tests.chaos.testbed.job import options as local_layers
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import iter_events
-from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
+from trainer_hooks.frameworks.launcher.on_policy import use_exact_training
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
+from trainer_hooks.frameworks.options.rope import use_rope_scaling
 from trainer_hooks.frameworks.settings import Settings
 
 #: The script's own init hook must still run. Few and short micro-batches save the interpreter's time.
@@ -233,6 +236,7 @@ def exact_arguments(args, *options):
     given = ["--true-on-policy", "--rollout-backend", "megatron", *options]
     vars(args).update(vars(add_launcher_arguments(argparse.ArgumentParser()).parse_args(given)))
     use_exact_training(FRAMEWORK, args)
+    use_rope_scaling(FRAMEWORK, installed(), args)
 
 
 @contextlib.contextmanager
@@ -312,6 +316,40 @@ def job_with_rope(directory, rope):
     return directory
 
 
+@torch.no_grad()
+def distance_from_transformers(job, logprobs):
+    """Return the largest error of the responses' `logprobs`, which are keyed by their samples' tokens."""
+    model = transformers.AutoModelForCausalLM.from_pretrained(job / "hf", dtype=torch.float32)
+    errors = []
+    for tokens, row in logprobs.items():
+        ids = torch.tensor(tokens)
+        expected = model(ids[None]).logits[0, :-1].log_softmax(1).gather(1, ids[1:, None])[-len(row) :, 0]
+        errors.append(float((torch.tensor(row) - expected).abs().max()))
+    return max(errors)
+
+
+@pytest.mark.only("slime")
+@pytest.mark.parametrize("kind", SCALED_ROPE)
+@pytest.mark.parametrize("layers", ["local", pytest.param("transformer_engine", marks=pytest.mark.transformer_engine)])
+def test_without_the_option_the_trainer_has_the_logprobs_of_transformers(tmp_path, kind, layers):
+    rope, options = SCALED_ROPE[kind]
+    job, errors = job_with_rope(tmp_path, rope), {}
+    options += f" --make-vocab-size-divisible-by 2 --use-kl-loss --ref-load {job}/hf"
+    command = local_layers if layers == "local" else with_transformer_engine
+    for launcher in (False, True):
+        with Harness(job, *options.split(), options=command) as host:
+            if launcher:
+                use_rope_scaling(FRAMEWORK, installed(), host.args)
+            host.start(actor=Recording)
+            call(host.worlds, "train", 0, host.batch(0, dp_size=1))
+            ((recorded,),) = call(host.worlds, "recorded")
+        errors[launcher] = max(
+            distance_from_transformers(job, recorded[name]) for name in ("log_probs", "ref_log_probs")
+        )
+    print(f"{kind}: the largest error is {errors[True]:.1e}, and {errors[False]:.1e} in the framework alone")
+    assert errors[True] < 1e-5 < 1e-3 < errors[False]
+
+
 @pytest.mark.only("slime")
 @pytest.mark.transformer_engine
 @pytest.mark.parametrize(("kind", "kl"), [("yarn", 0.0), ("llama3", 0.0), ("llama3", 0.1)])
@@ -321,29 +359,9 @@ def test_the_trainer_has_the_rope_of_the_checkpoint(tmp_path, kind, kl):
     job = job_with_rope(tmp_path, rope)
     options += f" --make-vocab-size-divisible-by 2 --use-kl-loss --kl-loss-coef {kl} --ref-load {job}/hf"
     (exact,), (plain,) = (record(job, options, exact=flag, layers=with_transformer_engine) for flag in (True, False))
-    model = transformers.AutoModelForCausalLM.from_pretrained(job / "hf", dtype=torch.float32)
-
-    @torch.no_grad()
-    def error(logprobs):
-        found = []
-        for tokens, row in logprobs.items():
-            ids = torch.tensor(tokens)
-            expected = model(ids[None]).logits[0, :-1].log_softmax(1).gather(1, ids[1:, None])[-len(row) :, 0]
-            found.append((torch.tensor(row) - expected).abs().max())
-        return max(found)
-
+    error = functools.partial(distance_from_transformers, job)
     assert max(error(exact["log_probs"]), error(exact["ref_log_probs"])) < 1e-5 < 1e-3 < error(plain["log_probs"])
     assert (exact["ref_log_probs"] == exact["log_probs"]) == bool(kl)
-
-
-@pytest.mark.parametrize(
-    ("rope", "options", "warns"),
-    [({}, "", False), (LLAMA_3_1, "--use-rope-scaling", False), (LLAMA_3_1, "", True)]
-    + [(*case, True) for case in SCALED_ROPE.values()],
-)
-def test_without_the_option_a_rope_that_the_trainer_lacks_is_a_warning(tmp_path, caplog, rope, options, warns):
-    warn_about_rope(Harness(job_with_rope(tmp_path, rope), *options.split()).args)
-    assert ("scales RoPE" in caplog.text) == warns
 
 
 @pytest.mark.only("slime")

@@ -137,7 +137,7 @@ class CaseRuns:
         if self._image.framework == "slime":  # Miles cannot load a Hugging Face folder without megatron-bridge.
             options += ["--load", str(model)]
         words = f"{_TRAINING} {case.options} {plugin_options}".split()
-        return options + [word.format(run=directory, no_checkpoint=self._no_checkpoint) for word in words]
+        return options + [word.format(run=directory) for word in words]
 
 
 def _replaying(recording):

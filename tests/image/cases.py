@@ -67,7 +67,7 @@ CASES = (
     ),
     Case(
         "recorded-critic",
-        "--advantage-estimator ppo --load {no_checkpoint}",  # slime cannot load a critic from a Hugging Face folder.
+        "--advantage-estimator ppo --load=",  # slime cannot load a critic from a Hugging Face folder.
         kills=("before_vote:SIGKILL:critic:0@1", "after_step:SIGKILL:trainer:1@1"),
         frameworks=_BOTH,
     ),

@@ -173,10 +173,11 @@ KINDS: dict[str, Kind] = {
         "The cells of a role have started in slime or Miles, from the training checkpoint of `rollout_id` (null: from "
         'none). identity: the one that it carries ("": none; null: unreadable). saves_as: the identity that this driver '
         "gives its own checkpoints. load_options: those that the user has given for this role. save: the "
-        "directory of its checkpoints. positions: that of the dataset positions. retains: in release 1898d3d, its "
-        "[--save-retain-interval, --save-interval]. options: a digest of the launcher's command line.",
+        "directory of its checkpoints. positions: that of the dataset positions. exports: its --save-hf. "
+        "retains: in release 1898d3d, its [--save-retain-interval, --save-interval]. options: a digest of the "
+        "launcher's command line.",
         {"role": str, "rollout_id": (int, None), "identity": (str, None), "saves_as": str},
-        {"load_options": dict, "save": str, "positions": str, "retains": list, "options": str},
+        {"load_options": dict, "save": str, "positions": str, "exports": str, "retains": list, "options": str},
         durable=True,
     ),
     "checkpoint_began": Kind(

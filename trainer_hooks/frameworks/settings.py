@@ -87,6 +87,8 @@ class Settings:
     init_hooks: tuple[str, ...] = ()
     #: What the user has given for each role, as in `checkpoints/load_options.py`.
     load_options: dict[str, Any] | None = None
+    #: The model's settings, as in `checkpoints/same_model.py`. A resume compares them with those in its checkpoint.
+    model: dict[str, Any] | None = None
     #: `restart_state.options_digest` of the launcher. An actor that writes the event log has another command line.
     options_digest = ""
     #: The command line's --save, where the dataset position goes even if the roles have their own.

@@ -38,15 +38,16 @@ def set_frequencies(model: Any, a: Architecture) -> None:
         layer.self_attention.register_forward_pre_hook(_with_own_angles, with_kwargs=True)
 
 
-def use_checkpoint_rope(model: Any, a: Architecture) -> None:
+def use_checkpoint_rope(model: Any, a: Architecture) -> bool:
     """Apply the checkpoint's RoPE scaling from `a`, and YaRN's attention factors, to a `GPTModel` that a framework built.
 
-    The frameworks cannot pass these parameters to Megatron. A model with another kind or width of RoPE is left unchanged.
+    The frameworks cannot pass these parameters to Megatron. A model with another kind or width of RoPE is left unchanged,
+    and the result is then False.
     """
     width = int(a.head_dim * a.rotary_share)
     rope = getattr(model, "rotary_pos_emb", None)
     if rope is None or type(rope).__name__ != "RotaryEmbedding" or 2 * len(rope.inv_freq) != width:
-        return
+        return False
     set_frequencies(model, a)
     factor = a.attention_scale * a.head_dim**-0.5 / (model.config.softmax_scale or a.head_dim**-0.5)
 
@@ -58,6 +59,7 @@ def use_checkpoint_rope(model: Any, a: Architecture) -> None:
         for name, module in model.named_modules():
             if name.endswith(".core_attention"):
                 module.register_forward_pre_hook(scale_queries)
+    return True
 
 
 def frequencies(a: Architecture, rope: dict[str, Any], head_dim: int) -> Tensor:

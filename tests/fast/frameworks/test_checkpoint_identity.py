@@ -18,12 +18,19 @@ from trainer_hooks.frameworks.checkpoints.identity import identity_of
 from trainer_hooks.frameworks.settings import Settings
 
 
+def overwrite(root, rollouts):
+    """Copy another run's checkpoints over those in --save. The launcher would not let that run save there."""
+    other = Experiment(root / "other", "b")
+    other.launch(rollouts)
+    shutil.copytree(other.save, root / "save", dirs_exist_ok=True)
+
+
 @pytest.mark.parametrize("killed", ["", "before", "after"])
 @pytest.mark.parametrize("other", ["cells", "baseline"])
 def test_a_checkpoint_that_another_run_has_overwritten_is_refused(tmp_path, other, killed):
     first = Experiment(tmp_path, "a")
     first.launch(2, killed)
-    Experiment(tmp_path, "b").launch(2) if other == "cells" else run_baseline(first.save, 2)
+    overwrite(tmp_path, 2) if other == "cells" else run_baseline(first.save, 2)
     with pytest.raises(ConfigError, match="of rollout 1, belongs to another run, .* None of this run's is left"):
         first.launch(1)
 
@@ -46,7 +53,7 @@ def test_a_copy_with_other_file_times_is_loaded(tmp_path, caplog):
 def test_the_error_names_a_checkpoint_that_is_left(tmp_path):
     run = Experiment(tmp_path, "a")
     run.launch(3)
-    Experiment(tmp_path, "b").launch(1)
+    overwrite(tmp_path, 1)
     with pytest.raises(ConfigError, match="last one there is of rollout 2. To continue from a checkpoint"):
         run.launch(1)
     track(run.save, 2)
@@ -57,17 +64,9 @@ def test_the_checkpoint_that_a_run_began_with_is_refused_once_it_is_replaced(tmp
     run_baseline(tmp_path / "save", 2)
     run = Experiment(tmp_path, "a", in_place=True)
     assert [run.launch(1, "before"), run.launch(1, "before")] == [2, 2] and run.problems() == []
-    Experiment(tmp_path, "b").launch(2)
+    overwrite(tmp_path, 2)
     with pytest.raises(ConfigError, match="belongs to another run"):
         run.launch(1)
-
-
-@pytest.mark.parametrize("in_place", [False, True])
-def test_a_new_run_warns_about_the_checkpoints_that_are_there(tmp_path, caplog, in_place):
-    run_baseline(tmp_path / "save", 2)
-    Experiment(tmp_path, "a", in_place=in_place).launch(0)
-    (warning,) = caplog.messages
-    assert "has the checkpoints of another run" in warning and ("also continues from them" in warning) == in_place
 
 
 def test_a_run_warns_once_about_another_that_began_to_save_later(tmp_path, caplog):
@@ -90,7 +89,7 @@ def test_a_run_of_an_earlier_release_resumes_but_not_from_a_later_releases_run(t
         patched.setattr(resume, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex="")))
         run.launch(2)
     assert identity_of(run.save, 1) == "" and run.launch(1, "before") == 2 and run.is_right and run.problems() == []
-    Experiment(tmp_path, "b").launch(2)
+    overwrite(tmp_path, 2)
     with pytest.raises(ConfigError, match="belongs to another run"):
         run.launch(1)
 

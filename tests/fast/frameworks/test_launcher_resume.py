@@ -144,16 +144,6 @@ def test_a_critic_does_not_resume_from_the_actors_checkpoint(args, critic):
         prepare_resume(args)
 
 
-def test_roles_that_save_to_one_directory_are_warned_and_not_resumed(args, critic, caplog):
-    critic.save = args.save
-    assert not prepare_resume(args)
-    assert "will not be able to resume" in caplog.text
-    drive(args, (0, 1))
-    save(args, 1)
-    with pytest.raises(ConfigError, match="critic overwrites the actor's checkpoints"):
-        prepare_resume(args)
-
-
 def test_a_reduced_run_grows_only_after_both_roles_have_saved_synchronously(args):
     args.num_critic_only_steps, args.num_rollout = 0, 6
     run = host_run.Run(args.output_dir, 1, False, ())

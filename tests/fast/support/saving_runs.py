@@ -102,7 +102,7 @@ class Trainer:
         file = path / (_ADAPTER if self.args.lora_rank else "common.pt")
         file.parent.mkdir(parents=True, exist_ok=True)
         self.script.point("write")
-        options = Namespace(**{SETTINGS: getattr(self.args, SETTINGS, None)})
+        options = Namespace(**{name: getattr(self.args, name, None) for name in (SETTINGS, "save", "save_hf")})
         torch.save({"args": options, "weights": self.weights}, file)
         if not self.args.lora_rank:
             (path / "__0_0.distcp").write_text("shard")

@@ -1,7 +1,9 @@
 """Saves and resumes of slime and Miles with trainer cells.
 
-Start with `retention.py`, which decides what may be deleted or overwritten, and with `resume.py`, which decides what a
-launch loads. Most modules run in the driver. `record.py`, `background.py` and `loading.py` run in the train actors, and
+Start with `resume.choose_start`, which decides what a launch loads, and `destinations.py`, which decides where it may
+write. Both also apply without cells. `retention.py` decides what a run may then delete or overwrite.
+
+Most modules run in the driver. `record.py`, `background.py` and `loading.py` run in the train actors, and
 `data_position.py` and `open_samples.py` in the rollout manager.
 
 Terms:

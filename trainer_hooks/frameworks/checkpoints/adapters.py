@@ -12,7 +12,7 @@ import json
 from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.events.formats import ADAPTER_STATE_FORMAT, check_format
@@ -31,6 +31,7 @@ class Manifest(TypedDict):
         layout: The result of `layout_of`.
         digests: The digest of each rank's state file.
         adapter: The digest of one of Miles' files, which changes if Miles alone overwrites the checkpoint.
+        model: The base model's settings, as in `same_model.py`. Releases up to 0.6.0 lack them.
     """
 
     format: int
@@ -38,6 +39,7 @@ class Manifest(TypedDict):
     layout: dict[str, object]
     digests: list[str]
     adapter: str
+    model: NotRequired[dict[str, Any]]
 
 
 def layout_of(args: Namespace, cell_size: int) -> dict[str, object]:
@@ -69,6 +71,7 @@ def write_manifest(checkpoint: Path, args: Namespace, digests: Sequence[str]) ->
         layout=layout_of(args, len(digests)),
         digests=list(digests),
         adapter=_adapter_digest(checkpoint),
+        model=Settings(args).model or {},
     )
     write_atomically(checkpoint / ADAPTER_MARK, json.dumps(manifest, indent=1))
 

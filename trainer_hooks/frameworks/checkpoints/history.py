@@ -12,7 +12,7 @@ from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay
-from trainer_hooks.frameworks.checkpoints.roles import options_by_role, overwrite_each_other
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.settings import option
 
 
@@ -43,7 +43,7 @@ class History(LogReplay):
         """
         roles = options_by_role(args)
         saved = {role: set(self.checkpoints(role, roles)) for role in roles}
-        if (overwrite_each_other(roles) and saved["actor"]) or any(map(self.is_displaced, roles, roles.values())):
+        if any(map(self.is_displaced, roles, roles.values())):
             return set()
         points = {role: saved[role] | self.started_from(role_args) for role, role_args in roles.items()}
         loaded = loaded_rollout(roles["actor"])
@@ -125,6 +125,10 @@ class History(LogReplay):
         is_first_save = any(is_same_directory(args.save, path) for path in self.save_directories[role][:1])
         was_there = is_first_save and max(times.values(), default=0.0) < self.first.time
         return not was_there and not (latest is not None and self._began_with(args.save, latest))
+
+    def knows(self, directory: str) -> bool:
+        """Return whether the checkpoints in `directory` end with one that this run has saved, or has begun to save."""
+        return bool(finish_times(directory)) and not self._has_other_runs(directory)
 
     def _has_other_runs(self, directory: str | None) -> bool:
         """Return whether `directory` has no checkpoint of this run, and its tracker file names one of another run.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import warnings
 from argparse import Namespace
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,26 +20,29 @@ from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
 
-SHARED_DIRECTORY = (
-    "Runs that save in one directory overwrite each other's checkpoints, and then cannot resume. Give each experiment its "
-    "own --save."
-)
-
 
 def identity_of(directory: str, rollout: int) -> str | None:
     """Return the identity (ID) of the driver that wrote a checkpoint, or None if its options cannot be read.
 
     The identity is "" for a checkpoint of the framework alone, or of a release up to 24cfd57.
     """
-    path = path_of(directory, rollout)
+    if directories.holds_adapter(directory, rollout):
+        return _read(adapters.identity_of, path_of(directory, rollout))
+    options = saved_options(directory, rollout)
+    return None if options is None else Settings(options).checkpoint_identity
+
+
+def saved_options(directory: str, rollout: int) -> Namespace | None:
+    """Return the options with which Megatron wrote a checkpoint, or None if it has none that can be read."""
+    return (_read(_common_state, path_of(directory, rollout)) or {}).get("args")
+
+
+def _read[T](reader: Callable[[Path], T], path: Path) -> T | None:
     try:
-        if directories.holds_adapter(directory, rollout):
-            return adapters.identity_of(path)
-        options = _common_state(path).get("args")
+        return reader(path)
     except Exception as error:  # A save may have stopped anywhere. Megatron reports damage if it loads the file.
         logger.warning("Cannot tell which run has written %s: %r", path, error)
         return None
-    return None if options is None else Settings(options).checkpoint_identity
 
 
 def loaded_rollout(args: Namespace) -> int | None:

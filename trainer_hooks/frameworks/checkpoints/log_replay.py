@@ -28,6 +28,7 @@ class LogReplay:
         excluded_gpus: The GPUs that the run must not use, as (Ray's node ID, GPU index).
         known_saves: The rollout and the driver of each save that was begun, and of each rollout that was rolled back.
         save_directories: By role, the --save of each launch. Releases up to 1898d3d did not log it.
+        exports: The actor's --save and --save-hf in each launch that had both. Releases up to 0.6.0 did not log that.
         completed: By role, the rollout and the directory of each logged checkpoint that was not rolled back.
         trained_by: The identity of the driver that has trained each rollout.
         trained_with: The `options_digest` of each launch that has committed a step. Releases up to 50edc53b have None.
@@ -48,6 +49,7 @@ class LogReplay:
         self.excluded_gpus.update(excluded_gpus)
         self.known_saves: set[tuple[int, str]] = set()
         self.save_directories: dict[str, list[str]] = defaultdict(list)
+        self.exports: list[tuple[str, str]] = []
         self.completed: dict[str, list[tuple[int, str]]] = defaultdict(list)
         self.trained_by: dict[int, str] = {}
         self.trained_with: set[str | None] = set()
@@ -77,6 +79,8 @@ class LogReplay:
         self._position_directories[self._driver] = event.get("positions")
         if directory := event.get("save"):
             self.save_directories[role].append(directory)
+            if role == "actor" and event.get("exports"):
+                self.exports.append((directory, event["exports"]))
         if not self.accepted:
             self.origins[role] = event["rollout_id"], event["identity"]
 

@@ -6,7 +6,7 @@ from argparse import Namespace
 
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_complete, latest_in
 from trainer_hooks.frameworks.checkpoints.history import History
-from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.settings import option
 
 
@@ -43,8 +43,8 @@ def explain_loss(history: History, args: Namespace) -> str:
     trained = history.trained
     lost = f"the training of rollouts {min(trained)} to {max(trained)} is lost" if trained else "no step was taken"
     roles = options_by_role(args)
-    if overwrite_each_other(roles):
-        return f"There is no usable checkpoint, and {lost}. {SHARED_SAVE}"
+    if "critic" in roles and set(dict(history.completed["actor"]).values()) & set(history.save_directories["critic"]):
+        return f"The actor and the critic have overwritten each other's checkpoints in one --save, and {lost}."
     if (unreachable := history.unreachable_latest(args)) and (points := history.resume_points(args)):
         unreached = (
             f"Its latest checkpoint, of rollout {unreachable[0]}, was saved in {unreachable[1]}, but --load and --save "

@@ -1,4 +1,4 @@
-"""Continue a slime or Miles run from its last checkpoint, in the same event log."""
+"""Decide what a launch of slime or Miles loads, and continue a run from its last checkpoint in the same event log."""
 
 from __future__ import annotations
 
@@ -8,20 +8,23 @@ import os
 import uuid
 from argparse import Namespace
 from collections.abc import Collection, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.runtime.directories import set_aside, write_atomically
 from trainer_hooks.events.log import EventLog, LogCorrupt, LogInUse
 from trainer_hooks.frameworks.checkpoints import directories, load_options
+from trainer_hooks.frameworks.checkpoints.destinations import check_destinations
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, position_file
 from trainer_hooks.frameworks.checkpoints.history import History
-from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
 from trainer_hooks.frameworks.checkpoints.refusals import choices, explain_loss, explain_undone_rollback, remedy_for
 from trainer_hooks.frameworks.checkpoints.restart_checks import note_checkpoint, note_initial_weights, note_missing_log
-from trainer_hooks.frameworks.checkpoints.roles import SHARED_SAVE, options_by_role, overwrite_each_other
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.checkpoints.same_model import check_model, describe_model
 from trainer_hooks.frameworks.restart_state import RestartState, options_digest
 from trainer_hooks.frameworks.settings import Settings, option
 
@@ -29,6 +32,54 @@ logger = logging.getLogger(__name__)
 
 #: The options of each role of the run that this process resumes, by output directory and role.
 _resumed: dict[tuple[Path, str], Namespace] = {}
+
+
+@dataclass(frozen=True)
+class Start:
+    """What a launch loads.
+
+    Attributes:
+        roles: The options with which each role loads.
+        rollout: The rollout after which the run in --output-dir resumes, or None if the launch begins a run.
+        sources: In a resume, the directory of each role's checkpoint, or None if the run has only begun with it.
+        positions: In a resume, the directory of the dataset position.
+        starts_over: Whether the launch discards training for which the run has no checkpoint.
+        keeps_log: Whether a start-over stays in the present event log, because one role has saved. Only that log says
+            that the run may overwrite this checkpoint.
+    """
+
+    roles: Mapping[str, Namespace]
+    rollout: int | None = None
+    sources: Mapping[str, str | None] | None = None
+    positions: str | None = None
+    starts_over: bool = False
+    keeps_log: bool = False
+
+
+def choose_start(args: Namespace, history: History) -> Start:
+    """Decide what a launch loads, and check that it may write where its options say. This changes no file.
+
+    Args:
+        history: The event log in --output-dir, which is empty for a new run and without cells.
+
+    Raises:
+        ConfigError: The run cannot use the checkpoints in --save, a new load option conflicts with it, or its dataset
+            position is lost. Or the launch would train another model, or overwrite another run's files.
+    """
+    roles = options_by_role(args)
+    start = Start(roles) if history.first is None else _continue_log(args, history)
+    last = start.rollout if start.rollout is not None else loaded_rollout(start.roles["actor"])
+    first = option(start.roles["actor"], "start_rollout_id")
+    if first is None:
+        first = 0 if last is None else last + 1
+    check_destinations(roles, history, first)
+    check_model(start.roles, resumes=start.rollout is not None)
+    return start
+
+
+def prepare_without_cells(args: Namespace) -> None:
+    """Check a launch that has no event log, and make its checkpoints record its model. Raises ConfigError."""
+    Settings(args).model = describe_model(choose_start(args, History(())).roles["actor"])
 
 
 def prepare_resume(args: Namespace) -> bool:
@@ -41,37 +92,58 @@ def prepare_resume(args: Namespace) -> bool:
         Whether the run resumes from a checkpoint.
 
     Raises:
-        ConfigError: The earlier run is still active, its log is damaged, or it cannot use the checkpoints in --save. Or
-            a load option is new and conflicts with the run, or the checkpoint has lost its dataset position. Or the
+        ConfigError: The earlier run is still active, its log is damaged, or `choose_start` refuses the launch. Or the
             launcher has restarted the run, and its log, its latest checkpoint or its initial weights are not as before.
     """
-    path = Path(args.output_dir) / "events.jsonl"
-    Settings(args).checkpoint_identity = driver = uuid.uuid4().hex[:12]
-    Settings(args).options_digest = options_digest()
+    settings = Settings(args)
+    settings.checkpoint_identity = driver = uuid.uuid4().hex[:12]
+    settings.options_digest = options_digest()
     replace(RestartState.current(), driver=driver).make_current()
     roles = options_by_role(args)
     saving_roles = [role_args for role_args in roles.values() if option(role_args, "save")]
-    Settings(args).save_directories = tuple(os.path.abspath(role_args.save) for role_args in saving_roles)
+    settings.save_directories = tuple(os.path.abspath(role_args.save) for role_args in saving_roles)
+    settings.model = describe_model(roles["actor"])
     if any(option(role, "no_save_optim") and not option(role, "lora_rank") for role in saving_roles):
         logger.warning(
             "--no-save-optim: a restart from a checkpoint resets the optimizer's moments and master weights."
         )
     _warn_if_unprotected(args)
+    history = _read_history(args)
+    settings.earlier_drivers = tuple(sorted(history.drivers))
+    settings.earlier_checkpoint_steps = tuple(sorted(history.checkpoint_steps))
+    start = choose_start(args, history)
+    if start.rollout is None or start.sources is None:
+        note_initial_weights(args, start.roles)
+        if start.starts_over:
+            _start_over(args, start, history)
+        return False
+    for directory in filter(None, start.sources.values()):
+        if directories.tracked(directory) is None:  # The frameworks recognize a checkpoint directory by this file.
+            directories.track(directory, max(history.saved(directory)))
+    _use_selection(args, start.roles)
+    _announce(args, start.rollout, start.sources["actor"], option(start.roles["actor"], "save"))
+    args.load = start.positions
+    return True
+
+
+def _read_history(args: Namespace) -> History:
+    """Read the event log in --output-dir. Raise ConfigError if it is in use or damaged, or if a restart misses it."""
+    path = Path(args.output_dir) / "events.jsonl"
     if not path.exists():
         note_missing_log(args, path)
-        if overwrite_each_other(roles):
-            logger.warning("This run will not be able to resume. %s", SHARED_SAVE)
-        note_initial_weights(args, roles)
-        _warn_about_other_runs(roles, History(()))
-        return False
-    prefix = f"--output-dir {args.output_dir} cannot be resumed"
+        return History(())
     try:
         with EventLog(path) as log:
-            history = History(log.recovered)
+            return History(log.recovered)
     except (LogInUse, LogCorrupt) as error:
-        raise ConfigError([f"{prefix}: {error}. {choices(option(args, 'save'))}"]) from None
-    Settings(args).earlier_drivers = tuple(sorted(history.drivers))
-    Settings(args).earlier_checkpoint_steps = tuple(sorted(history.checkpoint_steps))
+        problem = f"--output-dir {args.output_dir} cannot be resumed: {error}"
+        raise ConfigError([f"{problem}. {choices(option(args, 'save'))}"]) from None
+
+
+def _continue_log(args: Namespace, history: History) -> Start:
+    """Return the checkpoint from which the run in `history` goes on, or how it starts over. Raises ConfigError."""
+    roles = options_by_role(args)
+    prefix = f"--output-dir {args.output_dir} cannot be resumed"
     remedy = remedy_for(history, args)
     if history.first is not None and history.first.get("generates", True):
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
@@ -81,13 +153,12 @@ def prepare_resume(args: Namespace) -> bool:
     if undone and not rolls_back:
         raise ConfigError([f"{prefix}. {explain_undone_rollback(args, *undone)}"])
     if not points or (history.unreachable_latest(args) and not rolls_back):
-        saves = [role_args.save for role_args in saving_roles]
-        has_progress = history.trained or any(map(history.has_saved_to, saves))
-        if has_progress and not history.is_unsaved(args):
+        saves = [option(role_args, "save") for role_args in roles.values()]
+        if not (history.trained or any(map(history.has_saved_to, saves))):
+            return Start(roles)
+        if not history.is_unsaved(args):
             raise ConfigError([f"{prefix}. {explain_loss(history, args)} {remedy}"])
-        _start_over(args, roles, history, has_progress=bool(has_progress))
-        _warn_about_other_runs(roles, history)
-        return False
+        return _choose_start_over(args, roles, history)
     note_checkpoint(args, roles, history, max(points))
     try:
         rollout = load_options.wanted_rollout(args, roles, history, points)
@@ -103,23 +174,16 @@ def prepare_resume(args: Namespace) -> bool:
         problem = f"the dataset position {file} is missing, so the run would repeat its prompts from the first"
         advice = "Restore that file; the folder rollout/ must move with the checkpoints"
         raise ConfigError([f"{prefix}: {problem}. {advice}. {remedy}"])
-    _warn_about_other_runs(roles, history)
     for role, role_args in roles.items():
         skipped = load_options.left_out(args, role, history, rollout)
         _select_checkpoint(role_args, history, sources[role], rollout, skipped)
-    _use_selection(args, roles)
-    _announce(args, rollout, sources["actor"], option(roles["actor"], "save"))
-    args.load = position_dir
-    return True
+    return Start(roles, rollout, sources, position_dir)
 
 
-def _start_over(args: Namespace, roles: Mapping[str, Namespace], history: History, *, has_progress: bool) -> None:
-    """Let a run without a checkpoint begin anew, as a requeued job does without cells. Raises ConfigError.
-
-    It gets a new event log, unless one role has saved. Only the present log says that the run may overwrite that checkpoint.
-    """
+def _choose_start_over(args: Namespace, roles: Mapping[str, Namespace], history: History) -> Start:
+    """Let a run without a checkpoint begin anew, as a requeued job does without cells."""
     saves = [option(role_args, "save") for role_args in roles.values()]
-    has_unpaired_checkpoint = has_progress and any(map(holds_checkpoints, saves))
+    has_unpaired_checkpoint = any(map(holds_checkpoints, saves))
     for role_args in roles.values() if has_unpaired_checkpoint else ():
         is_in_place = history.saves_in_place(role_args) or any(
             is_same_directory(role_args.load, path) for path in saves
@@ -127,13 +191,17 @@ def _start_over(args: Namespace, roles: Mapping[str, Namespace], history: Histor
         if is_in_place or history.saves_in_place(args):  # A role inherits how to load from the command line.
             _select_initial_weights(role_args, None if is_in_place else role_args.load)
             role_args.start_rollout_id = 0
-    note_initial_weights(args, roles)
+    return Start(roles, starts_over=True, keeps_log=has_unpaired_checkpoint)
+
+
+def _start_over(args: Namespace, start: Start, history: History) -> None:
     message = "--output-dir %s cannot be resumed, so the run starts over%s. %s"
-    if has_unpaired_checkpoint:
-        logger.warning(message, args.output_dir, "", explain_loss(history, args))
-        _use_selection(args, roles)
-    elif has_progress:
-        logger.warning(message, args.output_dir, " in a new event log", explain_loss(history, args))
+    logger.warning(
+        message, args.output_dir, "" if start.keeps_log else " in a new event log", explain_loss(history, args)
+    )
+    if start.keeps_log:
+        _use_selection(args, start.roles)
+    else:
         set_aside(Path(args.output_dir, "events.jsonl"))
 
 
@@ -170,21 +238,6 @@ def _position_directory(
             candidates.insert(0, option(args, name))
     with_file = (path for path in candidates if path and position_file(path, rollout).exists())
     return next(with_file, None) or next(filter(None, (*candidates, option(args, "load"))), None)
-
-
-def _warn_about_other_runs(roles: dict[str, Namespace], history: History) -> None:
-    """Warn if a role is about to save in a directory that has only the checkpoints of other runs."""
-    drivers = history.drivers - {""}
-    for args in roles.values():
-        directory = option(args, "save")
-        if not holds_checkpoints(directory) or history.saved(directory):
-            continue
-        if drivers and all(identity_of(directory, number) in drivers for number in directories.finish_times(directory)):
-            continue  # They are this run's, and were rolled back.
-        warning = f"--save {directory} has the checkpoints of another run. {SHARED_DIRECTORY}"
-        if is_same_directory(option(args, "load"), directory) and loaded_rollout(args) is not None:
-            warning += " This run also continues from them, because --load names that directory too."
-        logger.warning(warning)
 
 
 def _warn_if_unprotected(args: Namespace) -> None:
@@ -233,8 +286,6 @@ def _select_checkpoint(
     if directory is None and in_place and rollout in history.started_from(args):
         directory = args.load
     if directory is not None:
-        if directories.tracked(directory) is None:  # The frameworks recognize a checkpoint directory by this file.
-            directories.track(directory, max(history.saved(directory)))
         Settings(args).resumes_from = os.path.abspath(directory), rollout
         args.load = directory
         args.ckpt_step = None
@@ -253,9 +304,11 @@ def _select_checkpoint(
 
 
 def _select_initial_weights(args: Namespace, load: str | None = None) -> None:
-    """Make one role load only weights, from `load` or else as the frameworks do when --load has no checkpoint."""
-    args.load = load or args.ref_load or option(args, "hf_checkpoint")
-    args.ckpt_step = args.ref_ckpt_step
+    """Make one role load only weights, from `load` or else as a launch does whose last --load has no checkpoint."""
+    initial = initial_load(args)
+    args.load = load or initial or args.ref_load or option(args, "hf_checkpoint")
+    if args.load != initial:  # Otherwise the script's --ckpt-step selects among the initial weights.
+        args.ckpt_step = args.ref_ckpt_step
     args.finetune = True
     args.no_load_optim = True
     args.no_load_rng = True

@@ -23,7 +23,7 @@ from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 from trainer_hooks.frameworks.checkpoints.advice import Advisor
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport
 from trainer_hooks.frameworks.checkpoints.history import History
-from trainer_hooks.frameworks.checkpoints.identity import SHARED_DIRECTORY, identity_of, loaded_rollout, resumed_rollout
+from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout, resumed_rollout
 from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
 from trainer_hooks.frameworks.settings import Settings, option, roles_in
 
@@ -88,6 +88,8 @@ class RoleSaver:
         loaded = None if rollout is None else identity_of(args.load, rollout)
         directories = {"save": option(args, "save"), "positions": settings.position_directory}
         fields: dict[str, object] = {name: os.path.abspath(path) for name, path in directories.items() if path}
+        if exports := option(args, "save_hf"):
+            fields["exports"] = os.path.abspath(exports)
         if (load_options := (settings.load_options or {}).get(cells.role)) is not None:
             fields["load_options"] = load_options
         if settings.options_digest:
@@ -276,12 +278,15 @@ class RoleSaver:
             self._pruner.note_complete(role, save.rollout_id, roles_in(self._args, save.rollout_id), self._cells.log)
 
     def _warn_if_shared(self, directory: str) -> None:
-        """Warn if another run was the last to save in `directory`. It may have begun after this one."""
+        """Warn if another run was the last to save in `directory`. The lock does not keep out the framework alone."""
         latest = checkpoint_dirs.tracked(directory)
         identity = None if latest is None else identity_of(directory, latest)
         if identity not in self._known:
             self._known.add(identity)
-            logger.warning("Another run has saved rollout %d in --save %s. %s", latest, directory, SHARED_DIRECTORY)
+            message = (
+                "Another run has saved rollout %d in --save %s. The two overwrite each other, so stop one of them."
+            )
+            logger.warning(message, latest, directory)
 
     def _report_loss(self, save: _Save, failure: str) -> None:
         name = checkpoint_dirs.path_of("", save.rollout_id).name

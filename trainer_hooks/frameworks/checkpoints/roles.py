@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import copy
+import logging
 from argparse import Namespace
-from collections.abc import Mapping
 
-from trainer_hooks.frameworks.checkpoints.directories import is_same_directory
+from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.frameworks.checkpoints.directories import finish_times, is_same_directory, tracked
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.settings import roles as role_names
 
-SHARED_SAVE = (
-    "The critic overwrites the actor's checkpoints, because both save to the same directory. Give the critic its own "
-    "`save` in --megatron-config-path, or --critic-save in Miles."
-)
+logger = logging.getLogger(__name__)
 
 
 def miles_critic_options(args: Namespace) -> Namespace:
@@ -22,7 +20,18 @@ def miles_critic_options(args: Namespace) -> Namespace:
 
 
 def options_by_role(args: Namespace) -> dict[str, Namespace]:
-    """Return a copy of the options for each role."""
+    """Return a copy of the options for each role. A critic saves apart from the actor, and resumes from what it saved."""
+    roles = _given_options(args)
+    if "critic" in roles:
+        actor, critic = roles["actor"], roles["critic"]
+        if is_same_directory(actor.save, critic.save):
+            critic.save = critic_directory(actor.save)
+        if is_same_directory(actor.load, critic.load) or is_same_directory(actor.load, actor.save):
+            critic.load = paired_checkpoints(actor, critic) or critic.load
+    return roles
+
+
+def _given_options(args: Namespace) -> dict[str, Namespace]:
     names = role_names(args)
     if "critic" in names and hasattr(args, "critic_save"):
         return {"actor": copy.copy(args), "critic": miles_critic_options(args)}
@@ -33,6 +42,39 @@ def options_by_role(args: Namespace) -> dict[str, Namespace]:
     return {role: parse_megatron_role_args(args, args.megatron_config_path, role=role) for role in names}
 
 
-def overwrite_each_other(roles: Mapping[str, Namespace]) -> bool:
-    """Return whether the actor and the critic save to one directory."""
-    return "critic" in roles and is_same_directory(roles["actor"].save, roles["critic"].save)
+def critic_directory(directory: str) -> str:
+    """Return the critic's default directory beside the actor's, as Miles names it."""
+    return f"{directory.rstrip('/')}_critic"
+
+
+def paired_checkpoints(actor: Namespace, critic: Namespace) -> str | None:
+    """Return the directory of the critic that was trained with the checkpoint in the actor's --load, or None.
+
+    A critic whose checkpoints are all later began with that checkpoint. So does one whose actor takes only its weights.
+    """
+    in_place, latest = is_same_directory(actor.load, actor.save), tracked(actor.load)
+    if latest is None or (option(actor, "finetune") and not in_place):
+        return None
+    directory = critic.save if in_place else critic_directory(actor.load)
+    is_paired = tracked(directory) is not None and any(rollout <= latest for rollout in finish_times(directory))
+    return directory if is_paired else None
+
+
+def separate_critic(args: Namespace) -> None:
+    """Make the framework give its critic the directories of `options_by_role`. Call this before a resume changes `args`."""
+    if "critic" not in role_names(args):
+        return
+    given, critic = _given_options(args)["critic"], options_by_role(args)["critic"]
+    for name in ("load", "save"):
+        if (directory := getattr(critic, name)) != getattr(given, name):
+            logger.warning("The critic's --%s is %s, so that each role keeps its own checkpoints.", name, directory)
+    if hasattr(args, "critic_save"):
+        args.critic_load, args.critic_save = critic.load, critic.save
+        return
+
+    @wrapper_of("slime.ray.placement_group", "allocate_train_group", params=("args", "role"))
+    def allocate_train_group(original: Original, args: Namespace, *more: object, **named: object) -> object:
+        """Keep the critic from saving over the actor's checkpoints."""
+        if named.get("role") == "critic":
+            args = Namespace(**vars(args) | {"load": critic.load, "save": critic.save})
+        return original(args, *more, **named)

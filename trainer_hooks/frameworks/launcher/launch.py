@@ -35,13 +35,16 @@ from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.failures import needed_directory, reject, reject_usage
 from trainer_hooks.frameworks.admin_token import choose_admin_token
 from trainer_hooks.frameworks.auth import choose_token
+from trainer_hooks.frameworks.checkpoints.destinations import lock_saves
+from trainer_hooks.frameworks.checkpoints.initial_weights import parse_with_initial_weights
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
-from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume
+from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume, prepare_without_cells
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role, separate_critic
 from trainer_hooks.frameworks.imported_names import replace_everywhere
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
-from trainer_hooks.frameworks.launcher.on_policy import use_exact_training, warn_about_rope
+from trainer_hooks.frameworks.launcher.on_policy import use_exact_training
 from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.launcher.start_check import StartCheck
@@ -54,6 +57,7 @@ from trainer_hooks.frameworks.options.args import (
     wants_megatron,
 )
 from trainer_hooks.frameworks.options.lean_steps import use_lean_steps
+from trainer_hooks.frameworks.options.rope import use_rope_scaling
 from trainer_hooks.frameworks.options.trainer_memory import use_memory_hooks
 from trainer_hooks.frameworks.options.zero_advantages import skip_problems
 from trainer_hooks.frameworks.releases.installed import Installed
@@ -195,7 +199,9 @@ def install(framework: Framework) -> None:
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
         with _explained(framework), used_parsers() as used:
-            args, parsed = framework.read(lambda: parse_into_scratch(module, lambda: original(add, **more)))
+            parse = partial(parse_into_scratch, module, lambda: original(add, **more))
+            args, parsed = framework.read(lambda: parse_with_initial_weights(module, parse))
+            separate_critic(args)
         if framework.parsers is not None:
             seen += framework.parsers()
             refuse_unknown(sys.argv[1:], seen, used, framework.name)
@@ -227,13 +233,15 @@ def install(framework: Framework) -> None:
             use_lean_steps(framework.name, args)
         if args.true_on_policy:
             use_exact_training(framework.name, args)
-        elif Feature.ROLLOUTS in features:
-            warn_about_rope(args)
+        use_rope_scaling(framework.name, installed, args)
         _check_start(framework.name, installed, args, features)
         if Feature.CELLS in features:
             use_trainer_cells(framework, args)
         else:
+            prepare_without_cells(args)
             write_run_facts(args, installed.version)
+        if _is_command(framework):  # A program that calls `install` itself may only want to read the options.
+            lock_saves(options_by_role(args))
         if Feature.ROLLOUTS in features and installed.layout in (Layout.SLIME, Layout.MILES_0_1):  # Others send none.
             choose_admin_token(args)
         if installed.has(Feature.OPEN_SAMPLES):

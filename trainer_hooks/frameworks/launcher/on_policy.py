@@ -20,10 +20,6 @@ from trainer_hooks.frameworks.settings import Settings, option
 
 logger = logging.getLogger(__name__)
 
-#: The only scaling of RoPE that the frameworks can give Megatron, with --use-rope-scaling.
-_LLAMA_3_1 = dict(
-    rope_type="llama3", factor=8, low_freq_factor=1, high_freq_factor=4, original_max_position_embeddings=8192
-)
 _ROUTING_REPLAY = ("use_rollout_routing_replay", "use_routing_replay")
 
 
@@ -73,25 +69,3 @@ def use_exact_training(framework: str, args: Namespace) -> None:
         )
     add_init_hook(framework, args, "trainer_hooks.frameworks.rank.on_policy.patch_actor")
     Settings(args).samples_are_current = are_current
-
-
-def warn_about_rope(args: Namespace) -> None:
-    """Warn if the trainer will ignore the checkpoint's RoPE scaling, as it can without --true-on-policy."""
-    if "hf_checkpoint" not in args:  # A custom `Framework` may name its model otherwise.
-        return
-    architecture = read_architecture(args.hf_checkpoint)
-    rope = dict(architecture.rope_scaling)
-    reads_config = option(args, "megatron_to_hf_mode") == "bridge" or option(args, "train_backend") == "fsdp"
-    if (
-        not rope
-        or architecture.latent
-        or architecture.attention_layers
-        or reads_config
-        or option(args, "custom_model_provider_path")
-    ):
-        return
-    if not (option(args, "use_rope_scaling") and _LLAMA_3_1.items() <= rope.items()):
-        logger.warning(
-            "--hf-checkpoint scales RoPE in a way that the framework does not pass to Megatron, so the trainer's "
-            "logprobs will differ from the rollout's; --true-on-policy gives the trainer the same RoPE"
-        )

@@ -24,6 +24,7 @@ from megatron_rollout.patches import Original, wrapper_of
 from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
+from trainer_hooks.frameworks.checkpoints.roles import critic_directory
 from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
 from trainer_hooks.frameworks.settings import option
 
@@ -106,7 +107,7 @@ def _start_over(args: Namespace, scratch: Path) -> None:
     groups = {name: list(_overrides_in(content)) for name, content in files.items()}
     all_options = [vars(args), *(overrides for group in groups.values() for _, overrides in group)]
     saves = [options[name] for options in all_options for name in ("save", "critic_save") if options.get(name)]
-    saves += [f"{path.rstrip('/')}_critic" for path in saves]  # Miles' default for the critic.
+    saves += [critic_directory(path) for path in saves]
     can_start_over = bool(args.ref_load) or option(args, "megatron_to_hf_mode") == "bridge"
     if can_start_over:
         vars(args).update(dict.fromkeys(_resuming_options(vars(args), saves)))

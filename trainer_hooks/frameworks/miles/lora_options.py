@@ -10,6 +10,7 @@ from pathlib import Path
 from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, path_of, tracked, tracks_adapters
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
 from trainer_hooks.frameworks.checkpoints.refusals import choices
 from trainer_hooks.frameworks.settings import Settings, option
 
@@ -28,6 +29,8 @@ def separate_base_model(args: Namespace, given_load: str | None) -> None:
     base = {name: getattr(args, name) for name in _BASE_OPTIONS}
     if tracks_adapters(given_load) and not (args.finetune and option(args, "lora_adapter_path")):
         base["ckpt_step"] = None
+        if load := initial_load(args):  # The run began with it while `given_load` was empty.
+            base["load"] = load
         args.load = given_load
         args.start_rollout_id = None
     Settings(args).base_model_options = base

@@ -8,7 +8,6 @@ from pathlib import Path
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.log_replay import LogReplay, earlier_logs, readable_events
 from trainer_hooks.frameworks.checkpoints.refusals import explain_loss
-from trainer_hooks.frameworks.checkpoints.roles import options_by_role, overwrite_each_other
 from trainer_hooks.frameworks.restart.policy import Progress
 from trainer_hooks.frameworks.restart_state import options_digest
 from trainer_hooks.frameworks.settings import option
@@ -32,6 +31,4 @@ def progress_of(args: Namespace) -> Progress:
 def _may_start_over(args: Namespace, history: History) -> bool:
     """Return whether a run without a checkpoint starts over. One that never saves would lose everything at each failure."""
     saves = option(args, "save") and (option(args, "save_interval") or option(args, "recovery_save_interval"))
-    if not saves or overwrite_each_other(options_by_role(args)):
-        return False
-    return history.began_with_weights and history.is_unsaved(args)
+    return bool(saves) and history.began_with_weights and history.is_unsaved(args)

@@ -1,0 +1,48 @@
+"""Decide whether the framework's trainer lacks the RoPE scaling of --hf-checkpoint. `rank/rope.py` then adds it."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from megatron_rollout.config.flags import ConfigError
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.config_summary import ROPE_SCALING, config_file, summarize_config
+from megatron_rollout.model.hf_config import read_architecture
+from trainer_hooks.frameworks.init_hooks import add_init_hook
+from trainer_hooks.frameworks.releases.installed import Installed
+from trainer_hooks.frameworks.releases.needs import Feature
+from trainer_hooks.frameworks.settings import option
+
+#: The only scaling of RoPE that the frameworks can give Megatron, with --use-rope-scaling.
+_LLAMA_3_1 = dict(
+    rope_type="llama3", factor=8, low_freq_factor=1, high_freq_factor=4, original_max_position_embeddings=8192
+)
+
+
+def architecture_with_missing_rope(args: Namespace) -> Architecture | None:
+    """Return the model's architecture if it scales RoPE and the framework alone would not, and otherwise None."""
+    reads_config = option(args, "megatron_to_hf_mode") == "bridge" or option(args, "train_backend") == "fsdp"
+    if reads_config or option(args, "custom_model_provider_path"):
+        return None
+    checkpoint = option(args, "hf_checkpoint")
+    if not summarize_config(checkpoint).get(ROPE_SCALING) or (file := config_file(checkpoint)) is None:
+        return None
+    try:
+        architecture = read_architecture(file.parent)
+    except ValueError:  # A family that we cannot read trains as in the framework alone.
+        return None
+    rope = dict(architecture.rope_scaling)
+    is_passed = option(args, "use_rope_scaling") and _LLAMA_3_1.items() <= rope.items()
+    has_own_options = architecture.latent or architecture.attention_layers
+    return architecture if rope and not is_passed and not has_own_options else None
+
+
+def use_rope_scaling(framework: str, installed: Installed, args: Namespace) -> None:
+    """Make each train actor apply the scaling that it lacks. Raise ConfigError if this release has no hook for that."""
+    if option(args, "debug_rollout_only") or architecture_with_missing_rope(args) is None:
+        return
+    if obstacle := installed.obstacle(Feature.INIT_HOOKS):
+        problem = f"--hf-checkpoint {args.hf_checkpoint} scales RoPE, so the trainer would compute another model"
+        remedy = f"Use {installed.tested_release}, or --megatron-to-hf-mode bridge"
+        raise ConfigError([f"{problem} than the servers. The plugin cannot correct that here: {obstacle}. {remedy}."])
+    add_init_hook(framework, args, "trainer_hooks.frameworks.rank.rope.install")
