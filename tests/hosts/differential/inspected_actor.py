@@ -8,12 +8,9 @@ from pathlib import Path
 
 import torch
 from checkpoint_writer import allow_saves
-from framework_modules import framework_module
 from megatron.core import parallel_state as mpu
 from unrounded_gradient import use_unfused_cross_entropy
 from worlds import TrainActor, tracking_module
-
-from tests.chaos.testbed.no_gpu import FRAMEWORK
 
 
 class InspectedActor(TrainActor):
@@ -27,11 +24,7 @@ class InspectedActor(TrainActor):
         allow_saves(Path(f"{args.metrics_file}.{os.getpid()}"))
         if not args.bf16:
             use_unfused_cross_entropy()
-        start = super().init(args, *arguments, **options)
-        if FRAMEWORK == "miles":  # After an offload, it would create its process groups with NCCL.
-            creators = framework_module("utils.reloadable_process_group").old_new_group_dict
-            creators[os.getpid()] = lambda ranks, backend: torch.distributed.old_new_group(ranks, backend="gloo")
-        return start
+        return super().init(args, *arguments, **options)
 
     def train(self, rollout_id, *arguments, **options):
         self._rollout = rollout_id
