@@ -23,6 +23,7 @@ from trainer_hooks.frameworks.releases.miles_version import has_rollout_manager 
 
 #: The tests without the mark `only` run for these.
 DEFAULT_TARGETS = ("slime", "miles-0.1")
+TARGETS = (*DEFAULT_TARGETS, "miles-stand-in", "resiliency")
 # The framework of this environment, as that mark names it. The head of Miles' pull request 2542 stands in for v0.1.1 and
 # later, because it has their worker manager and runs on the libraries of v0.1.0.
 HERE_IS = "slime" if no_gpu.FRAMEWORK == "slime" else "miles-0.1" if has_rollout_manager() else "miles-stand-in"
@@ -50,6 +51,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     def is_for(item: pytest.Item) -> tuple[str, ...]:
         mark = item.get_closest_marker("only")
+        if mark and not set(mark.args) <= set(TARGETS):  # The test would silently run nowhere.
+            raise pytest.UsageError(f"{item.nodeid} is marked only{mark.args}; choose from {TARGETS}")
         return mark.args if mark else DEFAULT_TARGETS
 
     def is_selected(item: pytest.Item) -> bool:
