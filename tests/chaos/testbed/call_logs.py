@@ -30,18 +30,3 @@ def say_what_is_given_back(module: Any) -> None:
     if path := os.environ.get("GPU_MEMORY_LOG", ""):
         for name in ("release_memory_occupation", "resume_memory_occupation"):
             patch(module.SGLangEngine, name, logged(getattr(module.SGLangEngine, name)), reason=_REASON)
-
-
-@wrapt.when_imported("miles.utils.http_utils")
-def say_what_is_asked(_: Any) -> None:
-    """Log the port, path and status of each of Miles' requests to $REQUEST_LOG."""
-    import httpx
-
-    async def logged(client: Any, request: Any, **options: Any) -> Any:
-        answer = await send(client, request, **options)
-        with open(path, "a") as log:
-            print(request.url.port, request.url.path, answer.status_code, file=log)
-        return answer
-
-    if path := os.environ.get("REQUEST_LOG", ""):
-        send = patch(httpx.AsyncClient, "send", logged, reason=_REASON)

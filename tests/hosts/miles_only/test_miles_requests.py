@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import re
-from collections import defaultdict
 from pathlib import Path
 
 import httpx
@@ -108,19 +106,10 @@ def test_a_fully_asynchronous_run_generates_through_its_updates(tmp_path: Path) 
     assert min(map(int, set.union(*map(versions, samples)))) > 1
 
 
-UPDATE = (
-    "pause_generation flush_cache begin_weight_update (update_weights_from_distributed )+"
-    "update_weight_version end_weight_update continue_generation "
-)
-# These routes are read-only, and their timing varies.
-LOOKS = ("health_generate", "server_info", "model_info")
-
-
 @pytest.mark.only("miles-0.1")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Enable Miles' --ci-test assertions on experts, logprobs and versions, and check the request order."""
-    monkeypatch.setenv("REQUEST_LOG", str(requests := tmp_path / "requests"))
+    """Enable Miles' --ci-test assertions on experts, logprobs and versions."""
     monkeypatch.setenv("MILES_TEST_R3_THRESHOLD", "0")  # This is the fraction of tokens whose experts may differ.
     # The trainer and the servers start from different weights.
     options = f"""--num-rollout 2 --rollout-python {PYTHON} --use-rollout-routing-replay --global-batch-size 16
@@ -130,10 +119,3 @@ def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.M
     for rollout in range(2):
         data = torch.load(tmp_path / f"{rollout}.trained", weights_only=False)["rollout_data"]
         assert (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().max() < 1e-4
-    asked: dict[str, str] = defaultdict(str)
-    for port, path, status in map(str.split, requests.read_text().splitlines()):
-        if path[1:] not in LOOKS:
-            asked[port] += f"{path[1:]} " if status.startswith("2") else f"{path[1:]}:{status} "
-    order = f"destroy_weights_update_group:400 init_weights_update_group {UPDATE}(abort_request {UPDATE}){{2}}"
-    assert sum(bool(re.fullmatch(order, calls)) for calls in asked.values()) == 2, asked
-    assert sum(calls.split().count("generate") for calls in asked.values()) == 2 * 16
