@@ -71,7 +71,10 @@ def check(listed, theirs, ours):
 
 
 def test_our_server_differs_only_as_listed(replies):
-    check(DIFFERENCES, *replies)
+    import api_tool_calls  # It imports SGLang, which Miles' environment may lack.
+
+    readers = api_tool_calls.read_by_sglang, api_tool_calls.read_by_us
+    check(DIFFERENCES, *(found | api_tool_calls.readings(read) for found, read in zip(replies, readers, strict=True)))
 
 
 def test_only_sglang_takes_a_chats_defaults_from_the_checkpoint(replies):

@@ -10,7 +10,8 @@ from chat_model import chat_tokenizer
 from frontend_support import FakeEngine, served
 from hypothesis import given
 from hypothesis import strategies as st
-from test_tool_formats import TOOLS, WRITERS, chunkings, combine, read, seeded
+from test_tool_formats import TOOLS, chunkings, combine, read, seeded
+from tool_writers import WRITERS
 
 from megatron_rollout.http.chat.tools import MessageReader
 

@@ -8,6 +8,7 @@ import pytest
 from frontend_support import FakeEngine, served
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tool_writers import WRITERS, coder, gemma, glm, hermes, minimax
 
 from megatron_rollout.http.chat.harmony import message_reader
 from megatron_rollout.http.chat.tool_arguments import parameter_types
@@ -21,78 +22,6 @@ PARAMETERS = {
     "$defs": {"Year": {"type": "string", "enum": ["2023", "2024"]}},
 }
 TOOLS = dict.fromkeys(("save", "web-get"), parameter_types(PARAMETERS))
-
-
-def raw(value):
-    return value if isinstance(value, str) else json.dumps(value)
-
-
-def hermes(name, arguments):
-    return f"<tool_call>\n{json.dumps({'name': name, 'arguments': arguments})}\n</tool_call>"
-
-
-def coder(name, arguments):
-    body = "".join(f"<parameter={key}>\n{raw(value)}\n</parameter>\n" for key, value in arguments.items())
-    return f"<tool_call>\n<function={name}>\n{body}</function>\n</tool_call>"
-
-
-def glm(name, arguments):
-    body = "".join(f"<arg_key>{key}</arg_key><arg_value>{raw(value)}</arg_value>" for key, value in arguments.items())
-    return f"<tool_call>{name}{body}</tool_call>"
-
-
-def minimax(name, arguments):
-    body = "".join(f'<parameter name="{key}">{raw(value)}</parameter>\n' for key, value in arguments.items())
-    return f'<minimax:tool_call>\n<invoke name="{name}">\n{body}</invoke>\n</minimax:tool_call>'
-
-
-def dsml(name, arguments):
-    body = "".join(
-        f'<｜DSML｜parameter name="{key}" string="{json.dumps(isinstance(value, str))}">{raw(value)}</｜DSML｜parameter>\n'
-        for key, value in arguments.items()
-    )
-    return (
-        f'<｜DSML｜function_calls>\n<｜DSML｜invoke name="{name}">\n{body}</｜DSML｜invoke>\n</｜DSML｜function_calls>'
-    )
-
-
-def gemma_value(value):
-    if isinstance(value, dict):
-        keys = {key: key if key.isalnum() else gemma_value(key) for key in sorted(value)}
-        return "{" + ",".join(f"{written}:{gemma_value(value[key])}" for key, written in keys.items()) + "}"
-    if isinstance(value, list):
-        return f"[{','.join(map(gemma_value, value))}]"
-    return f'<|"|>{value}<|"|>' if isinstance(value, str) else json.dumps(value)
-
-
-def gemma(name, arguments):
-    return f"<|tool_call>call:{name}{gemma_value(arguments)}<tool_call|>"
-
-
-def olmo(name, arguments):
-    body = ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items())
-    return f"<function_calls>{name}({body})</function_calls>"
-
-
-def named(template):
-    return lambda name, arguments: template.format(name, json.dumps(arguments, ensure_ascii=False))
-
-
-WRITERS = {
-    "hermes": hermes,
-    "qwen3_coder": coder,
-    "glm": glm,
-    "deepseekv3": named("<｜tool▁call▁begin｜>function<｜tool▁sep｜>{}\n```json\n{}\n```<｜tool▁call▁end｜>"),
-    "deepseekv31": named("<｜tool▁call▁begin｜>{}<｜tool▁sep｜>{}<｜tool▁call▁end｜>"),
-    "deepseekv32": dsml,
-    "kimi_k2": named("<|tool_call_begin|>functions.{}:0<|tool_call_argument_begin|>{}<|tool_call_end|>"),
-    "llama3": named('{{"name": "{}", "parameters": {}}}'),
-    "minimax-m2": minimax,
-    "gemma4": gemma,
-    "olmo3": olmo,
-    "nemotron_json": named('<TOOLCALL>[{{"name": "{}", "arguments": {}}}]</TOOLCALL>'),
-    "mistral": named('[TOOL_CALLS][{{"name": "{}", "arguments": {}}}]'),
-}
 
 
 def combine(deltas):
@@ -204,6 +133,14 @@ def test_a_named_parser_reads_only_its_own_format(parser):
     assert [form for form, write in WRITERS.items() if read(write("save", {"n": 1}), parser=parser)[2]] == [parser]
 
 
+@pytest.mark.parametrize("form", WRITERS)
+def test_a_call_of_an_unknown_tool_is_returned_in_the_formats_in_which_sglang_returns_it(form):
+    text = WRITERS[form]("load", {"text": "a"})
+    is_returned = form in ("qwen3_coder", "kimi_k2", "gemma4")
+    expected = ("", "", [("load", {"text": "a"})]) if is_returned else (text, "", [])
+    assert read(text) == read(text, range(len(text)), form) == expected
+
+
 @pytest.fixture(scope="module")
 def server():
     engine = FakeEngine(max_context_length=2000, tokens_per_step=5)
@@ -290,6 +227,7 @@ CASES = {
         '[TOOL_CALLS]save[ARGS]{"n": 1}[TOOL_CALLS]web-get[CALL_ID]a1B2c3D4e[ARGS]{}',
         [("save", {"n": 1}), ("web-get", {})],
     ),
+    "unknown-tool": (coder("load", {"text": "a"}), [("load", {"text": "a"})]),
     "json-overflow": ('<tool_call>{"name": "save", "arguments": {"x": 1e999}}</tool_call>', []),
     "arguments-beside-the-name": ('<tool_call>{"name": "save", "n": 1}</tool_call>', []),
     "one-unclosed-value": (coder("save", {"text": "a", "n": 1}).replace("</parameter>\n", "", 1), []),

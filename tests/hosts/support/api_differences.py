@@ -31,6 +31,7 @@ _LOGPROBS = r"output_(token|top)_logprobs(\[\])+"
 _END = r"finish_reason\.\w+|text"
 _LENGTH = rf"{_END}|output_ids|completion_tokens|output_token_logprobs(_length)?"
 _PROMPT = r"prompt_token_ids|content|prompt_tokens|total_tokens"
+_MESSAGE = "calls|content|end"
 
 #: The manual's sections.
 OF_SERVER = {
@@ -90,6 +91,123 @@ OF_SERVER = {
             "The request asks for that.",
             "chat: continues the assistant's parts, with parts",
             _PROMPT,
+        ),
+    ],
+    "Tools": [
+        Difference(
+            "The definition of a tool, in the prompt",
+            "Reorders its keys, and adds `strict` and `defer_loading`",
+            "Shows it as it was sent",
+            "The client decides what the model sees.",
+            "tools: keys",
+            "tokens|count",
+        ),
+        Difference(
+            "A `tool_choice` that names one function",
+            "The prompt shows only that tool",
+            "It shows all tools",
+            "The prompt still begins with the conversation's earlier turns, and a grammar forces the call.",
+            "tools: named",
+            "tokens|count",
+        ),
+        Difference(
+            "A response that has the opening tag of a call, but gives no call",
+            "`finish_reason` is `tool_calls`",
+            "`stop`",
+            "The message has no call to answer.",
+            "calls: (unknown tool|truncated),",
+            "end",
+        ),
+        Difference(
+            "Calls of a known and an unknown tool, except with `qwen3_coder`, `kimi_k2` and `gemma4`, which return both",
+            "Returns the known call, and drops the other",
+            "The unknown call stays in `content`. With `deepseekv32`, `llama3`, `minimax-m2` and `mistral`, which have "
+            "all calls in one block, both do.",
+            "No text is dropped silently.",
+            "calls: known and unknown tool, (?!qwen3_coder|kimi_k2|gemma4)",
+            _MESSAGE,
+        ),
+        Difference(
+            "A call that lacks a tag, is truncated or begun again, or repeats a parameter",
+            "Often returns a call, in which arguments may be missing or hold tags",
+            "The call stays in `content`",
+            "A tool must not run with guessed arguments.",
+            r"calls: (without tag \d+|truncated|begun again|repeated parameter),",
+            _MESSAGE,
+        ),
+        Difference(
+            "A JSON call with a further field or with its arguments as a string, or a list of calls in `<tool_call>`",
+            "Returns the calls",
+            "They stay in `content`",
+            "The chat template does not teach these notations.",
+            "calls: (further field|arguments as text|list of calls),",
+            _MESSAGE,
+        ),
+        Difference(
+            "A call without its format's line breaks, without the tag that opens all calls, or with a shorter header in "
+            "`gpt-oss`",
+            "Some parsers leave it in `content`",
+            "Returns the call",
+            "Its name and arguments are unambiguous.",
+            "calls: no line breaks, (deepseekv3|glm|glm45|qwen|qwen25)$|"
+            "calls: without tag (0, (deepseekv31?|kimi_k2)|[124], gpt-oss)$",
+            _MESSAGE,
+        ),
+        Difference(
+            "With `mistral`, a well-formed call after a truncated one",
+            "Leaves both in `content`",
+            "Returns the second",
+            "A malformed call does not hide a later one, unless that may be a part of its value.",
+            "calls: begun again, mistral",
+            _MESSAGE,
+        ),
+        Difference(
+            "Whitespace before a call, and text after it",
+            "Some parsers keep the whitespace, and most drop the text",
+            "`content` has the text, and only whitespace that the template would not write",
+            "The next prompt should repeat the model's tokens.",
+            "calls: text (before|after),",
+            "content",
+        ),
+        Difference(
+            "Text after a call with `llama3` or `mistral`",
+            "Returns the call",
+            "All of it stays in `content`",
+            "No tag ends these calls, so this may be an answer that quotes one.",
+            "calls: text after, (llama3|mistral)",
+            _MESSAGE,
+        ),
+        Difference(
+            "With `gpt-oss`, text outside of any message, or anything after `<|call|>`",
+            "Returns the calls",
+            "All of it stays in `content`",
+            "Harmony has no such text, and this server ends a response at `<|call|>`.",
+            "calls: (text before|text after|two calls), gpt-oss",
+            _MESSAGE,
+        ),
+        Difference(
+            "With `gpt-oss`, a call that stays in `content`",
+            "Keeps all of its text",
+            "Leaves out `<|call|>`, and a header that no `<|message|>` follows",
+            "These belong to no message.",
+            "calls: unknown tool, gpt-oss",
+            "content",
+        ),
+        Difference(
+            "An unquoted string that is `null`, is in quotes, or has whitespace around it",
+            "Some parsers make it null or `None`, or strip the quotes or the whitespace",
+            "Returns it as written",
+            "The schema says that it is a string.",
+            "calls: the string .*, (glm|minimax-m2|qwen3_coder|deepseekv32)",
+            "calls",
+        ),
+        Difference(
+            "An unquoted value of a parameter that no schema names, with `qwen3_coder` or `minimax-m2`",
+            "A string",
+            "Its JSON value, if it is valid JSON",
+            "All formats follow one rule.",
+            "calls: unknown parameter, (qwen3_coder|minimax-m2)",
+            "calls",
         ),
     ],
     "Ends and limits": [
@@ -209,6 +327,12 @@ OF_SERVER = {
             "The prefix cache holds blocks.",
             ".",
             r"(cached|prompt)_tokens_details(\.device)?",
+        ),
+        Difference(
+            "A `model` of the form `base:adapter`, and a `lora_path` that names another adapter",
+            "Uses the adapter of `model`",
+            "400",
+            "The request is ambiguous. This was read from SGLang's code.",
         ),
         Difference(
             "`text_offset` of a completion's logprobs",

@@ -12,7 +12,13 @@ CONTEXT = 128
 EOS = 1
 PROMPT = [3, 4, 5, 6, 7, 8]
 #: Chat templates that take a message's content as a text, and as parts. Their marks are in the vocabulary.
-TEXT = "{% for m in messages %}{{ m.role }}1{{ m.content }}2{% endfor %}{% if add_generation_prompt %}3{% endif %}"
+TEXT = (
+    "{% for t in tools or [] %}6{{ t.function.name }}{{ t.function.description }}"
+    "{{ t.function.parameters.properties | join }}{{ t.function | join if keys }}{% endfor %}"
+    "{% for m in messages %}{{ m.role }}1{{ m.content }}{% for c in tools and m.tool_calls or [] %}"
+    "5{{ c.function.name }}{{ c.function.arguments | items | map('join') | join }}{% endfor %}2{% endfor %}"
+    "{% if add_generation_prompt %}3{% endif %}"
+)
 PARTS = TEXT.replace(
     "{{ m.content }}",
     "{% if m.content is string %}{{ m.content }}{% else %}{% for p in m.content %}4{{ p.text }}{% endfor %}{% endif %}",
@@ -165,6 +171,31 @@ def chats():
         yield f"chat: {name}", ("/v1/chat/completions", chat | shown | case)
 
 
+def tool_prompts():
+    """They are only tokenized, because the vocabulary cannot spell a forced call."""
+
+    def tool(name):
+        parameters = {"type": "object", "properties": {"y": {"type": "string"}, "x": {"type": "integer"}}}
+        return {"type": "function", "function": {"name": name, "description": "d", "parameters": parameters}}
+
+    user = {"role": "user", "content": "hi"}
+    call = {"id": "1", "type": "function", "function": {"name": "f", "arguments": '{"y": "a", "x": 7}'}}
+    result = {"role": "tool", "content": "b", "tool_call_id": "1"}
+    cases = {
+        "offered": {},
+        "none": {"tool_choice": "none"},
+        "required": {"tool_choice": "required"},
+        "named": {"tool_choice": {"type": "function", "function": {"name": "g"}}},
+        "keys": {"chat_template_kwargs": {"keys": True}},
+        "called": {"messages": [user, {"role": "assistant", "content": None, "tool_calls": [call]}, result]},
+    }
+    for name, case in cases.items():
+        yield (
+            f"tools: {name}",
+            ("/tokenize", {"model": "m", "messages": [user], "tools": [tool("f"), tool("g")]} | case),
+        )
+
+
 def completions():
     cases = {
         "plain": {},
@@ -198,7 +229,8 @@ def controls():
 
 
 def all_requests(ids, text):
-    groups = limits(), stops(ids, text), sampling(), nuclei(), scores(), prompts(), chats(), completions(), controls()
+    groups = [limits(), stops(ids, text), sampling(), nuclei(), scores(), prompts(), chats(), tool_prompts()]
+    groups += [completions(), controls()]
     return {name: request for group in groups for name, request in group}
 
 

@@ -37,6 +37,8 @@ class Layout:
             objects have the notation of the arguments. Without one, strings are written as they are, and the rest as JSON.
         sorted_keys: Whether the model writes keys in alphabetical order.
         stops: The tokens that end a message, which a checkpoint may not list among its EOS tokens.
+        any_name: Whether a call of a tool that the request does not offer is returned. That follows SGLang's parser,
+            so that an agent's episode goes on, or ends, with both servers.
     """
 
     marks: tuple[str, ...]
@@ -51,6 +53,7 @@ class Layout:
     quote: str = ""
     sorted_keys: bool = False
     stops: tuple[str, ...] = ()
+    any_name: bool = False
 
     @property
     def around_calls(self) -> tuple[str, str]:
@@ -87,7 +90,7 @@ _DEEPSEEK_SECTION = "<｜tool▁calls▁begin｜>", "<｜tool▁calls▁end｜>"
 LAYOUTS: dict[str, tuple[Layout, ...]] = {
     "qwen3_coder": (Layout(
         ("<function=",), _TOOL_CALL, "<function=$NAME>\n$ARGUMENTS</function>", section=("", "«\n»"),
-        parameter="<parameter=$KEY>\n$VALUE\n</parameter>\n",
+        parameter="<parameter=$KEY>\n$VALUE\n</parameter>\n", any_name=True,
     ),),
     "glm": (Layout(
         ("<arg_key>",), ("<tool_call>", "</tool_call>"), "$NAME«\n»$ARGUMENTS", "«\n»",
@@ -108,7 +111,7 @@ LAYOUTS: dict[str, tuple[Layout, ...]] = {
     "kimi_k2": (Layout(
         ("<|tool_call_begin|>",), ("<|tool_call_begin|>", "<|tool_call_end|>"),
         "«functions.»$NAME:$INDEX<|tool_call_argument_begin|>$ARGUMENTS", "",
-        section=("<|tool_calls_section_begin|>", "<|tool_calls_section_end|>"),
+        section=("<|tool_calls_section_begin|>", "<|tool_calls_section_end|>"), any_name=True,
     ),),
     "minimax-m2": (Layout(
         ("<minimax:tool_call>",), ("<minimax:tool_call>\n", "\n</minimax:tool_call>"),
@@ -117,6 +120,7 @@ LAYOUTS: dict[str, tuple[Layout, ...]] = {
     "gemma4": (Layout(
         ("<|tool_call>",), ("<|tool_call>", "<tool_call|>"), "call:$NAME{$ARGUMENTS}", "",
         parameter="$KEY:$VALUE", joiner=",", quote='<|"|>', sorted_keys=True, stops=("<|tool_response>", "<turn|>"),
+        any_name=True,
     ),),
     "olmo3": (Layout(
         ("<function_calls>",), ("<function_calls>«\n»", "«\n»</function_calls>"), "$NAME($ARGUMENTS)", shared=True,

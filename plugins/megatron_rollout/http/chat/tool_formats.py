@@ -1,7 +1,8 @@
 """The strict parsers of tool calls, one for each format of `layouts`.
 
-A parser accounts for every character of a call. Calls that are truncated, malformed, ambiguous or of an unknown tool stay
-text. transformers' response parser is not used because it ends a call at the first closing tag, even inside a value.
+A parser accounts for every character of a call. Calls that are truncated, malformed or ambiguous stay text, and in most
+formats so do those of an unknown tool. transformers' response parser is not used because it ends a call at the first
+closing tag, even inside a value.
 """
 
 from __future__ import annotations
@@ -306,6 +307,7 @@ class ToolFormat:
         footer: A regex for the end of a call.
         raw_value_end: For formats that do not escape values, a regex for the end of a call's last value.
         bare: Whether an answer that starts with `{` can be a call.
+        any_name: Whether a call of an unknown tool counts.
     """
 
     openers: tuple[str, ...]
@@ -314,6 +316,7 @@ class ToolFormat:
     footer: str
     raw_value_end: str | None = None
     bare: bool = False
+    any_name: bool = False
 
 
 def _format(layouts: Sequence[Layout]) -> ToolFormat:
@@ -328,7 +331,8 @@ def _format(layouts: Sequence[Layout]) -> ToolFormat:
 
     header = "|".join(parser.header for parser in parsers)
     footer = "|".join(parser.footer for parser in reversed(parsers))
-    return ToolFormat(parsers[0].openers, header, parse, footer, parsers[0].raw_value_end, parsers[0].bare)
+    first = parsers[0]
+    return ToolFormat(first.openers, header, parse, footer, first.raw_value_end, first.bare, layouts[0].any_name)
 
 
 #: The formats by SGLang's names for `--tool-call-parser`. gpt-oss's calls are messages, which `harmony` reads.
@@ -369,7 +373,8 @@ def _split(text: str, form: ToolFormat, tools: Tools, enforced: bool) -> list[st
             position = footer.end()
             continue
         gaps.append(text[done : header.start()])
-        parts += [gaps[-1], *calls] if all(call.name in tools for call in calls) else [text[done : scanner.position]]
+        is_accepted = form.any_name or all(call.name in tools for call in calls)
+        parts += [gaps[-1], *calls] if is_accepted else [text[done : scanner.position]]
         done = position = scanner.position
     gaps.append(text[done:])
     if form.raw_value_end and any(re.search(form.raw_value_end, gap) for gap in gaps[1:]):

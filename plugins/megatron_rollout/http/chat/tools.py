@@ -7,6 +7,7 @@ therefore does not depend on how the response was chunked. The formats are in `l
 
 from __future__ import annotations
 
+import functools
 import re
 import uuid
 from collections.abc import Iterable
@@ -92,9 +93,7 @@ class MessageReader:
 
     def _scan(self, text: str, end: bool) -> None:
         position = 0
-        while (marks := self._marks()) and (
-            match := re.compile("|".join(map(re.escape, marks))).search(text, position)
-        ):
+        while (marks := self._marks()) and (match := _any_of(marks).search(text, position)):
             self._add_text(text[position : match.start()])
             mark, position = match[0], match.end()
             if mark not in self._marks():  # A leading mark that came after content.
@@ -152,6 +151,11 @@ class MessageReader:
         self._message.setdefault("tool_calls", []).append(entry)
         self.calls += 1
         self._space, self._thinking = "", False
+
+
+@functools.cache
+def _any_of(marks: tuple[str, ...]) -> re.Pattern[str]:
+    return re.compile("|".join(map(re.escape, marks)))
 
 
 def ends_in_reasoning(prompt: str, continued: str = "", tags: ReasoningTags = THINK) -> bool:
