@@ -331,6 +331,12 @@ class WeightUpdates:
         """Return whether the weights are those of `version` and no update is open."""
         return self.missing is None and not self.lacking and version == self._engine.version
 
+    def awaits(self, name: str, version: int | None) -> bool:
+        """Return whether the update to which a call with `version` belongs has yet to bring the tensor `name`."""
+        if self.missing is not None and (self.has_end or version in (None, self._version)):
+            return name in self.missing
+        return self._invalid or (version is not None and not self.is_complete(version))
+
     def arrived(self, names: Iterable[str], version: int | None) -> None:
         """Record that these tensors were written, and complete the weight update if no more are expected."""
         if self.missing is None and version is None and not self._invalid:

@@ -34,6 +34,7 @@ from megatron_rollout.refit.tensors import (
     listed,
     split_incomplete,
 )
+from megatron_rollout.refit.tied_head import TiedHead
 from megatron_rollout.refit.transports import VersionGone, open_version
 from megatron_rollout.runtime.device import device, on_gpu, synchronize
 from megatron_rollout.runtime.fault_injection import fault_point
@@ -73,6 +74,7 @@ class SGLangUpdates:
         # Groups that this rank left after a failure, which their trainer may not have noticed.
         self._broken: set[str] = set()
         self._incomplete: list[Named] = []
+        self._tied_head = TiedHead()
         self._bad_format = ""  # Why the open update's quantization was rejected.
         self._snapshot: dict[str, str] | None = None
         #: The registered adapter's name and config, and its matrices in the open update.
@@ -133,6 +135,7 @@ class SGLangUpdates:
             )
         self.updates.begin()
         self.updates.start()
+        self._tied_head = TiedHead()
         self._incomplete, self._matrices, self._bad_format = [], [], ""
         self._has_lost_a_bucket = False
 
@@ -297,6 +300,9 @@ class SGLangUpdates:
             tensors = self.loader.as_expected(self._dequantize(self._without_matrices(tensors)))
             self.loader.check([(name, tensor.shape) for name, tensor in tensors])
             self.vision.check_weights((name, tensor.shape) for name, tensor in tensors)
+            follows = self.updates.awaits(self.weight_map.architecture.family.embedding_weight, version)
+            key = None if self.updates.has_end else version
+            self._tied_head.check(self.loader, tensors, key, embedding_follows=follows)
         required = any_rank(self.cell_group, any(name in self.loader.expected for name, _ in tensors))
         if not required and self.updates.is_complete(version):
             version = None  # Vision tensors may follow the last required one. They must not open another update.

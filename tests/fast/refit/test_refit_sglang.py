@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -133,6 +134,46 @@ def test_running_out_of_memory_for_a_bucket_aborts_the_group() -> None:
     assert len(reasons) == 1 and reasons[0].startswith("receiving weights failed")
     assert not rank._joined, "it was left"
     rank.do_destroy_weights_update_group("group")  # slime 0.4.0 kills an engine that rejects this.
+
+
+def _tied_updates(rank: int, world: int, checkpoint: str) -> dict[tuple[str, str, str], str]:
+    """Send a tied model several output layers, in every position and protocol. Return each update's first error."""
+    from refit_ranks import rollout_of
+
+    rollout = rollout_of(checkpoint, Layout(tp=2), load=True)
+    errors = {}
+    cases = product(("equal", "rounded", "other", "one row"), ("before", "with", "after"), ("slime", "miles"))
+    for version, (kind, position, protocol) in enumerate(cases, 1):
+        weights = _weights(checkpoint, version + 1.0, "float32")
+        embedding = weights["model.embed_tokens.weight"]
+        one_row = torch.cat([embedding[:-1], embedding[-1:] + embedding.std()])
+        heads = {"equal": embedding, "rounded": embedding.bfloat16(), "other": embedding.flip(0), "one row": one_row}
+        head, rest = [("lm_head.weight", heads[kind])], list(weights.items())
+        if protocol == "miles":
+            rollout.do_begin_weight_update()
+        buckets = {"before": [head, rest], "with": [head + rest], "after": [rest, head]}[position]
+        said = [_said(rollout.do_update_weights_from_tensor, [_payload(b)], weight_version=version) for b in buckets]
+        if protocol == "miles":
+            said.append(_said(rollout.do_end_weight_update))
+        errors[kind, position, protocol] = next(filter(None, said), "")
+        rollout.do_begin_weight_update()  # A correct update repairs a rejected one.
+        rollout.do_update_weights_from_tensor([_payload(rest)], weight_version=version)
+        rollout.do_end_weight_update()
+    alone = [_payload([("lm_head.weight", embedding.flip(0))])]
+    return errors | {("other", "alone", "no version"): _said(rollout.do_update_weights_from_tensor, alone)}
+
+
+@pytest.mark.e2e
+def test_an_update_cannot_give_a_tied_model_another_output_layer(
+    two_ranks: RankPool, checkpoints: dict[str, Path]
+) -> None:
+    first, second = two_ranks.run(_tied_updates, str(checkpoints["qwen3-tied"]))
+    for case in first:
+        errors = first[case], second[case]
+        if case[0] in ("equal", "rounded"):
+            assert errors == ("", ""), case
+        else:
+            assert all(errors) and "lm_head.weight differs from model.embed_tokens.weight" in "".join(errors), case
 
 
 def _flat(weights: dict[str, Any]) -> bytes:
