@@ -46,9 +46,11 @@ def call(number, name):
         ("\u0663", {"regex": r"\d"}, "0"),
         ("a/b", {"regex": "^a/b$"}, None),
         ("ab", {"ebnf": 'root ::= start "b"\nstart ::= "a"'}, None),
+        ("", {"ebnf": 'root ::= "a"?'}, None),
+        ("ab", {"ebnf": 'root ::= word "b"\nword ::= [a-z]+'}, None),
         ("start aA", {"ebnf": 'root ::= "start " a A # start\na ::= [a]\nA ::= "A"'}, None),
     ],
-    ids=["G1", "escaped", "G2", "pieces", "special", "eos", "G3", "anchors", "G4", "names"],
+    ids=["G1", "escaped", "G2", "pieces", "special", "eos", "G3", "anchors", "G4", "empty", "overlapping", "names"],
 )
 def test_a_fixed_text_matches_whatever_its_tokens(wish, grammar, expected):
     with chats("qwen3") as client:

@@ -42,9 +42,12 @@ def _lark(kind: str, text: str) -> str:
     if kind == "regex":
         return f"start: /{llguidance.regex_to_lark(text, 'd')}/" if text else 'start: ""'
     # GBNF has rules that Lark cannot: one called `start`, and names that differ only in case.
-    names = {name: f"{name}-{i}" for i, name in enumerate(_GBNF_RULE.findall(text)) if name != "root"}
+    names = {name: f"{name}-{i}" for i, name in enumerate(_GBNF_RULE.findall(text))}
+    text = _GBNF_WORD.sub(lambda word: names.get(word[0], word[0]), text)
+    if "root" in names:  # Only other rules become regexes, whose masks are hundreds of times as fast for free text.
+        text += f"\nroot ::= {names['root']}"
     try:
-        return any_to_lark(_GBNF_WORD.sub(lambda word: names.get(word[0], word[0]), text))
+        return any_to_lark(text)
     except Exception as error:  # The converter raises no particular type.
         raise ValueError(f"it is neither Lark nor valid GBNF: {error}") from None
 
