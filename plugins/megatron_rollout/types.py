@@ -5,13 +5,14 @@ They hold plain values and can be pickled. This module imports neither torch, Ra
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
-from numbers import Integral
-from typing import Any
+from typing import Any, Self, cast
 
+from megatron_rollout.logit_bias import LogitBias
 from megatron_rollout.seeds import derive_seed
 
 #: Lower temperatures mean greedy sampling, because dividing logits by them would overflow.
@@ -145,7 +146,8 @@ class SamplingParams:
     def __post_init__(self) -> None:
         for name in ("stop", "stop_token_ids"):  # A single value is accepted as well.
             object.__setattr__(self, name, several(getattr(self, name)))
-        object.__setattr__(self, "logit_bias", tuple(dict(self.logit_bias or ()).items()))
+        if not isinstance(self.logit_bias, LogitBias):
+            object.__setattr__(self, "logit_bias", LogitBias(dict(self.logit_bias or ()).items()))
         object.__setattr__(self, "return_nucleus", self.return_nucleus or self.return_nucleus_distribution)
         problems = list(self._constraint_problems())
         if not math.isfinite(self.temperature) or self.temperature < 0:
@@ -172,10 +174,8 @@ class SamplingParams:
                 object.__setattr__(self, name, min(max(value, least), most))
 
     def _constraint_problems(self) -> Iterator[str]:
-        if wrong := [
-            pair for pair in self.logit_bias if not (isinstance(pair[0], Integral) and -100 <= pair[1] <= 100)
-        ]:
-            yield f"logit_bias must map token ids to numbers in [-100, 100], got {wrong[0][0]!r}: {wrong[0][1]}"
+        if self.biases.problem:
+            yield self.biases.problem
         grammars = [name for name in ("json_schema", "regex", "grammar") if getattr(self, name) is not None]
         if len(grammars) > 1:
             yield f"only one of {' and '.join(grammars)} may be set"
@@ -188,6 +188,15 @@ class SamplingParams:
             yield f"reasoning_state must be 'none', 'optional' or 'open', got {self.reasoning_state!r}"
         if (budget := self.thinking_token_budget) is not None and (budget < 0 or self.reasoning_state == "none"):
             yield f"thinking_token_budget must be >= 0 and needs a reasoning_state other than 'none', got {budget}"
+
+    def with_seed(self, seed: int | None) -> Self:
+        """Return a copy with another seed. Unlike `dataclasses.replace`, this validates nothing again."""
+        object.__setattr__(seeded := copy.copy(self), "seed", seed)
+        return seeded
+
+    @property
+    def biases(self) -> LogitBias:
+        return cast(LogitBias, self.logit_bias)
 
     @property
     def constrained(self) -> bool:

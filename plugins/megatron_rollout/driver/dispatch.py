@@ -109,7 +109,7 @@ class Dispatcher:
         if request.sampling.seed is not None:
             return request
         seed = derive_seed(request.request_id, next(self._unseeded))
-        return replace(request, sampling=replace(request.sampling, seed=seed))
+        return replace(request, sampling=request.sampling.with_seed(seed))
 
     def pump(self) -> None:
         """Send all requests that the router can assign now."""

@@ -11,21 +11,33 @@ def max_request_tokens(config: EngineConfig, blocks: int) -> int:
     return min(config.max_sequence_length, blocks * config.block_size_tokens - config.lookahead)
 
 
-def check_tokens(request: GenerationRequest, context_length: int, vocab: int) -> None:
-    """Raise ValueError if the prompt is empty or too long, or if the request names a token outside the vocabulary."""
-    length = len(request.prompt_ids)
-    if length == 0:
-        raise ValueError("the prompt is empty; it needs at least one token")
-    if length > context_length:
-        raise ContextOverflow.of(context_length, f"the prompt has {length} tokens")
-    biased = [token for token, _ in request.sampling.logit_bias]
-    for kind, ids in (("prompt", request.prompt_ids), ("response", request.output_ids), ("logit_bias", biased)):
-        if ids and (min(ids) < 0 or max(ids) >= vocab):
-            bad = next(token for token in ids if not 0 <= token < vocab)
-            raise ValueError(f"{kind} token id {bad} is outside the vocabulary of {vocab}")
-    if (top := request.sampling.top_logprobs) > vocab:
-        raise ValueError(f"top_logprobs is {top}, but the vocabulary has {vocab} tokens")
-    request.sampling.prompt_scoring.check(length, vocab)
+class TokenCheck:
+    """Checks the tokens of requests. Consecutive samples of one prompt have that prompt scanned only once."""
+
+    def __init__(self, vocab_size: int) -> None:
+        self._vocab_size = vocab_size
+        self._valid_prompt: tuple[int, ...] = ()
+
+    def __call__(self, request: GenerationRequest, context_length: int) -> None:
+        """Raise ValueError if the prompt is empty or too long, or if the request names a token outside the vocabulary."""
+        prompt, vocab = tuple(request.prompt_ids), self._vocab_size
+        if not prompt:
+            raise ValueError("the prompt is empty; it needs at least one token")
+        if len(prompt) > context_length:
+            raise ContextOverflow.of(context_length, f"the prompt has {len(prompt)} tokens")
+        if prompt is not self._valid_prompt:
+            self._check_ids("prompt", prompt)
+            self._valid_prompt = prompt
+        self._check_ids("response", request.output_ids)
+        self._check_ids("logit_bias", request.sampling.biases.extreme_ids)
+        if (top := request.sampling.top_logprobs) > vocab:
+            raise ValueError(f"top_logprobs is {top}, but the vocabulary has {vocab} tokens")
+        request.sampling.prompt_scoring.check(len(prompt), vocab)
+
+    def _check_ids(self, kind: str, ids: tuple[int, ...]) -> None:
+        if ids and (min(ids) < 0 or max(ids) >= self._vocab_size):
+            bad = next(token for token in ids if not 0 <= token < self._vocab_size)
+            raise ValueError(f"{kind} token id {bad} is outside the vocabulary of {self._vocab_size}")
 
 
 def check_room(request: GenerationRequest, config: EngineConfig, blocks: int) -> None:

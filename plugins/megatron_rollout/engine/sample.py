@@ -17,6 +17,7 @@ from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequ
 
 if TYPE_CHECKING:
     from megatron_rollout.engine.prompt_logprobs import PromptScores
+    from megatron_rollout.engine.stop_strings import StopSearch
 
 
 def position_offset(images: Sequence[PromptImage]) -> int:
@@ -31,6 +32,7 @@ class Sample:
         seed: The seed whose random numbers begin at the response's first token.
         tokens: The prompt and the response so far.
         needs_only_tokens: Whether a new token needs nothing but to be appended, and compared with the stop ids.
+        stop_search: The search for its stop strings, if it has any.
         spans: The weight versions, as in `GenerationOutput`.
         scores: The fields of the output that come from scoring the prompt.
         partial_scores: The scores of the chunks of its prefill so far.
@@ -61,6 +63,7 @@ class Sample:
         self.tokens = [*request.prompt_ids, *request.output_ids]
         params = self.params
         self.needs_only_tokens = not (streams or params.stop or params.top_logprobs or params.return_nucleus)
+        self.stop_search: StopSearch | None = None
         self.position_offset = position_offset(request.images)
         self.remaining = budget
         self.logprobs = list(request.logprobs)
@@ -77,7 +80,7 @@ class Sample:
         self.prompt_version: int | None = None
         self.added_at = time.monotonic()
         self.admitted_at = self.first_token_at = math.inf
-        self.preemptions = 0
+        self.preemptions = self._unsent = 0
         self.cached_tokens = self.decode_steps = self.drafted = self.accepted = 0
         self.done = self.stale = self.only_prefills = False
         self.id = self.arrival = self.due = -1
@@ -135,6 +138,14 @@ class Sample:
             self.nucleus_logprobs.append(renormalized)
         if params.return_nucleus_distribution:
             self.nucleus_distributions.append(draws.nucleus_distributions[row])
+
+    def next_delta(self, least: int) -> TokenDelta | None:
+        """Count a new token of a stream. Return the unsent tokens once there are `least`, and a first token at once."""
+        self._unsent += 1
+        if self._unsent < least and len(self.logprobs) > 1:
+            return None
+        count, self._unsent = self._unsent, 0
+        return self.delta(count)
 
     def delta(self, count: int = 1) -> TokenDelta:
         """Return the newest `count` tokens of the response."""

@@ -100,6 +100,7 @@ class Scheduler(DynamicInferenceEngine):
         self._on_preempt = on_preempt
         self._ids = itertools.count()
         self._had_images = False
+        self._last_prompt: tuple[object, list[int]] = None, []
         self._turns = Turns(context.block_size_tokens)
         capacity = context.kv_block_allocator.pool_size * context.block_size_tokens
         self._rule = HoldRule(self._turns, costs, cache_tokens=capacity, max_ends=context.max_ends)
@@ -123,7 +124,7 @@ class Scheduler(DynamicInferenceEngine):
         arrival = self.context.step_count
         self._had_images |= bool(sample.request.images)
         if self.context.enable_prefix_caching:
-            self._hash_blocks(sample)
+            self._hash_new(sample)
             prompt = sample.request.prompt_ids
             hashes = sample.hashes[: sample.reusable_tokens // self.context.block_size_tokens]
             sample.continuation = self._turns.recognize(prompt, hashes, (arrival, self.now))
@@ -158,7 +159,7 @@ class Scheduler(DynamicInferenceEngine):
             self._hash_blocks(sample)
         request = DynamicInferenceRequest(
             request_id=sample.id,
-            prompt_tokens=torch.from_numpy(np.array(sample.tokens)),
+            prompt_tokens=torch.from_numpy(np.fromiter(sample.tokens, np.int64)),
             sampling_params=SamplingParams(num_tokens_to_generate=sample.remaining, termination_id=-1),
             precomputed_block_hashes=list(sample.hashes),
         )
@@ -200,6 +201,15 @@ class Scheduler(DynamicInferenceEngine):
                 self._move(self.samples[request_id], _READY)
                 if self._holds_back:
                     self._counters.overdue_turns += 1
+
+    def _hash_new(self, sample: Sample) -> None:
+        """Hash the blocks of a new sample. Consecutive samples of one prompt have that prompt hashed only once."""
+        request, (hashed, hashes) = sample.request, self._last_prompt
+        prompt = tuple(request.prompt_ids), request.images, request.cache_salt
+        if prompt == hashed:
+            sample.hashes = list(hashes)
+        self._hash_blocks(sample)
+        self._last_prompt = prompt, sample.hashes[: len(request.prompt_ids) // self.context.block_size_tokens]
 
     def _hash_blocks(self, sample: Sample) -> None:
         tokens = cache_tokens(sample.tokens, sample.request.images)

@@ -1,38 +1,65 @@
-"""Finds stop strings in a growing response without decoding it at every token."""
+"""Finds stop strings in a growing response. The work for a token grows with neither the response nor their number."""
 
 from __future__ import annotations
 
 import functools
-from os.path import commonprefix
-from typing import Any
+import re
+from bisect import bisect_right
+from codecs import utf_8_decode
 
-from megatron_rollout.engine.sample import Sample
+from megatron_rollout.engine.token_bytes import TokenBytes
+from megatron_rollout.types import GenerationRequest
 
-#: Tokens that are decoded beyond a stop string's own length, which is at most one token per byte.
-_MARGIN = 32
+#: The most bytes of a character in UTF-8.
+_CHARACTER_BYTES = 4
+#: A quick test compares so many of each stop string's last characters.
+_TESTED = 3
 
 
-class StopStrings:
-    """Decodes a response only when its newest token contains the last character of a stop string."""
+@functools.lru_cache(8)
+def _index(stops: tuple[str, ...]) -> tuple[list[str], re.Pattern[str], int]:
+    """Return the stop strings reversed and sorted, a pattern for where one may begin, and the length of the longest.
 
-    def __init__(self, tokenizer: Any) -> None:
-        self.tokenizer = tokenizer
-        # The backend is ten times as fast as transformers' wrapper.
-        backend = getattr(tokenizer, "backend_tokenizer", None)
-        decode = tokenizer.decode if backend is None else functools.partial(backend.decode, skip_special_tokens=False)
-        self._text = functools.cache(lambda token: decode([token]))
+    A stop string that ends with another is left out. So the only entry with which a reversed text can begin is the one
+    that precedes it in sorted order.
+    """
+    endings: list[str] = []
+    for ending in sorted(stop[::-1] for stop in stops):
+        if not (endings and ending.startswith(endings[-1])):
+            endings.append(ending)
+    branches = []  # Unlike an alternative for each stop string, sets of characters take constant time.
+    for length in range(1, _TESTED + 1):
+        heads = [ending[:_TESTED] for ending in endings if min(len(ending), _TESTED) == length]
+        branches.append("".join(f"[{re.escape(''.join(set(column)))}]" for column in zip(*heads, strict=True)))
+    return endings, re.compile("|".join(filter(None, branches))), max(map(len, stops))
 
-    def match(self, sample: Sample) -> str | None:
-        """Return the stop string that the sample's newest token completes, if any, from `min_new_tokens` on."""
-        if sample.generated < sample.params.min_new_tokens:
+
+class StopSearch:
+    """Searches one response for its request's stop strings. It must be given every new token, in order."""
+
+    def __init__(self, tokens: TokenBytes, request: GenerationRequest) -> None:
+        self._utf8 = tokens.utf8
+        self._stops = request.sampling.stop
+        self._least = request.sampling.min_new_tokens
+        self._endings, self._candidates, self._longest = _index(self._stops)
+        self._recent = ""  # The end of the text, reversed.
+        self._incomplete = b""  # The bytes of a character that a later token completes.
+        earlier = request.output_ids[-_CHARACTER_BYTES * (self._longest + 1) :]
+        self._count = len(request.output_ids) - len(earlier)
+        for token in earlier:
+            self.push(token)
+
+    def push(self, token: int) -> str | None:
+        """Add a token, and return the first of the stop strings that it completes, from `min_new_tokens` on."""
+        data = self._incomplete + (self._utf8(token) if self._count else self._utf8(token, first=True))
+        self._count += 1
+        new, used = utf_8_decode(data, "replace", False)
+        self._incomplete = data[used:]
+        recent = self._recent = new[::-1] + self._recent[: self._longest]
+        if self._count < self._least or not self._candidates.search(recent, 0, len(new) + _TESTED - 1):
             return None
-        stops, text = sample.params.stop, self._text(sample.tokens[-1])
-        # On its own, a token may be a part of a character, or lose its leading space.
-        if text and "\ufffd" not in text and not any(stop[-1] in text or stop[-1] == " " for stop in stops):
-            return None
-        window = min(sample.generated, _MARGIN + max(len(stop.encode(errors="replace")) for stop in stops))
-        tail = self.tokenizer.decode(sample.tokens[-window:])
-        old = 0  # The characters in which a stop string may have been passed over.
-        if sample.params.min_new_tokens:
-            old = len(commonprefix([tail, self.tokenizer.decode(sample.tokens[-window:-1])]))
-        return next((stop for stop in stops if stop in tail[max(old - len(stop) + 1, 0) :]), None)
+        for start in range(len(new)):
+            ending = recent[start:]
+            if ending.startswith(self._endings[bisect_right(self._endings, ending) - 1]):
+                return next(stop for stop in self._stops if stop[::-1] in recent[: len(new) + len(stop) - 1])
+        return None

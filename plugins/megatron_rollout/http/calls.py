@@ -22,6 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.distributed.ports import FrontendSettings
+from megatron_rollout.engine.token_bytes import LONG_RESPONSE
 from megatron_rollout.http import protocol, tokenization
 from megatron_rollout.http.encoding import Pacer
 from megatron_rollout.http.errors import RequestError, bad_field
@@ -65,6 +66,7 @@ class Sample:
         ids, logprobs, tops: The id, logprob and top logprobs of each generated token.
         output: The engine's result, once the sample has finished.
         decoder: The incremental detokenizer of a streamed sample.
+        offsets: Yields where each further token begins in the text, if the reply has that.
         begun, sent_tokens, sent_characters: Whether a stream has sent an event, and how much it has sent.
         nuclei, nucleus_logprobs: Each token's top-p nucleus as int32 bytes, and its logprob within that nucleus.
         deltas: Streamed tokens that `decode` has not processed yet.
@@ -81,6 +83,7 @@ class Sample:
     text: str = ""
     output: GenerationOutput | None = None
     decoder: tokenization.TextStream | None = None
+    offsets: Iterator[int] | None = None
     begun: bool = False
     sent_tokens: int = 0
     sent_characters: int = 0
@@ -296,7 +299,8 @@ class Frontend:
             ValueError: A sampling parameter is invalid.
         """
         common = {
-            **shown.model_dump(include=_SAMPLING),
+            **{name: value for name, value in shown if name in _SAMPLING},
+            "logit_bias": shown.biases,
             "max_new_tokens": self.token_budget(len(ids), limit),
             "prompt_logprobs": prompt_logprobs,
             "pack_top_logprobs": bool(others.get("top_logprobs")),
@@ -308,9 +312,9 @@ class Frontend:
                 scoring = replace(scoring, use_temperature=scaled)
             common["prompt_scoring"] = scoring
         first = 0 if own_seed else len(samples)
-        prompt_ids = tuple(ids)
+        prompt_ids, params = tuple(ids), SamplingParams(**common)
         for i in range(shown.n):
-            sampling = SamplingParams(**{**common, "seed": choice_seed(shown.seed, first + i)})
+            sampling = params.with_seed(choice_seed(shown.seed, first + i))
             request_id = name if shown.n == 1 else f"{name}_{i}"
             request = GenerationRequest(
                 request_id, prompt_ids, sampling, group=name, images=images, cache_salt=cache_salt
@@ -327,7 +331,7 @@ class Frontend:
         async for sample in self._pacer.paced(samples):
             matched = sample.output.matched_stop if sample.output is not None else None
             text = partial(tokenization.response_text, self.tokens, sample.ids, matched, sample.shown)
-            is_long = len(sample.ids) > tokenization.LONG_RESPONSE
+            is_long = len(sample.ids) > LONG_RESPONSE
             sample.text = await asyncio.wrap_future(self._decoding.submit(text)) if is_long else text()
         return await self.reply(reply())
 

@@ -62,6 +62,13 @@ class Call:
             raise bad_field("lora_path", f"must name the same adapter for all prompts, got {short_repr(lora_path)}")
         self.adapter = str(names[0])
 
+    def read_model(self, model: str, served_name: str) -> None:
+        """Read the adapter from a `model` of the form `base:adapter`. Raises RequestError 400 if `lora_path` differs."""
+        adapter = model.removeprefix(served_name).partition(":")[2].strip()
+        if adapter and self.adapter not in ("", adapter):
+            raise bad_field("model", f"{short_repr(model)} names another adapter than lora_path; leave one of them out")
+        self.adapter = adapter or self.adapter
+
     def name(self, call_id: str, requests: Sequence[GenerationRequest]) -> None:
         """Record the ids by which each sample can be aborted: its own, its prompt's, the call's and the client's `rid`."""
         prompts: dict[str | None, int] = {}

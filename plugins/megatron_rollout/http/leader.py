@@ -103,8 +103,8 @@ class LeaderClient:
     ) -> Future[GenerationOutput]:
         """Queue one sample. If the engine fails later, the future has an exception or the finish reason "error".
 
-        `on_delta` is called in the step loop with each step's new tokens. It must neither block nor raise.
-        `StepLoop.submit` describes `adapter`.
+        `on_delta` is called in the step loop with new tokens, which with many streams are those of several steps. It
+        must neither block nor raise. `StepLoop.submit` describes `adapter`.
 
         Raises:
             ValueError: The engine can never run this request, or its id is in use.

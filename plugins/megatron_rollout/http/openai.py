@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 import uuid
-from collections.abc import Iterable
-from itertools import accumulate, chain, islice, repeat
+from collections.abc import Callable
+from itertools import repeat
 from typing import Any
 
 from pydantic import AliasChoices, ConfigDict, Field, model_validator
@@ -26,18 +26,18 @@ from megatron_rollout.http.chat.template import (
 )
 from megatron_rollout.http.chat.tool_arguments import parameter_types
 from megatron_rollout.http.chat.tools import MessageReader, ends_in_reasoning
+from megatron_rollout.http.completion_logprobs import completion_logprobs
 from megatron_rollout.http.encoding import Rows
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import chat_images
 from megatron_rollout.http.limits import check_chat_size
-from megatron_rollout.http.logprobs import SamplerFields, top_rows
+from megatron_rollout.http.logprobs import SamplerFields
 from megatron_rollout.http.protocol import (
     JSONReply,
     RequestIds,
     RequestModel,
     SamplingFields,
     ThinkingBudget,
-    json_logprob,
     parse,
 )
 from megatron_rollout.http.sglang import (
@@ -270,6 +270,7 @@ async def _answer(
     frontend: Frontend, request: Request, body: Body, prompts: dict[str, Prompt], limit: int | None, top_logprobs: int
 ) -> Response:
     """Generate n choices per prompt, in prompt order. The keys of `prompts` name them in error messages."""
+    request.state.call.read_model(body.model or "", frontend.model_name)
     constraint = Constraint(body, body.response_format, body.structured_outputs, body.guided_choice)
     vocabulary = frontend.client.architecture.vocab_size
     flat = isinstance(body, ChatRequest) and body.return_flat_raw_output_top_logprobs
@@ -292,7 +293,7 @@ async def _answer(
         if body.echo and body.logprobs is not None:
             options.update(prompt_logprobs=True, scoring=PromptScoring(top_k=top_logprobs))
     call_id = f"{name}-{uuid.uuid4().hex}"
-    # Any model name is accepted, because RL code sends its own.
+    # Any name of the base model is accepted, because RL code sends its own.
     head = {"id": call_id, "object": kind, "created": int(time.time()), "model": body.model or frontend.model_name}
     loaded_prompts = await _read_prompts(
         frontend, body, prompts, limit, top_logprobs, scores=options["prompt_logprobs"]
@@ -311,7 +312,8 @@ async def _answer(
         frontend.add_samples(samples, f"{call_id}-{position}", ids, body, limit, **options, **grammar)
 
     tools = {name: parameter_types(schema) for name, schema in schemas.items()}
-    readers = [_reader(frontend, body, tools, thinking, constraint.enforces_calls) for _ in samples]
+    new_reader = _readers(frontend, body, tools, thinking, constraint.enforces_calls)
+    readers = [new_reader() for _ in samples]
 
     def whole() -> dict[str, Any]:
         choices = Rows(_choice(frontend, body, sample, readers[sample.index]) for sample in samples)
@@ -344,19 +346,19 @@ def _starts_in_reasoning(frontend: Frontend, body: ChatRequest, ids: list[int]) 
     return ends_in_reasoning(tokens.decode(tail, skip_special_tokens=False), continued, tokens.reasoning)
 
 
-def _reader(
+def _readers(
     frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], thinking: bool | None, enforced: bool
-) -> MessageReader | None:
-    """Return the parser for a chat response, or None if all of it is content."""
+) -> Callable[[], MessageReader | None]:
+    """Return a function that makes the parser for one chat response, or None if all of it is content."""
     if not isinstance(body, ChatRequest) or (not tools and thinking is None):
-        return None
+        return lambda: None
     settings, tags, prefix = frontend.settings, frontend.tokens.reasoning, ""
     if settings.inline_reasoning:
         thinking, prefix = None, tags.opening if thinking and not body.continue_final_message else ""
     parser, parallel = settings.tool_call_parser, body.parallel_tool_calls
     is_rendered = tools and not body.input_ids
     gap = template_traits(frontend.tokens.tokenizer, body, settings.chat_template).gap if is_rendered else None
-    return message_reader(
+    return lambda: message_reader(
         tools, thinking=thinking, parser=parser, parallel=parallel, tags=tags, prefix=prefix, enforced=enforced, gap=gap
     )
 
@@ -425,32 +427,11 @@ def _wants_meta_info(body: ChatRequest) -> bool:
 
 
 def _completion(tokens: TokenText, body: CompletionRequest, sample: Sample) -> dict[str, Any]:
-    prompt_ids, start, offset = sample.request.prompt_ids, sample.sent_tokens, sample.sent_characters
-    echo = tokens.decode(prompt_ids, body.skip_special_tokens) if body.echo and not sample.begun else ""
-    choice: dict[str, Any] = {"text": echo + sample.text[offset:]}
-    if body.logprobs is None or (body.stream and start == len(sample.ids)):
-        return choice
-    ids, logprobs = sample.ids[start:], sample.logprobs[start:]
-    tops: Iterable[Any] = sample.tops[start:]
-    has_tops = bool(tops)
-    if body.echo and sample.output is not None:  # Without streaming, prompt and response share one logprobs table.
-        ids = [*prompt_ids, *ids]
-        logprobs = [*map(json_logprob, sample.output.prompt_logprobs or [None] * len(prompt_ids)), *logprobs]
-        tops = chain([()], top_rows(sample.output, body.logprobs), tops)
-        has_tops = bool(body.logprobs)
-    tables = Rows(
-        None
-        if logprob is None
-        else {**{tokens.text(candidate): value for candidate, value in top}, tokens.text(token): logprob}
-        for token, logprob, top in zip(ids, logprobs, tops, strict=False)
-    )
-    offsets = accumulate((len(tokens.text(token)) for token in ids), initial=offset)
-    choice["logprobs"] = {
-        "tokens": Rows(map(tokens.text, ids)),
-        "token_logprobs": logprobs,
-        "top_logprobs": tables if has_tops else None,
-        "text_offset": Rows(islice(offsets, len(ids))),
-    }
+    has_echo = body.echo and not sample.begun
+    echo = tokens.decode(sample.request.prompt_ids, body.skip_special_tokens) if has_echo else None
+    choice: dict[str, Any] = {"text": (echo or "") + sample.text[sample.sent_characters :]}
+    if body.logprobs is not None and not (body.stream and sample.sent_tokens == len(sample.ids)):
+        choice["logprobs"] = completion_logprobs(tokens, sample, body.logprobs, echo)
     return choice
 
 

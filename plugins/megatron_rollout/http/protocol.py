@@ -6,6 +6,7 @@ import asyncio
 import json
 import math
 from collections.abc import AsyncGenerator, Iterator
+from functools import cached_property
 from typing import Annotated, Any, ClassVar, Self
 
 import orjson
@@ -26,6 +27,7 @@ from starlette.responses import Response
 from megatron_rollout.http.encoding import Pacer, TimedStream, json_pieces
 from megatron_rollout.http.errors import RequestError, error_body, short_repr, to_http_error
 from megatron_rollout.http.limits import MAX_FIELDS, MAX_RID_LENGTH, MAX_STOP_LENGTH, MAX_STOP_STRINGS, check_json_size
+from megatron_rollout.logit_bias import LogitBias
 
 #: How long a client may leave a stream unread.
 SEND_TIMEOUT_S = 120.0
@@ -216,6 +218,11 @@ class SamplingFields(RequestModel):
     def _keep_stop(self) -> Self:
         self.no_stop_trim |= self.include_stop_str_in_output  # These are SGLang's and vLLM's names.
         return self
+
+    @cached_property
+    def biases(self) -> LogitBias:
+        """`logit_bias` for the engine, which all prompts with these fields share."""
+        return LogitBias(self.logit_bias.items())
 
     @property
     def sglang_applies_top_p_first(self) -> bool:

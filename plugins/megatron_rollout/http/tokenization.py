@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import bisect
 import codecs
-import functools
 import re
 from collections.abc import Collection, Sequence
 from itertools import accumulate
 from os.path import commonprefix
 from typing import Any
 
+from megatron_rollout.engine.token_bytes import TokenBytes
 from megatron_rollout.http.chat.tools import ends_in_reasoning, partial_match_length
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.protocol import SamplingFields
@@ -20,14 +20,11 @@ from megatron_rollout.types import ContextOverflow
 
 #: Texts with more characters are tokenized in a thread, so that they do not block the event loop.
 LONG_TEXT = 16384
-#: Responses with more tokens are decoded in a thread.
-LONG_RESPONSE = 1024
 #: A text is first counted in pieces if it has more characters for each token that it may have, or more bytes in all. A
 #: tokenizer takes hundreds of bytes per token, and aborts the process if it runs out of memory.
 _CHARACTERS_PER_TOKEN, _BYTES_AT_ONCE = 8, 1 << 21
 #: A piece may end inside a word or a tag, which then takes up to so many more tokens than it does in the whole text.
 _TOKENS_PER_CUT = 64
-_REPLACEMENT = "\ufffd"
 #: `_ROLE_TAG` matches added tokens that separate chat turns even if they are not special tokens. `_INNER_TAG` matches
 #: tokens that occur within a turn even if they are special.
 _ROLE_TAG = re.compile("(?i)user|assistant|output|response|observation")
@@ -36,11 +33,11 @@ _INNER_TAG = re.compile(r"think|call|arg|sep|THINK|channel|<\|message\|>")
 Prompt = str | list[int]
 
 
-class TokenText:
-    """Decodes tokens and caches the bytes of each one. Without a tokenizer, all text is empty."""
+class TokenText(TokenBytes):
+    """The text of tokens, and what the tokenizer's added tokens mean."""
 
     def __init__(self, tokenizer: Any) -> None:
-        self.tokenizer = tokenizer
+        super().__init__(tokenizer)
         added = {} if tokenizer is None else tokenizer.added_tokens_decoder
         declared = () if tokenizer is None else tokenizer.all_special_ids
         #: The token ids that `skip_special_tokens` omits.
@@ -55,30 +52,6 @@ class TokenText:
             for text, token_id in self.added.items()
             if (token_id in self.special or _ROLE_TAG.search(text)) and not _INNER_TAG.search(text)
         }
-        self.utf8 = functools.cache(self._utf8)
-
-    def decode(self, ids: Sequence[int], skip_special_tokens: bool) -> str:
-        """Decode `ids` without the clean-up of spaces, which would make text depend on later tokens."""
-        if self.tokenizer is None or not ids:
-            return ""
-        backend = getattr(self.tokenizer, "backend_tokenizer", None)
-        if backend is not None and len(ids) > LONG_RESPONSE:  # Unlike `decode`, this releases the GIL.
-            return backend.decode_batch([list(ids)], skip_special_tokens=skip_special_tokens)[0]
-        if backend is not None:  # Skips transformers' wrapper, which is slower than the decoding.
-            return backend.decode(list(ids), skip_special_tokens=skip_special_tokens)
-        return self.tokenizer.decode(
-            list(ids), skip_special_tokens=skip_special_tokens, clean_up_tokenization_spaces=False
-        )
-
-    def _utf8(self, token_id: int, first: bool = False) -> bytes:
-        """Return a token's bytes, possibly part of a character. SentencePiece drops a space from the `first` token."""
-        alone = self.decode((token_id,), skip_special_tokens=False)
-        if _REPLACEMENT in alone:
-            return _raw_bytes(self.tokenizer.convert_ids_to_tokens(token_id)) or alone.encode()
-        if first:
-            return alone.encode()
-        twice = self.decode((token_id, token_id), skip_special_tokens=False)
-        return twice[len(alone) :].encode()
 
     def last_turn(self, ids: Sequence[int]) -> str:
         """Return the text of a prompt after its last token that separates turns."""
@@ -99,27 +72,22 @@ class TokenText:
 
         The response must begin with reasoning. Without a closing tag, all of its tokens count.
         """
-        close = self.reasoning.close  # The closing tag may be several tokens long.
-        return bisect.bisect_left(range(len(ids)), True, key=lambda end: close in self.decode(ids[:end], False))
+        pieces = list(map(self.utf8, ids))
+        thought, close, _ = b"".join(pieces).partition(self.reasoning.close.encode())  # It may be several tokens.
+        if not close:
+            return len(ids)
+        return bisect.bisect_left(list(accumulate(map(len, pieces))), len(thought) + len(close)) + 1
 
     def text(self, token_id: int) -> str:
         """Return one token's text, with replacement characters for invalid bytes."""
         return self.utf8(token_id).decode(errors="replace")
 
-
-def _raw_bytes(piece: str) -> bytes | None:
-    """Return the bytes of a token in `<0xNN>` or GPT-2 byte encoding, or None for any other token."""
-    if len(piece) == 6 and piece.startswith("<0x"):
-        return bytes.fromhex(piece[3:5])
-    table = _byte_of_character()
-    return bytes(table[character] for character in piece) if table.keys() >= set(piece) else None
-
-
-@functools.cache
-def _byte_of_character() -> dict[str, int]:
-    from transformers.convert_slow_tokenizer import bytes_to_unicode
-
-    return {character: byte for byte, character in bytes_to_unicode().items()}
+    def name(self, token_id: int) -> str:
+        """Return one token's text or, if it has a part of a character, its bytes in the notation of OpenAI's API."""
+        try:
+            return self.utf8(token_id).decode()
+        except UnicodeDecodeError:
+            return "bytes:" + "".join(f"\\x{byte:02x}" for byte in self.utf8(token_id))
 
 
 def response_text(tokens: TokenText, ids: Sequence[int], matched_stop: str | int | None, shown: SamplingFields) -> str:
@@ -129,7 +97,9 @@ def response_text(tokens: TokenText, ids: Sequence[int], matched_stop: str | int
     text = tokens.decode(ids, shown.skip_special_tokens)
     early = 0
     if shown.stop and shown.min_new_tokens > 1:
-        early = len(commonprefix([text, tokens.decode(ids[: shown.min_new_tokens - 1], shown.skip_special_tokens)]))
+        # After an incomplete character, SentencePiece also garbles the characters before it. So try shorter prefixes.
+        ends = range(max(shown.min_new_tokens - 4, 0), shown.min_new_tokens)
+        early = max(len(commonprefix([text, tokens.decode(ids[:end], shown.skip_special_tokens)])) for end in ends)
     return cut_at_stop(text, shown.stop, shown.no_stop_trim, early)[0]
 
 

@@ -56,8 +56,8 @@ def requests_of(
             columns[name] = list(several(column)) * rows
         elif len(column) != rows:
             raise ValueError(f"column {name!r} has {len(column)} rows, input_ids has {rows}")
-    requests = []
-    first_row: dict[tuple[int, ...], int] = {}  # Rows with the same prompt share a routing group.
+    requests: list[GenerationRequest] = []
+    first_rows: dict[tuple[int, ...], int] = {}  # Rows with the same prompt share it, and a routing group.
     for i, (row, length) in enumerate(zip(ids.tolist(), lengths.tolist(), strict=True)):
         if not 0 < length <= width:
             raise ValueError(f"sample {i}: input_lengths is {length}, input_ids is {width} wide")
@@ -76,7 +76,9 @@ def requests_of(
             **{name: value.item() if isinstance(value, torch.Tensor) else value for name, value in overrides.items()},
         )
         prompt = tuple(row[:length])
-        group = f"{prefix}-{first_row.setdefault(prompt, i)}"
+        if (first := first_rows.setdefault(prompt, i)) < i:
+            prompt = requests[first].prompt_ids
+        group = f"{prefix}-{first}"
         partial, logprobs, versions = (tuple(row_values.get(name, ())) for name in _PARTIAL)
         if len(partial) != len(logprobs):
             raise ValueError(

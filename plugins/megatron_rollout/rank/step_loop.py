@@ -53,6 +53,8 @@ logger = logging.getLogger(__name__)
 #: These commands are instant and change no weights. They come so often that the watchdog must not pause for them, as it
 #: does for other commands.
 _QUICK = ("ping", "partial_responses")
+#: Each sample of an HTTP call is a command. Taking only so many at a time keeps a large call from stalling the others.
+_COMMANDS_PER_STEP = 32
 
 
 @dataclass
@@ -175,7 +177,8 @@ class StepLoop(threading.Thread):
                     self._activity = Activity.IDLE
                     self._note_idle()
                 if self.is_leader:  # An idle leader blocks until a command arrives.
-                    self._taken.extend(take_all(self._commands, 0.0 if self._has_step() else HEARTBEAT_S))
+                    wait_s = 0.0 if self._has_step() else HEARTBEAT_S
+                    self._taken.extend(take_all(self._commands, wait_s, _COMMANDS_PER_STEP))
                 if self._alone:
                     self._set_clock(time.monotonic_ns())
                 else:
@@ -398,7 +401,7 @@ def _seeded(request: GenerationRequest) -> GenerationRequest:
     """Give a request without a seed a random one. The leader chooses it, because all ranks must sample alike."""
     if request.sampling.seed is not None:
         return request
-    return replace(request, sampling=replace(request.sampling, seed=secrets.randbits(63)))
+    return replace(request, sampling=request.sampling.with_seed(secrets.randbits(63)))
 
 
 def _settle(future: Future[Any], outcome: object) -> None:

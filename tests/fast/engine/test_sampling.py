@@ -89,7 +89,7 @@ def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     )
 
     # This stop string is longer than the engine's default lookback.
-    engine.tokenizer = SimpleNamespace(decode=lambda ids: " ".join(map(str, ids)))
+    engine.tokenizer = SimpleNamespace(decode=lambda ids, **_: " ".join(map(str, ids)))
     long = run(request(3, max_new_tokens=60))["s3"].output_ids
     stopped = run(request(3, max_new_tokens=60, stop=(" ".join(map(str, long[2:46])),)))["s3"]
     result["long stop string"] = (stopped.output_ids == long[:46], stopped.finish_reason)

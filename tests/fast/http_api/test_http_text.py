@@ -144,6 +144,15 @@ def test_a_long_stop_string_costs_no_more_than_the_text():
 
 
 @pytest.mark.parametrize("name", TOKENIZERS)
+@given(parts=st.lists(TEXTS | st.sampled_from(["</think>", "</th", "ink>"]), max_size=5))
+def test_reasoning_ends_with_the_token_that_completes_its_closing_tag(name, parts):
+    tokenizer = TOKENIZERS[name]
+    ids = tokenizer.encode("".join(parts), add_special_tokens=False)
+    expected = next((end for end in range(len(ids)) if "</think>" in tokenizer.decode(ids[:end])), len(ids))
+    assert TOKENS[name].reasoning_length(ids) == expected
+
+
+@pytest.mark.parametrize("name", TOKENIZERS)
 def test_bytes_of_single_tokens(name):
     tokens = TOKENS[name]
     ids = TOKENIZERS[name].encode("é😀", add_special_tokens=False)

@@ -157,7 +157,7 @@ def test_long_replies_of_the_openai_routes_are_whole(client):
     check_meta_info(second["meta_info"])
     (choice,) = client.post("/v1/completions", json={"prompt": [5, 6], "logprobs": 1}).json()["choices"]
     assert {len(column) for column in choice["logprobs"].values()} == {TOKENS}
-    assert choice["logprobs"]["text_offset"][-1] == len("".join(choice["logprobs"]["tokens"][:-1]))
+    assert choice["logprobs"]["text_offset"][-1] == len(TOKENIZER.decode(IDS[:-1]))
 
 
 def test_a_short_reply_has_a_content_length(client):

@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[3]
 #: Lowest layer first. A module may import from its own layer and from those before it.
 LAYERS = {
     "megatron_rollout": [
-        "seeds reasoning_tags lazy_exports version patches types",
+        "seeds reasoning_tags logit_bias lazy_exports version patches types",
         "runtime",
         "distributed",
         "config sharding",

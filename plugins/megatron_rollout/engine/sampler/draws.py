@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 import numpy as np
 import torch
@@ -36,11 +37,19 @@ class Draws:
     top_rows: dict[int, int] | None = None
     wide_top: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
 
-    def _top(self, row: int, count: int) -> list[np.ndarray]:
-        if row in self.wide_top:
-            return [part.numpy()[:count] for part in self.wide_top[row]]
+    @functools.cached_property
+    def _top_arrays(self) -> tuple[np.ndarray, np.ndarray]:
         assert self.top is not None
-        return [part.numpy()[row if self.top_rows is None else self.top_rows[row], :count] for part in self.top]
+        return self.top[0].numpy().astype(np.int32), self.top[1].numpy()
+
+    def _top(self, row: int, count: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return the int32 ids and the logprobs of a row's `count` most likely tokens."""
+        if row in self.wide_top:
+            ids, logprobs = (part.numpy()[:count] for part in self.wide_top[row])
+            return ids.astype(np.int32), logprobs
+        ids, logprobs = self._top_arrays
+        index = row if self.top_rows is None else self.top_rows[row]
+        return ids[index, :count], logprobs[index, :count]
 
     def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
         """Return (token id, logprob) for the `count` most likely tokens of a row."""
@@ -50,7 +59,7 @@ class Draws:
     def packed_top_logprobs(self, row: int, count: int) -> bytes:
         """Return a row's `count` most likely tokens as bytes: their int32 ids, followed by their float32 logprobs."""
         ids, logprobs = self._top(row, count)
-        return ids.astype(np.int32).tobytes() + logprobs.tobytes()
+        return ids.tobytes() + logprobs.tobytes()
 
     @property
     def nuclei(self) -> dict[int, tuple[bytes, float]]:
@@ -75,10 +84,10 @@ class Draws:
                 indices = mask[start : start + size].flatten().nonzero()[:, 0].int()
                 host_indices = indices.cpu().numpy()
                 bounds = host_indices.searchsorted(np.arange(1, min(size, len(rows) - start)) * vocab)
-                ids += [part.tobytes() for part in np.split(host_indices % vocab, bounds)]
+                ids += _split(host_indices % vocab, bounds)
                 if self.kept_logprobs is not None and len(host_indices):
                     within = self.kept_logprobs[start : start + size].flatten().index_select(0, indices).cpu().numpy()
-                    values += [part.tobytes() for part in np.split(within, bounds)]
+                    values += _split(within, bounds)
                 del indices
         nuclei = dict(zip(rows, zip(ids, logprobs[rows].tolist(), strict=True), strict=True))
         return nuclei, dict(zip(rows, values, strict=False))
@@ -87,6 +96,12 @@ class Draws:
         """Copy the nuclei (the tokens that top-k and top-p have kept) to the host now, and free their device memory."""
         if self.nuclei:
             self.kept = self.kept_logprobs = None
+
+
+def _split(values: np.ndarray, bounds: np.ndarray) -> list[bytes]:
+    """Return the bytes of each part of `np.split(values, bounds)`, in a fraction of its time."""
+    data = values.tobytes()
+    return [data[start:end] for start, end in pairwise([0, *(bounds * values.itemsize).tolist(), None])]
 
 
 @functools.cache

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -21,8 +22,7 @@ _NO_PENALTY = 1.0, 0.0, 0.0
 class _Sample(NamedTuple):
     strengths: tuple[float, float, float]
     output_ids: Sequence[int]
-    end_ids: Collection[int]
-    min_new_tokens: int
+    ends: np.ndarray  # [2, any], the tokens that would end it, and the length from which each is allowed.
 
 
 class PenalizedRows(NamedTuple):
@@ -64,11 +64,12 @@ class Penalties:
         if not params.penalised:
             return
         strengths = params.repetition_penalty, params.frequency_penalty, params.presence_penalty
-        ends = [end for end in end_ids if 0 <= end < self._vocab_size and params.min_new_tokens]
-        self._samples[slot] = _Sample(strengths, output_ids, ends, params.min_new_tokens)
+        tokens = [end for end in end_ids if 0 <= end < self._vocab_size] if params.min_new_tokens else []
+        ends = np.array([tokens, [params.min_new_tokens] * len(tokens)], np.int64)
+        self._samples[slot] = _Sample(strengths, output_ids, ends)
         if strengths != _NO_PENALTY:
             self.counted[slot] = None
-        if ends and len(output_ids) < params.min_new_tokens:
+        if tokens and len(output_ids) < params.min_new_tokens:
             self.too_short[slot] = params.min_new_tokens - len(output_ids)
 
     def keep_only(self, slots: Collection[int]) -> None:
@@ -112,8 +113,10 @@ class Penalties:
         samples = {row: self._samples[slot] for row, slot in enumerate(slots) if slot in self._samples}
         places = [self.counted[slot] for slot in slots if slot in self.counted]
         strengths = self._upload([sample.strengths for sample in samples.values()], torch.float)
-        ends = [(row, end, sample.min_new_tokens) for row, sample in samples.items() for end in sample.end_ids]
-        return PenalizedRows(self._upload(places), strengths.view(-1, 3).T[..., None], self._upload(ends).view(-1, 3).T)
+        ends = [sample.ends for sample in samples.values()]
+        table = np.vstack([np.repeat(list(samples), [part.shape[1] for part in ends]), np.hstack(ends)])
+        on_device = to_device(torch.from_numpy(table), self._device)
+        return PenalizedRows(self._upload(places), strengths.view(-1, 3).T[..., None], on_device)
 
     def penalize(
         self, rows: PenalizedRows, logits: Tensor, drawn: Tensor, drafts: tuple[Tensor, Tensor] | None = None

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -62,18 +63,20 @@ class Filters:
         def upload(values: Sequence[object], dtype: torch.dtype = torch.long) -> Tensor:
             return to_device(torch.tensor(values, dtype=dtype), device)
 
-        biases = [(i, token, bias) for i, params in enumerate(requests) for token, bias in params.logit_bias]
+        tokens, biases = (np.concatenate(column) for column in zip(*(p.biases.columns for p in requests), strict=True))
+        rows = np.arange(len(requests)).repeat([len(params.logit_bias) for params in requests])
         floors = [math.log(params.min_p) if params.min_p else -math.inf for params in requests]
         self._mask_rows = upload(mask_rows)
         self._bits = upload([1 << bit for bit in range(8)], torch.uint8)
-        self._biased = upload([bias[:2] for bias in biases]).view(-1, 2).T
-        self._biases = upload([bias[2] for bias in biases], torch.float)
+        self._rows, self._tokens, self._biases = (
+            to_device(torch.from_numpy(x), device) for x in (rows, tokens, biases)
+        )
         self._log_min_p = upload(floors, torch.float) if max(floors) > -math.inf else None
 
     def bias_and_mask(self, logits: Tensor, masks: Tensor | None) -> None:
         """Apply the biases, which need float32 logits, and the batch's `masks`, as `RequestSampler.sample` takes them."""
         if len(self._biases):
-            logits[tuple(self._biased)] += self._biases
+            logits[self._rows, self._tokens] += self._biases
         if masks is not None and len(self._mask_rows):
             bits = masks[self._mask_rows, :, None] & self._bits
             logits.masked_fill_(bits.flatten(1)[:, : logits.shape[1]] == 0, -torch.inf)
