@@ -12,7 +12,6 @@ from copy import deepcopy
 from io import BufferedReader, StringIO, TextIOWrapper
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 from trainer_hooks.migrations.built_in import legacy_conversation
 from trainer_hooks.trainer.prompt_values import Columns, respelled
@@ -69,10 +68,9 @@ def _sliced[T](items: Iterable[T], part: slice) -> Iterable[T]:
 def _read(name: str, source: str, columns: Columns, part: slice) -> Iterator[tuple[str, object]]:
     try:
         with open(name, "rb") as raw:
-            file: BufferedReader[Any]
             file = BufferedReader(gzip.GzipFile(fileobj=raw)) if raw.peek().startswith(b"\x1f\x8b") else raw
             read = _parquet_records if file.peek().startswith(b"PAR1") else _text_records
-            yield from read(file, source, columns, part)
+            yield from read(file, source, columns, part)  # type: ignore[arg-type]
     except UnicodeDecodeError as error:
         raise ValueError(
             f"{source}: not {error.encoding.upper()} text at {error.object[error.start :][:20]!r}; save it as UTF-8 "
@@ -126,9 +124,9 @@ def _table_records(text: str, source: str, columns: Columns) -> Iterator[tuple[s
             raise ValueError(f"{source}, line {start + 1}: two columns are called {name!r}; rename one")
         logging.getLogger(__name__).warning("%s has two columns called %r; only the last is read.", source, name)
     is_plain = delimiter == "\t" and _has_plain_quotes(lines[start:], source, legacy=columns.legacy)
-    quoting: Any = csv.QUOTE_NONE if is_plain else csv.QUOTE_MINIMAL
+    quoting = csv.QUOTE_NONE if is_plain else csv.QUOTE_MINIMAL
     is_padded = f"{delimiter} " in lines[start]
-    rows = csv.reader(lines[start + 1 :], delimiter=delimiter, skipinitialspace=is_padded, quoting=quoting, strict=True)
+    rows = csv.reader(lines[start + 1 :], delimiter=delimiter, skipinitialspace=is_padded, quoting=quoting, strict=True)  # type: ignore[arg-type]
     where = f"{source}, line {start + 2}"
     try:
         for cells in rows:

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import reduce
-from typing import cast
 
 #: Strings, which stay as they are, and the parts of NumPy's output that are not Python literals.
 _NUMPY = re.compile(
@@ -56,7 +55,7 @@ class Columns:
         named = dict(zip(names, record.values(), strict=True))
         for key in keys:
             with suppress(KeyError):
-                named.setdefault(key, reduce(_field, key.split("."), cast(object, named)))
+                named.setdefault(key, reduce(_field, key.split("."), named))  # type: ignore[arg-type]
         for key in filter(named.__contains__, self.required):
             if is_empty(named[key]):
                 raise ValueError(f"{where}: the column {key!r} is empty; fill it, or remove the row")
