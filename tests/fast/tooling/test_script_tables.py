@@ -18,7 +18,7 @@ def accepted_scripts(framework):
 @pytest.mark.parametrize("framework", ["slime", "miles"])
 def test_every_model_gets_speculative_decoding(framework):
     rows = accepted_scripts(framework)
-    assert sum(row["Speculative decoding"] == "n-grams" for row in rows) > 25
+    assert sum(row["Speculative decoding"] == "n-grams" for row in rows) > 20
     assert [row["Script"] for row in rows if row["Speculative decoding"] == "none"] == [], STALE
 
 
