@@ -78,8 +78,8 @@ def _check_pair(actor: Namespace, critic: Namespace) -> None:
         raise ConfigError(
             [
                 f"{path_of(actor.load, rollout)} holds a critic, and not the actor. slime alone and earlier releases let "
-                "the critic overwrite the actor's checkpoints. Pass an export of --save-hf or the initial model as --load, "
-                "with a new --output-dir and a new --save."
+                "the critic overwrite the actor's checkpoints. Begin a new run, with a new --output-dir and a new --save, "
+                "from the initial model or from a converted export of --save-hf."
             ]
         )
     of_critic = loaded_rollout(critic)
