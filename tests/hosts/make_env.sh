@@ -35,7 +35,7 @@ rm -rf "$engine"
 install --no-deps --target "$engine" transformer-engine
 python3 "$here/te_on_cpu/prepare.py" "$engine"
 packages=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-if [[ $1 == miles ]]; then rm -rf "$packages/miles"; fi
+if [[ $1 == miles ]]; then rm -rf "$packages"/{miles,miles_plugins}; fi
 rm -rf "$packages/sglang"
 echo "$checkout" >"$packages/$1.pth"
 sglang=$(sed -nE 's/^ARG SGLANG_IMAGE_TAG=v([^-]+).*/\1/p' "$checkout/docker/Dockerfile")

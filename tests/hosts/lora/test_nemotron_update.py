@@ -51,7 +51,6 @@ def _converted(checkpoint, vocab_size):
     from miles.backends.megatron_utils.update_weight.common import named_params_and_buffers
     from miles.backends.megatron_utils.update_weight.hf_weight_iterator_base import HfWeightIteratorBase
 
-    # The environment also has the older `miles_plugins` of miles-rl, which lack latent experts.
     runpy.run_path(Path(next(iter(miles.__path__))).with_name("miles_plugins") / "megatron_bridge/nemotron_h.py")
     bridge = AutoBridge.from_hf_pretrained(checkpoint)
     assert type(bridge._model_bridge).__name__ == "MilesNemotronHBridge"

@@ -153,9 +153,8 @@ def starts(checkout: Path) -> Iterator[tuple[Path, list[str]]]:
 
 
 def import_from(checkout: Path) -> None:
-    """Find modules in the checkout first, as its train.py does. The environment also has an older `miles_plugins`."""
+    """Find modules in the checkout first, as its train.py does."""
     sys.path.insert(0, str(checkout))
-    sys.modules.pop("miles_plugins", None)
 
 
 def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> list[str]:

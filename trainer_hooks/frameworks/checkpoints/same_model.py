@@ -35,7 +35,7 @@ def describe_model(args: Namespace) -> dict[str, Any]:
 
 
 def _model_options(args: Namespace) -> dict[str, Any]:
-    values = {"--" + name.replace("_", "-"): vars(args).get(name) for name in _MODEL_OPTIONS.split()}
+    values = {"--" + name.replace("_", "-"): option(args, name) for name in _MODEL_OPTIONS.split()}
     return {flag: value for flag, value in values.items() if value is not None}
 
 
