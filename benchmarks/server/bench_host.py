@@ -46,12 +46,12 @@ MOST_AT_ONCE_BEFORE = 40
 
 
 def measure(checkout: Path, workloads: list[str], sizes: dict[str, int]) -> dict[str, Any]:
-    """Run the workloads on the source in `checkout`, and return their figures."""
+    """Run the workloads of `checkout` on its own source, and return their figures."""
     command = [sys.executable, "-m", "benchmarks.server.host_workloads", json.dumps(sizes), *workloads]
     environment = os.environ | {"PYTHONPATH": str(checkout / "plugins"), "OMP_NUM_THREADS": "1"}
     environment["TOKENIZERS_PARALLELISM"] = "false"  # As in a server.
     done = subprocess.run(
-        command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=1200
+        command, cwd=checkout, env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=1200
     )
     figures = json.loads(done.stdout.splitlines()[-1])
     if not Path(source := figures.pop("source")).is_relative_to(checkout):

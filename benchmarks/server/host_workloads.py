@@ -28,7 +28,7 @@ import megatron_rollout
 from benchmarks.shapes import SHAPES, write_config
 from megatron_rollout.config.engine import EngineConfig
 from megatron_rollout.distributed import parallel
-from megatron_rollout.distributed.ports import bind_socket
+from megatron_rollout.distributed.ports import FrontendSettings, bind_socket
 from megatron_rollout.runtime import device
 from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 
@@ -37,6 +37,7 @@ device.setup_process()  # This must precede the import of megatron-core.
 
 from megatron_rollout.engine import engine as engine_module  # noqa: E402
 from megatron_rollout.engine.attention.plan import plan_decode  # noqa: E402
+from megatron_rollout.engine.cache.block_table import TableMirror  # noqa: E402
 from megatron_rollout.engine.cache.cache_size import CacheSize  # noqa: E402
 from megatron_rollout.engine.launched import Launched  # noqa: E402
 from megatron_rollout.engine.sampler.sampler import Draws  # noqa: E402
@@ -44,11 +45,6 @@ from megatron_rollout.http.app import build_app, serve  # noqa: E402
 from megatron_rollout.http.leader import LeaderClient  # noqa: E402
 from megatron_rollout.rank.rollout_rank import RolloutRank  # noqa: E402
 from megatron_rollout.rank.step_loop import StepLoop  # noqa: E402
-
-try:
-    from megatron_rollout.engine.cache.block_table import TableMirror
-except ImportError:  # Release a5018e4 uploads the whole table.
-    TableMirror = None
 
 SHAPES["narrow"] = SHAPES["30b-a3b"] | dict(
     hidden_size=8, head_dim=4, moe_intermediate_size=4, intermediate_size=8, max_position_embeddings=2**18
@@ -86,7 +82,7 @@ class SimulatedGpu:
         self._routes = config.return_routed_experts
         shape = config.max_requests, config.max_sequence_length // 64 + 1
         self._staging = np.zeros(2 * shape[0] * shape[1], np.int32)
-        self._table_upload = TableMirror(*shape).changes if TableMirror else lambda batch: batch.table
+        self._table_upload = TableMirror(*shape).changes
 
     def warm_up(self) -> None:
         """Do nothing, because there are no kernels."""
@@ -108,14 +104,21 @@ class SimulatedGpu:
         return Launched(samples, [sample.id for sample in samples], version, draws, routing, done, batch)
 
 
+def start_world() -> None:
+    parallel.init_world(torch.distributed.HashStore(), rank=0, world_size=1)
+    parallel.init_megatron()
+
+
 def replace_runner(runner: type[SimulatedGpu]) -> None:
     """Make every later engine of this process use `runner`, which has no kernels for the engine to check at its start."""
     engine_module.ModelRunner = runner
     engine_module.require_sound_kernels = lambda runner: None
 
 
-def build_rank(cache_tokens: int, *, tokenizer: bool = False, **settings: Any) -> RolloutRank:
-    replace_runner(SimulatedGpu)
+def build_rank(
+    cache_tokens: int, *, tokenizer: bool = False, runner: type[SimulatedGpu] = SimulatedGpu, **settings: Any
+) -> RolloutRank:
+    replace_runner(runner)
     engine_module.cache_size = lambda *_, **__: CacheSize(cache_tokens // 64, 0)
     config = EngineConfig(dtype="float32", async_scheduling=True, max_requests=1024, **settings)
     with tempfile.TemporaryDirectory() as directory:
@@ -128,25 +131,24 @@ def build_rank(cache_tokens: int, *, tokenizer: bool = False, **settings: Any) -
 
 
 @contextlib.contextmanager
-def serving(rank: RolloutRank) -> Iterator[tuple[StepLoop, int]]:
+def serving(rank: RolloutRank, settings: FrontendSettings | None = None) -> Iterator[tuple[StepLoop, int]]:
     """Run the step loop and the HTTP server, and yield the loop and the port."""
     loop = StepLoop(rank, torch.distributed.HashStore())
     loop.start()
-    server = serve(build_app(LeaderClient(loop)), bind_socket("127.0.0.1", 0))
+    server = serve(build_app(LeaderClient(loop), settings), bind_socket("127.0.0.1", 0))
     yield loop, server.port
     loop.abort(None)
     server.stop()
 
 
-def call(port: int, path: str, body: Any = None) -> None:
+def call(port: int, path: str, body: bytes | None = None) -> None:
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=600)) as connection:
-        connection.request(
-            "POST" if body else "GET", path, body and json.dumps(body), {"content-type": "application/json"}
-        )
+        connection.request("POST" if body else "GET", path, body, {"content-type": "application/json"})
         response = connection.getresponse()
-        text = response.read()
         if response.status != 200:
-            raise RuntimeError(f"{path} answered {response.status}: {text[:200]!r}")
+            raise RuntimeError(f"{path} answered {response.status}: {response.read(300)!r}")
+        while response.read(1 << 20):
+            pass
 
 
 def random_ids(count: int) -> tuple[int, ...]:
@@ -157,12 +159,12 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def wait_until(condition: Callable[[], bool]) -> None:
+def wait_until(condition: Callable[[], bool], poll_s: float = 0.1) -> None:
     deadline = time.monotonic() + 600
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError("the server did not start all requests within 600 s")
-        time.sleep(0.1)
+        time.sleep(poll_s)
 
 
 def leak(requests: int, **_: int) -> dict[str, float]:
@@ -170,7 +172,7 @@ def leak(requests: int, **_: int) -> dict[str, float]:
     body = dict(input_ids=[random_ids(4) for _ in range(100)], sampling_params=dict(max_new_tokens=1))
 
     def memory_after(count: int) -> int:
-        list(clients.map(lambda _: call(port, "/generate", body), range(count // 100)))
+        list(clients.map(lambda _: call(port, "/generate", json.dumps(body).encode()), range(count // 100)))
         gc.collect()
         ctypes.CDLL(None).malloc_trim(0)
         return resident_bytes()
@@ -269,8 +271,7 @@ def answers(one_by_one: int, at_once: int, **_: int) -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    parallel.init_world(torch.distributed.HashStore(), rank=0, world_size=1)
-    parallel.init_megatron()
+    start_world()
     figures: dict[str, Any] = {"source": megatron_rollout.__file__}
     for name in sys.argv[2:]:
         figures |= {"leak": leak, "steps": steps, "drafts": drafts, "answers": answers}[name](**json.loads(sys.argv[1]))
