@@ -11,6 +11,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from megatron_rollout import __version__
+
 pytestmark = pytest.mark.only("miles-stand-in")
 
 
@@ -22,7 +24,7 @@ def server() -> Iterator[Any]:
         def do_GET(self) -> None:
             self.send_response(200)
             self.end_headers()
-            self.wfile.write(json.dumps({"backend": made.backend}).encode())
+            self.wfile.write(json.dumps({"backend": made.backend, "plugin_version": __version__}).encode())
 
     made: Any = HTTPServer(("127.0.0.1", 0), Handler)
     made.backend = "megatron"

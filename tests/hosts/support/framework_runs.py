@@ -91,9 +91,7 @@ def running(
 
 def versions(sample: dict[str, Any]) -> set[str]:
     """Return the weight versions that generated `sample`."""
-    if FRAMEWORK == "slime":
-        return set(sample["weight_versions"])
-    return {span["version"] for call in sample["weight_versions"] for span in call}
+    return set(sample["weight_versions"])
 
 
 def trained_samples(dump: Path) -> list[dict[str, Any]]:
