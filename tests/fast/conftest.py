@@ -43,6 +43,10 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # Each full collection would otherwise walk torch, megatron-core and transformers.
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # Triton's bindings would otherwise report frozen objects as leaks, below the tests' summary.
+
+
 def _leave_out_long_tests(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out the `e2e` and `interpreter` tests, unless the command has its own `-m` or names their file."""
     if config.getoption("markexpr") != "not slow":  # The default, from pyproject.toml.

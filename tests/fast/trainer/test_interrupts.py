@@ -43,7 +43,7 @@ def train(run, monkeypatch, note, then):
 
     monkeypatch.setattr(loop, "Checkpoints", lambda *_: run.checkpoints)
     monkeypatch.setattr(loop, "_train", rollouts)
-    anything = SimpleNamespace(args=None, prompts=None, run=None, groups={}, note=note)
+    anything = SimpleNamespace(args=SimpleNamespace(save_hf=None), prompts=None, run=None, groups={}, note=note)
     loop.train(anything, anything, anything)
 
 
