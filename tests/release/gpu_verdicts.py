@@ -63,6 +63,7 @@ COVERS = {
 }
 #: What a verdict means for users, by its step and commit, so that a later verdict replaces it.
 LIMITS = {
+    ("sglang-4b", "196b40a8"): "The limit of 32 new HTTP samples per step has not run.",
     ("engine", "348bd976"): "One test of the kernels did not finish. It passed at `41f1f28b`.",
     ("sparse-attention", "41f1f28b"): "FlashMLA is untested.",
     ("true-on-policy", "348bd976"): "Logprobs are equal to the bit, also with a TP 2 server.",

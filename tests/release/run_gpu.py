@@ -226,7 +226,8 @@ _UNMEASURED_SPEED = (
     ),
 )
 _MEASURED_SPEED = (
-    # The targets are a `drafts_ratio` of 1.5 for `math`, and a `ratio` of 0.97 for every workload.
+    # The targets are a `drafts_ratio` of 1.5 for `math`, and a `ratio` of 0.97 for every workload. A server admits at
+    # most 32 HTTP samples per step, whose cost in `short` and `gsm` has not been measured.
     Step(
         "sglang-4b",
         _beside_sglang("qwen3-4b", "--workloads math medium short gsm few --also drafts", _NO_LOGPROBS),

@@ -197,7 +197,7 @@ def test_unsupported_sglang_settings_are_rejected_if_given_explicitly(checkpoint
 
 def problems_in_cells(**others) -> list[str]:
     layout = dict(actor_num_nodes=2, actor_num_gpus_per_node=8, critic_num_nodes=2, critic_num_gpus_per_node=8)
-    return trainer_cell_problems(Namespace(**{"num_trainer_cells": 4, **layout, **others}))
+    return trainer_cell_problems(Namespace(**{"num_trainer_cells": 4, "load": None, "save": None, **layout, **others}))
 
 
 @pytest.mark.parametrize(
