@@ -1,6 +1,7 @@
 """How many tokens the engine prefills for groups, conversations and preempted requests, with a GPU's settings."""
 
 import random
+from unittest import mock
 
 import pytest
 from engine_scenarios import gpu_like_engine, run_alone
@@ -63,10 +64,11 @@ def _overflow(rank, world, checkpoint, prefix_cache):
     engine = gpu_like_engine(checkpoint, (generated + prompts) // 4 // 4, **options)
     for name in left:
         engine.add(_request(name, _text(3, int(name) // 8), 128), streams=True)
-    while engine.has_work:
-        for delta in engine.step().deltas:
-            left[delta.request_id] -= 1
-            engine.abort([delta.request_id] * (not left[delta.request_id]))
+    with mock.patch("megatron_rollout.engine.engine._DELTAS_PER_STEP", 1000):  # Each delta then has one token.
+        while engine.has_work:
+            for delta in engine.step().deltas:
+                left[delta.request_id] -= 1
+                engine.abort([delta.request_id] * (not left[delta.request_id]))
     assert engine.counters.generated_tokens == generated
     return (engine.context.lifetime_prefill_token_count - prompts) / generated, engine.scheduler.preemptions
 

@@ -20,7 +20,7 @@ hand_over()
 from true_on_policy import use_interpreter
 use_interpreter()
 import os
-from megatron_rollout.config.rollout import EngineConfig
+from megatron_rollout.config.engine import EngineConfig
 for_device = EngineConfig.for_device
 dtype = lambda: {"dtype": "bfloat16"} if os.environ.get("TESTBED_BFLOAT16") else {}
 EngineConfig.for_device = lambda kind, **given: for_device(kind, **given | dtype())

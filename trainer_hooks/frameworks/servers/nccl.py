@@ -15,8 +15,8 @@ import importlib.metadata, sys
 installed = {one.version for one in importlib.metadata.distributions() if one.name.startswith("nvidia-nccl-")}
 if installed != {sys.argv[1]} or sys.argv[2] != "nccl-legacy" or importlib.metadata.version("torch") >= "2.14":
     import torch
-    from megatron_rollout import device
-    print(device.nccl_version(), torch.version.cuda, getattr(device, "nccl_backend", lambda: sys.argv[2])())
+    from megatron_rollout.runtime import device
+    print(device.nccl_version(), torch.version.cuda, device.nccl_backend())
 """
 BACKEND_REMEDY = (
     "Install the trainer's release of torch in the environment of --rollout-python on every node. With torch 2.15, "
