@@ -21,6 +21,7 @@ from tests.chaos.testbed.job import options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from tests.chaos.testbed.train_host import live_options
 from trainer_hooks.frameworks.launcher.launch import install
+from trainer_hooks.frameworks.servers.drafts import option_dropping_late_groups
 
 ROOT = Path(__file__).parents[2]
 #: The server's options for layout and memory. The benchmark gets the same values.
@@ -70,6 +71,8 @@ def unasked(args):
         return {"rejected": error.problems}
     with mock.patch.object(server_args, "model_problems", return_value=[]):  # The benchmark's one GPU may not suit it.
         benchmark = server_args.parse([*command_of(server_of_benchmark), "--model-path", script.model_path])
+    if option_dropping_late_groups(args):  # Such a run gets no drafts by default.
+        asked |= {"speculative_algorithm", "speculative_num_steps", *DRAFTS.split()}
     vars(benchmark).update({name: getattr(script, name) for name in PLACE})
     # Every model fits on this GPU. The tables of scripts say which fit on real ones.
     with on_hopper(4096 << 30):
