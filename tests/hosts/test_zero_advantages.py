@@ -266,5 +266,5 @@ def test_the_frameworks_own_script_with_a_killed_cell(dense, tmp_path):
     )
     work, all_work = (one["perf/actor_train_tflops"] * one["perf/actor_train_time"] for one in (logged, of_all))
     assert 2 * work / all_work == pytest.approx(1 - logged[SHARE], rel=0.15), "two GPUs share the trained tokens"
-    assert logged["rollout/rollout_log_probs"] == pytest.approx(-3.5)
-    assert logged["train/tis"] == pytest.approx(math.exp(-0.15), abs=0.1), "the model's logprobs are about -3.65"
+    assert logged["rollout/rollout_log_probs" + OF_TRAINED] == pytest.approx(-3.5)
+    assert logged["train/tis" + OF_TRAINED] == pytest.approx(math.exp(-0.15), abs=0.1), "its logprobs are about -3.65"
