@@ -11,6 +11,7 @@ from typing import Any
 SIDES = ("trainer", "rollout")
 DECISIONS = ("commit", "discard")
 OUTCOMES = ("serving", "failed", "cut_off", "stopped", "abandoned", "unreachable", "cleared")
+ENDINGS = ("stopped", "failed", "restarting")
 PHASES = ("generate", "offload", "train", "save", "update")
 SAMPLES = "a list of sample ids"
 
@@ -210,6 +211,14 @@ KINDS: dict[str, Kind] = {
         durable=True,
     ),
     "fault_observed": Kind("The run noticed the injected fault.", {"fault": str}, {"seconds": float}),
+    "launch_ended": Kind(
+        "A launch has ended before the run was finished. cause: the request or the signal that stopped it, or its "
+        "error. saved: the last trained rollout, which a checkpoint holds. unsaved: why the launch has lost trained "
+        "rollouts instead. Only the `run_started` of a resume follows it.",
+        {"outcome": ENDINGS, "cause": str},
+        {"saved": int, "unsaved": str},
+        durable=True,
+    ),
     "run_finished": Kind("The run ended as planned; nothing follows it.", {"rollouts": int}, durable=True),
 }
 
