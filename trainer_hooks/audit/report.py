@@ -15,6 +15,8 @@ from trainer_hooks.audit.steps import StepRules
 from trainer_hooks.audit.weights import WeightRules
 from trainer_hooks.events.log import Event
 
+_RULES = (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, AheadRules, CheckpointRules, FaultRules)
+
 
 @dataclass
 class AuditReport:
@@ -33,6 +35,29 @@ class AuditReport:
         return not self.problems
 
 
+class Auditor:
+    """Applies all rules to the events of a log in order, and can report on them at any point."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[str] = Counter()
+        #: The problems that no later event can resolve. A report adds those that depend on where the log ends.
+        self.problems: list[str] = []
+        self._groups = [rules(self._counts) for rules in _RULES]
+        self._finished = False
+
+    def see(self, event: Event) -> None:
+        """Check the next event."""
+        self._finished = event.kind == "run_finished"
+        self._counts[event.kind] += 1
+        for rules in self._groups:
+            self.problems += [f"{event}: {problem}" for problem in rules.see(event)]
+
+    def report(self, unfinished: bool) -> AuditReport:
+        """Return the report on the events so far. `unfinished` is as in `audit`."""
+        problems = self.problems + [problem for rules in self._groups for problem in rules.end(unfinished)]
+        return AuditReport(problems, dict(sorted(self._counts.items())), self._finished)
+
+
 def audit(
     events: Iterable[Event], *, unfinished: bool = False, shrinks: int | None = None, heals: int | None = None
 ) -> AuditReport:
@@ -44,19 +69,11 @@ def audit(
         shrinks: Require that exactly this many cells left a quorum.
         heals: Require that exactly this many cells were healed by a peer.
     """
-    counts: Counter[str] = Counter()
-    problems: list[str] = []
-    kinds = (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, AheadRules, CheckpointRules, FaultRules)
-    groups = [rules(counts) for rules in kinds]
-    finished = False
+    auditor = Auditor()
     for event in events:
-        finished = event.kind == "run_finished"
-        counts[event.kind] += 1
-        for rules in groups:
-            problems += [f"{event}: {problem}" for problem in rules.see(event)]
-    for rules in groups:
-        problems += rules.end(unfinished)
+        auditor.see(event)
+    report = auditor.report(unfinished)
     for name, expected in (("shrinks", shrinks), ("heals", heals)):
-        if expected not in (None, counts[name]):
-            problems.append(f"expected {expected} {name}, the log holds {counts[name]}")
-    return AuditReport(problems, dict(sorted(counts.items())), finished)
+        if expected not in (None, count := report.counts.get(name, 0)):
+            report.problems.append(f"expected {expected} {name}, the log holds {count}")
+    return report
