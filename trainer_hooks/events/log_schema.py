@@ -12,7 +12,7 @@ SIDES = ("trainer", "rollout")
 DECISIONS = ("commit", "discard")
 OUTCOMES = ("serving", "failed", "cut_off", "stopped", "abandoned", "unreachable", "cleared")
 ENDINGS = ("stopped", "failed", "restarting")
-PHASES = ("generate", "offload", "train", "save", "update")
+PHASES = ("generate", "offload", "train", "save", "update", "evaluate", "warm_up")
 SAMPLES = "a list of sample ids"
 
 _STEP: dict[str, Any] = {"role": str, "rollout_id": int, "step_index": int}
@@ -56,9 +56,10 @@ KINDS: dict[str, Kind] = {
         {"tokens": int, "in_background": bool, "tokens_per_step": float, "scores": dict},
     ),
     "phase": Kind(
-        "A part of a step in slime or Miles has ended after `seconds`. at: as in `generation_ended`. `generate` also "
-        "covers the conversion of the samples. `offload` is a move of the servers' or the trainer's memory in either "
-        "direction, and may lie within another phase.",
+        "A part of the training loop has ended after `seconds`. at: as in `generation_ended`. `generate` also covers the "
+        "conversion of the samples, and `train` the passes for logprobs. `offload` is a move of the servers' or the "
+        "trainer's memory in either direction, and may lie within another phase. Only the built-in trainer has a "
+        "`warm_up`. slime and Miles log an evaluation as a generation.",
         {"phase": PHASES, "seconds": float, "at": float},
     ),
     "accepted": Kind(

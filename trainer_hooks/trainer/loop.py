@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from itertools import compress
 from tempfile import TemporaryDirectory
@@ -89,6 +89,7 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
 
 def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) -> None:
     args = job.args
+    report.log_event = runtime.log.append
     start = checkpoints.resume()
     if start:
         left = max(0, args.num_rollout - start)
@@ -104,7 +105,8 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
     while True:
         try:
             if not refitted:
-                refit(runtime, report)
+                with report.phase("refit"):
+                    refit(runtime, report)
                 refitted = True
             ends = rollout_id >= args.num_rollout
             is_eval_due = rollout_id == start or ends or (args.eval_interval and rollout_id % args.eval_interval == 0)
@@ -116,7 +118,8 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
             one_rollout(job, runtime, checkpoints, report, rollout_id)
             if not report.signal.is_lost:
                 advice.note_rollout(step_times(report.rows[-1]), report.rows[-1][SHARE])
-            checkpoints.maybe_save(rollout_id)
+            with report.phase("save") if args.save or args.save_interval else nullcontext():
+                checkpoints.maybe_save(rollout_id)
             rollout_id += 1
         except NoLiveCells as cause:
             rollout_id, refitted = checkpoints.recover(cause), False

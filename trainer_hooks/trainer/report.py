@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import math
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
@@ -18,6 +17,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Column, Table
 
 from megatron_rollout.runtime.tracing import span
+from trainer_hooks.events.metrics_file import MetricsReader, MetricsWriter, is_evaluation, supersede
 from trainer_hooks.events.stored_samples import store_samples
 from trainer_hooks.failures import optional_file
 from trainer_hooks.samples.zero_advantages import OF_TRAINED, named_of_trained
@@ -27,6 +27,17 @@ from trainer_hooks.trainer.data import Sample
 _CRITIC_METRICS = ("train/critic-value_loss", "rollout/explained_variance")
 _MISMATCH_METRICS = ("train_rollout_logprob_abs_diff", "train_rollout_kl")
 _PHASES = ("generate", "convert", "freeze", "train", "refit")
+#: The event log has the same phases for every trainer. Those of slime and Miles are coarser than this loop's.
+_LOGGED_PHASES = {
+    "generate": "generate",
+    "convert": "generate",
+    "freeze": "train",
+    "train": "train",
+    "refit": "update",
+    "save": "save",
+    "eval": "evaluate",
+    "warm-up": "warm_up",
+}
 
 
 class Report:
@@ -38,15 +49,15 @@ class Report:
     def __init__(self, output_dir: str, total: int) -> None:
         self.directory = Path(output_dir)
         self.directory.mkdir(parents=True, exist_ok=True)
-        self.path = self.directory / "metrics.jsonl"
+        self._metrics = MetricsWriter(self.directory)
+        self.path = self._metrics.path
+        #: Appends an event to the run's log, once that is open.
+        self.log_event: Callable[..., object] = lambda kind, **fields: None
         self.console = Console(stderr=True)
         self.rows: list[dict[str, Any]] = []
         self.evaluations: list[dict[str, Any]] = []
         self.signal = SignalWatch(total)
-        # A crash or a full disk may have left a partial line, which the next write replaces.
-        whole = b"".join(self.path.read_bytes().rpartition(b"\n")[:2]) if self.path.exists() else b""
-        self._size, self._unwritten = len(whole), ""
-        for row in map(json.loads, whole.splitlines()):
+        for row in MetricsReader(self.directory).read():
             self._keep(row)
         self._row: dict[str, Any] = {}
         self._started = time.monotonic()
@@ -72,12 +83,13 @@ class Report:
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Record a phase's duration as `seconds/<name>`, and show its name in the progress bar."""
+        """Record a phase's duration as `seconds/<name>` and in the event log, and show its name in the progress bar."""
         self.bar.update(self._task, description=name)
         start = time.monotonic()
         with span("loop", name):
             yield
-        self._row[f"seconds/{name}"] = time.monotonic() - start
+        seconds = self._row[f"seconds/{name}"] = time.monotonic() - start
+        self.log_event("phase", phase=_LOGGED_PHASES[name], seconds=seconds, at=time.time())
 
     def add(self, metrics: Mapping[str, float]) -> None:
         """Add metrics to the current rollout's row."""
@@ -152,19 +164,12 @@ class Report:
             self.console.print(text, highlight=False, markup=False, soft_wrap=True)
 
     def _keep(self, row: dict[str, Any]) -> None:
-        """Keep a row for the summary, dropping the rows that a rollback has superseded."""
-        rows = self.evaluations if "eval/reward" in row else self.rows
-        while rows and rows[-1]["rollout_id"] >= row["rollout_id"]:
-            rows.pop()
-        rows.append(row)
+        """Keep a row for the summary."""
+        supersede(self.evaluations if is_evaluation(row) else self.rows, row)
 
     def _write(self, row: dict[str, Any]) -> None:
         self._keep(row)
-        self._unwritten += json.dumps(row, allow_nan=False, default=float) + "\n"
-        with optional_file(self.path), open(self.path, "a") as file:
-            file.truncate(min(self._size, file.tell()))
-            print(self._unwritten, end="", file=file, flush=True)
-            self._size, self._unwritten = file.tell(), ""
+        self._metrics.append(row)
 
     # -- final summary -------------------------------------------------------------------------------------------------
 

@@ -6,15 +6,14 @@ TensorBoard and others). One call sends the health to the trackers and brings ba
 
 from __future__ import annotations
 
-import json
 import logging
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.log import Event, EventLog
+from trainer_hooks.events.metrics_file import MetricsWriter
 from trainer_hooks.events.run_health import RunHealth
 from trainer_hooks.frameworks.phases import PHASES, TRAINER_TIMES
 from trainer_hooks.frameworks.server_status import ServerStatus
@@ -31,7 +30,7 @@ class RunTracker:
 
     def __init__(self, log: EventLog) -> None:
         self._log = log
-        self._path = log.path.with_name("metrics.jsonl")
+        self._metrics = MetricsWriter(log.path.parent)
         self._health = RunHealth()
         self._status = ServerStatus()
         self._lock = threading.Lock()
@@ -42,8 +41,6 @@ class RunTracker:
         for event in log.recovered:
             self._health.see(event)
         log.listeners.append(self._see)
-        with suppress(FileNotFoundError), open(self._path, "rb+") as file:  # A crash may have left a partial line.
-            file.truncate(file.read().rfind(b"\n") + 1)
 
     def report(self, group: TrainGroup, rollout_id: int, derive: Callable[[], Mapping[str, float]] = dict) -> None:
         """Collect the metrics of a group that has trained a rollout. After the last group, publish them.
@@ -69,11 +66,7 @@ class RunTracker:
                 break
         self._row.update(derive())
         if health:
-            try:
-                with open(self._path, "a") as file:
-                    file.write(json.dumps({"rollout_id": rollout_id, **self._row, **health}) + "\n")
-            except OSError as error:
-                logger.warning("Could not write the metrics of rollout %d to %s: %s", rollout_id, self._path, error)
+            self._metrics.append({"rollout_id": rollout_id, **self._row, **health})
 
     def step_times(self) -> StepTimes:
         """Return the durations of the last reported rollout's parts, from the framework's timers. Missing ones are 0."""
