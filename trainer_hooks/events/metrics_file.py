@@ -9,8 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from trainer_hooks.failures import optional_file
-
 METRICS_FILE = "metrics.jsonl"
 
 type Row = dict[str, Any]
@@ -26,10 +24,10 @@ class MetricsWriter:
         self._unwritten = ""
 
     def append(self, row: Mapping[str, Any]) -> None:
-        """Write a row of numbers, without those that are not finite, which JSON cannot express."""
+        """Write a row of numbers, without those that are not finite, which JSON cannot express. Raises OSError."""
         finite = {name: value for name, value in row.items() if value is None or math.isfinite(value)}
         self._unwritten += json.dumps(finite, default=float) + "\n"
-        with optional_file(self.path), open(self.path, "a") as file:
+        with open(self.path, "a") as file:
             file.truncate(min(self._size, file.tell()))
             print(self._unwritten, end="", file=file, flush=True)
             self._size, self._unwritten = file.tell(), ""

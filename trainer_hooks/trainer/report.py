@@ -169,7 +169,8 @@ class Report:
 
     def _write(self, row: dict[str, Any]) -> None:
         self._keep(row)
-        self._metrics.append(row)
+        with optional_file(self.path):
+            self._metrics.append(row)
 
     # -- final summary -------------------------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.log import Event, EventLog
 from trainer_hooks.events.metrics_file import MetricsWriter
 from trainer_hooks.events.run_health import RunHealth
+from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.phases import PHASES, TRAINER_TIMES
 from trainer_hooks.frameworks.server_status import ServerStatus
 from trainer_hooks.frameworks.servers.actors import failures
@@ -66,7 +67,8 @@ class RunTracker:
                 break
         self._row.update(derive())
         if health:
-            self._metrics.append({"rollout_id": rollout_id, **self._row, **health})
+            with optional_file(self._metrics.path):
+                self._metrics.append({"rollout_id": rollout_id, **self._row, **health})
 
     def step_times(self) -> StepTimes:
         """Return the durations of the last reported rollout's parts, from the framework's timers. Missing ones are 0."""
