@@ -65,7 +65,7 @@ def patch_loads(monkeypatch):
 @pytest.mark.parametrize(("in_cell", "kept"), [(False, [2]), (True, [1, 2])])
 def test_megatron_deletes_no_checkpoint_in_a_cell(tmp_path, start_rank, in_cell, kept):
     args = options_with(save=str(tmp_path), save_interval=1, save_retain_interval=4)
-    vars(args).update(distributed_backend="gloo", data_parallel_size=2, num_trainer_cells=2)
+    vars(args).update(distributed_backend="gloo", data_parallel_size=2, num_trainer_cells=2, actor_num_gpus_per_node=2)
     cells = SimpleNamespace(args=args, timeouts=None, size=1)
     section = start_rank(FrameworkCells._options_of_cell(cells, 0, False) if in_cell else args)
     for rollout in (1, 2):

@@ -206,8 +206,9 @@ class FrameworkCells:
         """Return a copy of the options in which the framework sees this cell as the whole trainer."""
         args = copy.deepcopy(self.args)
         args.trainer_cell = CellPlace(index, self.timeouts, args.distributed_backend == "nccl", is_replacement)
-        args.actor_num_nodes = 1
-        args.actor_num_gpus_per_node = self.size
+        if self.size % args.actor_num_gpus_per_node:
+            args.actor_num_gpus_per_node = self.size
+        args.actor_num_nodes = self.size // args.actor_num_gpus_per_node  # slime exports through one rank per node.
         args.world_size = self.size
         args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
         args.save_retain_interval = None  # The driver prunes, because only it knows what the other role has saved.

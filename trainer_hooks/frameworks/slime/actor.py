@@ -131,7 +131,7 @@ class SlimeRank(FrameworkRank):
             EngineLost: An engine failed.
         """
         _, gpu_offsets, *_ = columns
-        size = self.args.actor_num_gpus_per_node
+        size = self.args.actor_num_nodes * self.args.actor_num_gpus_per_node
         remote = [engine for engine, offset in zip(engines, gpu_offsets, strict=True) if offset >= size]
         # With offloading, slime destroys every process group after the update, including that with remote engines.
         leaving = remote if self.args.offload_train else []
