@@ -21,10 +21,11 @@ TRACKER = "latest_checkpointed_iteration.txt"
 #: megatron-core 0.21 loads the checkpoint that this file names, and reads the tracker file only if this one is missing.
 _TRAIN_STATE = "latest_train_state.pt"
 #: The last file of a distributed checkpoint.
-_MARK = "metadata.json"
+MARK = "metadata.json"
 #: The tracker and the last file for LoRA. Given Megatron's tracker, Miles alone would look for a whole model, and fail.
 _ADAPTER_TRACKER = "latest_adapter_iteration.txt"
 ADAPTER_MARK = "trainer_state.json"
+OPEN_SAMPLES_FILES = "rollout/open_samples_*.pickle"
 #: The size and the timeout of the test write that finds out whether a disk is full.
 _PROBE_BYTES = 1 << 20
 _PROBE_S = 10.0
@@ -50,6 +51,11 @@ def path_of(directory: str, rollout: int) -> Path:
 def position_file(directory: str, rollout_id: int) -> Path:
     """Return the file in which the frameworks' own data sources save their position in the dataset."""
     return Path(directory, f"rollout/global_dataset_state_dict_{rollout_id}.pt")
+
+
+def open_samples_file(directory: str, rollout_id: int | None) -> Path:
+    """Return the file beside the dataset position that holds the samples which were drawn and not yet trained."""
+    return Path(directory, OPEN_SAMPLES_FILES.replace("*", str(rollout_id)))
 
 
 def refresh(directory: str, rollout: int) -> None:
@@ -131,7 +137,7 @@ def finish_times(directory: str) -> dict[int, float]:
     The legacy format has no completion marker, so the time of its first rank's folder is used.
     """
     times = {}
-    for name in (_MARK, ADAPTER_MARK, "mp_rank_00*"):
+    for name in (MARK, ADAPTER_MARK, "mp_rank_00*"):
         for mark in Path(directory).glob(f"iter_*/{name}"):
             number = mark.parent.name.removeprefix("iter_")
             with contextlib.suppress(FileNotFoundError):  # The checkpoint is being deleted.
@@ -158,7 +164,7 @@ def is_complete(directory: str, rollout: int) -> bool:
     if holds_adapter(directory, rollout):
         return True
     try:
-        return (path_of(directory, rollout) / _MARK).stat().st_size > 0
+        return (path_of(directory, rollout) / MARK).stat().st_size > 0
     except OSError:
         return False
 
@@ -167,13 +173,13 @@ def is_torn(directory: str, rollout: int) -> bool:
     """Return whether a save stopped in the middle of a distributed checkpoint, or of overwriting one."""
     path = path_of(directory, rollout)
     shards = [shard.stat() for shard in path.glob("*.distcp")]
-    if not (path / _MARK).exists():
+    if not (path / MARK).exists():
         return bool(shards)
-    finished = (path / _MARK).stat().st_mtime
+    finished = (path / MARK).stat().st_mtime
     return any(shard.st_size == 0 and shard.st_mtime > finished for shard in shards)
 
 
 def mark_incomplete(directory: str, rollout: int) -> None:
     """Remove a checkpoint's completion marker, so that it cannot pass as complete while it is overwritten or deleted."""
-    for name in (_MARK, ADAPTER_MARK):
+    for name in (MARK, ADAPTER_MARK):
         (path_of(directory, rollout) / name).unlink(missing_ok=True)

@@ -40,7 +40,7 @@ def saved_options(directory: str, rollout: int) -> Namespace | None:
 def _read[T](reader: Callable[[Path], T], path: Path) -> T | None:
     try:
         return reader(path)
-    except Exception as error:  # A save may have stopped anywhere. Megatron reports damage if it loads the file.
+    except Exception as error:  # A save may have stopped anywhere. `damage.py` checks what a launch loads.
         logger.warning("Cannot tell which run has written %s: %r", path, error)
         return None
 
@@ -75,7 +75,11 @@ def _common_state(path: Path) -> dict[str, Any]:
         return dict(torch.load(file, map_location="cpu", weights_only=False, mmap=True))
     if (path / ".metadata").exists():  # Newer releases of megatron-core store it among the shards.
         from megatron.core.dist_checkpointing import load_common_state_dict
+        from torch.distributed.checkpoint import CheckpointException
 
-        with warnings.catch_warnings(action="ignore"):  # torch says that this process is in no process group.
-            return dict(load_common_state_dict(str(path)))
+        try:
+            with warnings.catch_warnings(action="ignore"):  # torch says that this process is in no process group.
+                return dict(load_common_state_dict(str(path)))
+        except CheckpointException as error:  # This class does not derive from Exception.
+            raise next(iter(error.failures.values()))[0] from None
     return {}

@@ -19,6 +19,7 @@ import torch
 from megatron_rollout.runtime.directories import replacing
 from trainer_hooks.events.formats import OPEN_SAMPLES_FORMAT, check_format
 from trainer_hooks.failures import optional_file
+from trainer_hooks.frameworks.checkpoints.directories import OPEN_SAMPLES_FILES, open_samples_file
 from trainer_hooks.frameworks.checkpoints.retention import delete_unused_open_samples
 from trainer_hooks.frameworks.settings import Settings, load_function, option
 from trainer_hooks.migrations.open_samples import migrate_open_samples
@@ -26,7 +27,6 @@ from trainer_hooks.samples.ahead import OpenRollouts
 
 logger = logging.getLogger(__name__)
 
-_FILE = "rollout/open_samples_{}.pickle"
 _WRITE_S = 600.0
 #: The modules of the frameworks' own data sources. The last is slime 0.4.0's.
 _STOCK_MODULES = ("slime.rollout.data_source.", "miles.rollout.data_source.", "slime.data.data_source.")
@@ -44,7 +44,7 @@ def keep_open_samples(args: Namespace) -> None:
     # Only the rollout manager of trainer cells tells the data source what the framework's function has returned.
     is_async = args.num_trainer_cells and "fully_async" in str(option(args, "rollout_function_path"))
     folders = filter(None, (option(args, "load"), option(args, "save")))
-    has_files = any(any(Path(folder).glob(_FILE.format("*"))) for folder in folders)
+    has_files = any(any(Path(folder).glob(OPEN_SAMPLES_FILES)) for folder in folders)
     if args.max_rollouts_ahead or has_files or (is_stock and (is_async or option(args, "partial_rollout"))):
         Settings(args).tracks_drawn_groups = bool(is_async)
         Settings(args).given_data_source_path = args.data_source_path
@@ -113,7 +113,7 @@ class KeepsOpenSamples:
         If that write does not finish, a resume draws those samples again.
         """
         self.finish_save()
-        path = Path(self._options.save, _FILE.format(rollout_id))
+        path = open_samples_file(self._options.save, rollout_id)
         path.parent.mkdir(parents=True, exist_ok=True)
         with self._lock:
             groups = self.drawn_groups | {group[0].index: group for group in getattr(self, "buffer", ())}
@@ -144,7 +144,7 @@ class KeepsOpenSamples:
     def load(self, rollout_id: int | None = None) -> None:
         """Load the position and the open samples. If the options or the data have changed, draw those samples again."""
         self._base.load(rollout_id)
-        if not (self._options.load and (path := Path(self._options.load, _FILE.format(rollout_id))).exists()):
+        if not (self._options.load and (path := open_samples_file(self._options.load, rollout_id)).exists()):
             return
         state = pickle.loads(path.read_bytes())
         check_format(state["format"], OPEN_SAMPLES_FORMAT, path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Sequence
 
 from trainer_hooks.frameworks.checkpoints.directories import finish_times, holds_checkpoints, is_complete, latest_in
 from trainer_hooks.frameworks.checkpoints.history import History
@@ -27,6 +28,17 @@ def remedy_for(history: History, args: Namespace, step: int | None = None) -> st
     """Return the remedy text of `choices` for a run. It offers where the actor has saved `step`, or has saved last."""
     of_step = [directory for rollout, directory in history.completed["actor"] if rollout == step]
     return choices(*of_step, history.last_directory("actor", option(args, "save")), option(args, "save"))
+
+
+def explain_damage(history: History, args: Namespace, rollout: int, damaged: Sequence[str]) -> str:
+    """Return that the checkpoint of `rollout` cannot be loaded, and the remedies. `damaged` describes each bad file."""
+    more = f" ({len(damaged)} of its files are damaged or missing)" if len(damaged) > 1 else ""
+    remedy = "Restore its files, or wait until their copy has finished, and run the same command."
+    points = history.resume_points(args) if history.first is not None else ()
+    if earlier := [point for point in points if point < rollout]:
+        remedy += f" To roll this run back instead, add --ckpt-step {max(earlier)}."
+    directory = history.last_directory("actor", option(args, "load"))
+    return f"The checkpoint of rollout {rollout} cannot be loaded: {damaged[0]}{more}. {remedy} {choices(directory)}"
 
 
 def explain_undone_rollback(args: Namespace, rollout: int, directory: str) -> str:

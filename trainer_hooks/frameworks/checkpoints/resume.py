@@ -15,13 +15,20 @@ from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.runtime.directories import set_aside, write_atomically
 from trainer_hooks.events.log import EventLog, LogCorrupt, LogInUse
 from trainer_hooks.frameworks.checkpoints import directories, load_options
+from trainer_hooks.frameworks.checkpoints.damage import damage_of_checkpoint, damage_of_position
 from trainer_hooks.frameworks.checkpoints.destinations import check_destinations
 from trainer_hooks.frameworks.checkpoints.directories import holds_checkpoints, is_same_directory, position_file
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
 from trainer_hooks.frameworks.checkpoints.initial_weights import initial_load
 from trainer_hooks.frameworks.checkpoints.open_samples import has_stock_data_source
-from trainer_hooks.frameworks.checkpoints.refusals import choices, explain_loss, explain_undone_rollback, remedy_for
+from trainer_hooks.frameworks.checkpoints.refusals import (
+    choices,
+    explain_damage,
+    explain_loss,
+    explain_undone_rollback,
+    remedy_for,
+)
 from trainer_hooks.frameworks.checkpoints.restart_checks import note_checkpoint, note_initial_weights, note_missing_log
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.checkpoints.same_model import check_model, describe_model
@@ -64,7 +71,8 @@ def choose_start(args: Namespace, history: History) -> Start:
 
     Raises:
         ConfigError: The run cannot use the checkpoints in --save, a new load option conflicts with it, or its dataset
-            position is lost. Or the launch would train another model, or overwrite another run's files.
+            position is lost. Or the launch would load a damaged file, train another model, or overwrite another run's
+            files.
     """
     roles = options_by_role(args)
     start = Start(roles) if history.first is None else _continue_log(args, history)
@@ -73,8 +81,30 @@ def choose_start(args: Namespace, history: History) -> Start:
     if first is None:
         first = 0 if last is None else last + 1
     check_destinations(roles, history, first)
+    _check_files(args, history, start, first - 1)
     check_model(start.roles, resumes=start.rollout is not None)
     return start
+
+
+def _check_files(args: Namespace, history: History, start: Start, last: int) -> None:
+    """Raise ConfigError if a checkpoint that `start` selects, or the dataset position after rollout `last`, is damaged.
+
+    The launch does not fall back to an earlier checkpoint, because it would overwrite one whose copy may still arrive.
+    """
+    damaged: list[str] = []
+    for role in () if option(args, "debug_rollout_only") else start.roles.values():
+        if (rollout := loaded_rollout(role)) is not None:
+            damaged += damage_of_checkpoint(role.load, rollout, with_optimizer=not option(role, "no_load_optim"))
+    if _reads_stock_position(args) and (directory := start.positions or option(args, "load")):
+        damaged += damage_of_position(directory, last)
+    if damaged:
+        raise ConfigError([explain_damage(history, args, last, damaged)])
+
+
+def _reads_stock_position(args: Namespace) -> bool:
+    """Return whether the run draws its prompts from one of the framework's own data sources."""
+    reads_prompts = option(args, "rollout_global_dataset") and not option(args, "load_debug_rollout_data")
+    return bool(reads_prompts) and has_stock_data_source(args)
 
 
 def prepare_without_cells(args: Namespace) -> None:
@@ -167,8 +197,7 @@ def _continue_log(args: Namespace, history: History) -> Start:
         raise ConfigError([f"{prefix} with {error}. {remedy}"]) from None
     sources = {role: history.checkpoints(role, roles).get(rollout) for role in roles}
     position_dir = _position_directory(args, roles, sources, history, rollout)
-    reads_prompts = option(args, "rollout_global_dataset") and not option(args, "load_debug_rollout_data")
-    has_positions = reads_prompts and option(args, "save") and has_stock_data_source(args)
+    has_positions = option(args, "save") and _reads_stock_position(args)
     file = position_file(position_dir or "", rollout)
     if has_positions and any(sources.values()) and not file.exists():
         problem = f"the dataset position {file} is missing, so the run would repeat its prompts from the first"

@@ -77,7 +77,7 @@ def delete_unused_open_samples(args: Namespace, latest: int, unscheduled: Collec
     the `unscheduled` rollouts are known to have no checkpoint.
     """
     has_checkpoints = any(Path(args.save).glob("iter_*"))
-    for file in Path(args.save).glob("rollout/open_samples_*.pickle"):
+    for file in Path(args.save).glob(directories.OPEN_SAMPLES_FILES):
         rollout = int(file.stem.rpartition("_")[2])
         checkpoint = path_of(args.save, rollout + (args.train_backend == "fsdp"))  # FSDP counts from 1.
         may_go = rollout in unscheduled or (has_checkpoints and rollout >= args.num_critic_only_steps)
