@@ -12,6 +12,9 @@ OK, WARNING, ERROR = "ok", "warning", "error"
 Facts = Mapping[str, Any]
 
 _INSTALL = "Create the servers' environment with `python3 install.py DIR`, and pass --rollout-python DIR/bin/python."
+_REINSTALL = (
+    "Run `python3 install.py NEW_DIR` on a GPU node, where it chooses a build of torch for the job and the driver."
+)
 _VERSIONS = "Use a version that docs/compatibility.md lists as tested."
 
 
@@ -54,7 +57,7 @@ def check_server(facts: Facts) -> Iterator[Finding]:
     yield _outcome("servers", unmet, versions, _INSTALL)
     if not unmet:
         yield _outcome("engine", facts["engine"], "the engine and the HTTP server can be imported", _INSTALL)
-    yield _check_driver("server GPUs", facts)
+    yield _check_driver("server GPUs", facts, _REINSTALL)
     if "model" in facts:
         remedy = "Check the files, --rollout-num-gpus-per-engine, and the supported models in docs/models.md."
         served = "the engine serves it, and can open its weights; docs/models.md says which frameworks can train it"
@@ -71,7 +74,9 @@ def check_framework(facts: Facts) -> Iterator[Finding]:
     yield from _check_features(facts)
     remedy = "For --control-port, run: pip install starlette uvicorn orjson prometheus-client"
     yield _outcome("dashboard", facts["dashboard"], "its dependencies are installed", remedy, WARNING)
-    yield _check_driver("trainer GPUs", facts)
+    yield _check_driver(
+        "trainer GPUs", facts, "Upgrade the driver, or use an image of the framework for an older CUDA."
+    )
 
 
 def _check_features(facts: Facts) -> Iterator[Finding]:
@@ -97,11 +102,10 @@ def _check_features(facts: Facts) -> Iterator[Finding]:
         yield _outcome("lean steps", obstacles[Feature.LEAN_STEPS], known, _VERSIONS, WARNING)
 
 
-def _check_driver(subject: str, facts: Facts) -> Finding:
+def _check_driver(subject: str, facts: Facts, remedy: str) -> Finding:
     if facts["cuda_works"]:
         return Finding(OK, subject, f"{facts['gpus']} visible, and the driver supports CUDA {facts['cuda']}")
     if facts["gpus"]:
-        remedy = "Upgrade the driver, or install a torch build for it (install.py --torch-backend auto)."
         return Finding(ERROR, subject, f"the driver cannot run torch {facts['torch']} (CUDA {facts['cuda']})", remedy)
     text = "none visible" if facts["cuda"] else f"torch {facts['torch']} is built without CUDA"
     return Finding(
@@ -110,7 +114,7 @@ def _check_driver(subject: str, facts: Facts) -> Finding:
 
 
 def check_pair(trainer: Facts, server: Facts, python: str) -> Iterator[Finding]:
-    """Check that the trainer's and the servers' Python environments have matching versions of the plugin and NCCL.
+    """Check that the trainer's and the servers' Python environments match in the plugin, CUDA and NCCL.
 
     `python` is the servers' interpreter.
     """
@@ -120,6 +124,9 @@ def check_pair(trainer: Facts, server: Facts, python: str) -> Iterator[Finding]:
         text = f"the trainer has megatron-rollout {trainer['plugin']}, the servers have {server['plugin']}"
         level = WARNING if "+unknown" in text else ERROR  # A copy of the source without .git may be the same code.
         yield Finding(level, "plugin", text, "Run install.py again, which updates both environments.")
+    if trainer["cuda"] and not server["cuda"]:
+        text = f"the trainer has CUDA {trainer['cuda']}, but the servers' torch {server['torch']} would run on the CPU"
+        yield Finding(ERROR, "CUDA", text, _REINSTALL)
     if problem := backend_mismatch(trainer.get("nccl_backend"), server.get("nccl_backend")):
         yield Finding(ERROR, "NCCL backend", problem, BACKEND_REMEDY)
     if not (trainer["nccl"] and server["nccl"]):

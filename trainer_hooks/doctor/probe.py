@@ -14,6 +14,7 @@ from importlib import metadata
 from typing import TYPE_CHECKING, Any
 
 import megatron_rollout
+from trainer_hooks.frameworks.servers.interpreter import import_engine
 
 if TYPE_CHECKING:
     from trainer_hooks.frameworks.launcher.launch import Framework
@@ -61,7 +62,7 @@ def server(model: str = "", gpus: str = "1") -> dict[str, Any]:
     facts = _environment()
     facts["megatron_core"] = installed_version("megatron-core")
     facts["unmet_pins"] = _unmet(metadata.requires("megatron-rollout") or ())
-    facts["engine"] = _failure(_import_engine)
+    facts["engine"] = _failure(import_engine)
     if model:
         facts["model"] = _failure(_read_model, model, int(gpus))
     return facts | _backend()
@@ -82,14 +83,6 @@ def _unmet(requirements: Iterable[str]) -> dict[str, str]:
 
 def installed_version(package: str) -> str:
     return next((distribution.version for distribution in metadata.distributions(name=package)), "")
-
-
-def _import_engine() -> None:
-    from megatron_rollout.runtime import device
-
-    device.setup_process()
-    for name in ("engine.engine", "http.app", "rank.rollout_rank", "serve.cli"):
-        importlib.import_module(f"megatron_rollout.{name}")
 
 
 def _read_model(directory: str, gpus: int) -> None:

@@ -72,6 +72,13 @@ def _connect_from_this_host(_: Any) -> None:
         start_ray(address=os.environ["RAY_ADDRESS"], _node_ip_address=os.environ[ADDRESS_VARIABLE])
 
 
+@wrapt.when_imported("trainer_hooks.frameworks.servers.interpreter")
+def _parse_without_servers(interpreter: Any) -> None:
+    """Let a test that only parses options omit --rollout-python. $TESTBED_IMPORTS_ENGINE keeps the launcher's check."""
+    real = interpreter.engine_import_error
+    _stand_in(interpreter, "engine_import_error", lambda: real() if os.environ.get("TESTBED_IMPORTS_ENGINE") else "")
+
+
 @wrapt.when_imported("trainer_hooks.frameworks.releases.training_step")
 def _know_the_tests_functions(training_step: Any) -> None:
     """Let the specs and trainer functions in tests/ and benchmarks/ count as read. All other code meets the usual gate."""

@@ -35,7 +35,9 @@ NO_CELLS = dict.fromkeys(OPTIONS, "") | {"--num-trainer-cells": "it lacks create
     [
         ("server", {}, 0, "2.28.9 in both"),
         ("server", {"unmet_pins": {"megatron-core==0.20.1": "0.16.0"}}, 1, "(found: 0.16.0)"),
-        ("server", {"cuda_works": False}, 1, "--torch-backend auto"),
+        ("server", {"cuda_works": False}, 1, "install.py NEW_DIR` on a GPU node"),
+        ("framework", {"cuda_works": False}, 1, "an image of the framework for an older CUDA"),
+        ("server", {"cuda": None, "cuda_works": False, "gpus": 0, "nccl": None}, 1, "would run on the CPU"),
         ("server", {"cuda_works": False, "gpus": 0}, 0, "run doctor on a GPU node"),
         ("server", {"plugin": "0"}, 1, "Run install.py again"),
         ("framework", {"plugin": "0.2.0.1+unknown"}, 0, "the trainer has megatron-rollout 0.2.0.1+unknown"),

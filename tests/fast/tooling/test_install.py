@@ -1,5 +1,6 @@
 """The package works outside the checkout, and install.py changes nothing else in the framework's environment."""
 
+import itertools
 import os
 import runpy
 import subprocess
@@ -77,6 +78,123 @@ def test_the_servers_get_the_trainers_nccl_unless_their_torch_cannot_load_it(tmp
     match(str(uv), tmp_path / "python")
     assert log.read_text().split() == [f"nvidia-nccl-cu13=={version}" for version in installed]
     assert ("warning" in capsys.readouterr().err) == (len(installed) == 2)
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch):
+    """Run the installer with a uv that only records, and return its installation command and the constraints."""
+
+    def install(trainer, driver, *words, installed=None, received=None):
+        main, seen = runpy.run_path(str(ROOT / "install.py"))["main"], {}
+
+        def run(*words):
+            words = list(map(str, words))
+            if "venv" in words:
+                Path(words[-1]).mkdir(exist_ok=True)
+            elif "--constraints" in words:
+                seen["pins"] = Path(words[2], "pins.txt").read_text()
+                seen["words"] = words[words.index("pins.txt") + 1 :]
+                seen["build"] = received or dict(itertools.pairwise(words)).get("--torch-backend", "cu130")
+
+        main.__globals__.update(
+            run=run,
+            find_uv=lambda scratch: "uv",
+            _build_of=lambda python: trainer if python == sys.executable else seen.get("build", installed),
+            _driver_cuda=lambda: driver,
+            _nccl_of=lambda python: None,
+        )
+        monkeypatch.setattr(sys, "argv", ["install.py", str(tmp_path / "servers"), *words])
+        main()
+        return SimpleNamespace(**seen)
+
+    return install
+
+
+@pytest.mark.parametrize("words", [[], ["--torch-backend", "auto"]])
+@pytest.mark.parametrize(
+    ("trainer", "driver", "build"),
+    [
+        ("cu129", 13.0, "cu130"),
+        ("cu130", 13.2, "cu130"),
+        ("cu132", 0, "cu130"),
+        ("cpu", 13.0, "cu130"),
+        ("cu129", 12.4, "cu129"),
+        ("cu129", 0, "cu129"),
+        ("cu124", 0, "cu126"),
+        ("cu130", 12.8, "cu128"),
+        (None, 12.2, "cu126"),
+    ],
+)
+def test_the_servers_torch_follows_the_driver_or_else_the_job(install, words, trainer, driver, build):
+    done = install(trainer, driver, *words)
+    assert done.build == build
+    if build == "cu130":
+        assert done.words == [f"{ROOT.resolve()}[gpu]"] and done.pins == (ROOT / "pins/gpu.txt").read_text()
+    else:
+        assert done.words == ["--torch-backend", build, str(ROOT.resolve()), "flash-attn-4"]
+        pins = [line for line in done.pins.splitlines() if not line.startswith("#")]
+        assert not [pin for pin in pins if "cu13" in pin or pin.startswith("cuda-")]
+        assert {"torch", "flash-attn-4", "nvidia-cutlass-dsl"} <= {pin.partition("==")[0] for pin in pins}
+
+
+@pytest.mark.parametrize(
+    ("trainer", "driver", "requested", "installed", "build"),
+    [
+        (None, 0, None, None, "cu130"),
+        ("cpu", 0, "auto", None, "auto"),
+        ("cpu", 0, "cpu", "cpu", "cpu"),
+        ("cu129", 0, "cu130", None, "cu130"),
+        ("cu129", 13.0, "cu128", None, "cu128"),
+        ("cu129", 0, None, "cu130", "cu130"),
+        ("cu129", 13.0, "auto", "cu128", "cu128"),
+    ],
+)
+def test_a_requested_or_installed_build_that_fits_is_kept(install, trainer, driver, requested, installed, build):
+    words = ["--torch-backend", requested] if requested else []
+    assert install(trainer, driver, *words, installed=installed).build == build
+
+
+@pytest.mark.parametrize(
+    ("driver", "requested", "installed", "message"),
+    [
+        (0, "cpu", None, "--torch-backend cpu has no CUDA, but the job's torch has CUDA 12.9"),
+        (12.8, "cu130", None, "needs a driver for CUDA 13, but this machine's supports only 12.8"),
+        (11.8, None, None, "need CUDA 12, but the driver supports only CUDA 11.8"),
+        (0, "auto", "cpu", "build cpu, which has no CUDA.*choose a new one"),
+        (12.8, None, "cu130", "build cu130, which needs a driver.*choose a new one"),
+        (13.0, "cu128", "cu130", "is not --torch-backend cu128.*choose a new one"),
+    ],
+)
+def test_a_build_that_cannot_serve_the_job_is_refused_before_any_change(
+    install, tmp_path, driver, requested, installed, message
+):
+    with pytest.raises(SystemExit, match=message):
+        install("cu129", driver, *["--torch-backend", requested] * bool(requested), installed=installed)
+    assert os.listdir(tmp_path) == []
+
+
+def test_the_installer_fails_if_uv_is_set_to_install_a_torch_without_cuda(install):
+    with pytest.raises(SystemExit, match="build cpu, which has no CUDA.*UV_TORCH_BACKEND"):
+        install("cu130", 0, received="cpu")
+
+
+@pytest.mark.parametrize(("status", "version", "expected"), [(0, 12080, 12.8), (0, 13000, 13.0), (100, 13000, 0)])
+def test_the_drivers_version_counts_only_if_the_driver_works(status, version, expected, monkeypatch):
+    def get_version(pointer):
+        pointer._obj.value = version
+        return 0
+
+    driver = SimpleNamespace(cuInit=lambda flags: status, cuDriverGetVersion=get_version)
+    monkeypatch.setattr("ctypes.CDLL", lambda name: driver)
+    assert runpy.run_path(str(ROOT / "install.py"))["_driver_cuda"]() == expected
+
+
+@pytest.mark.parametrize(("cuda", "build"), [("'12.9'", "cu129"), ("None", "cpu"), ("missing", None)])
+def test_an_environments_build_is_read_from_its_torch(tmp_path, monkeypatch, cuda, build):
+    (tmp_path / "torch.py").write_text(f"print('a warning')\nclass version: cuda = {cuda}")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    build_of = runpy.run_path(str(ROOT / "install.py"))["_build_of"]
+    assert build_of(sys.executable) == build and build_of(tmp_path / "python") is None
 
 
 @pytest.mark.slow

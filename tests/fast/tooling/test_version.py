@@ -16,7 +16,12 @@ from packaging.version import Version
 from megatron_rollout import __version__
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.version import RELEASE
-from trainer_hooks.frameworks.servers.interpreter import check_version, compare_version
+from trainer_hooks.frameworks.servers.interpreter import (
+    check_interpreter,
+    check_version,
+    compare_version,
+    engine_import_error,
+)
 from trainer_hooks.frameworks.servers.process import Server, check_backend
 
 ROOT = Path(__file__).parents[3]
@@ -168,3 +173,14 @@ def test_the_launcher_examines_the_servers_interpreter_before_it_starts_one(tmp_
     (packages / "megatron_rollout.py").write_text('__version__ = "0.2.0"')
     with pytest.raises(ConfigError, match="env/bin/python has 0.2.0. Run install.py"):
         check_version(Namespace(rollout_python=str(tmp_path / "env/bin/python")))
+
+
+def test_without_rollout_python_the_launcher_refuses_an_engine_that_it_cannot_import(tmp_path, monkeypatch, request):
+    (tmp_path / "torch.py").write_text("raise ImportError('the job has its own')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    engine_import_error.cache_clear()
+    request.addfinalizer(engine_import_error.cache_clear)
+    check_interpreter(Namespace(rollout_python=None, rollout_external=True))
+    check_interpreter(Namespace(rollout_python=sys.executable))
+    with pytest.raises(ConfigError, match=r"engine \(ImportError: the job has its own\).* add --rollout-python"):
+        check_interpreter(Namespace(rollout_python=None))

@@ -66,7 +66,7 @@ from trainer_hooks.frameworks.releases.source import Source
 from trainer_hooks.frameworks.restart.launches import choose_gpus, handle_failure, watch_launch
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
 from trainer_hooks.frameworks.servers.drafts import choose_speculation
-from trainer_hooks.frameworks.servers.interpreter import check_version
+from trainer_hooks.frameworks.servers.interpreter import check_interpreter
 from trainer_hooks.frameworks.servers.nccl import check_nccl
 from trainer_hooks.frameworks.settings import Settings, option
 from trainer_hooks.samples.zero_advantages import SKIP
@@ -221,7 +221,7 @@ def install(framework: Framework) -> None:
             with _explained(framework, Feature.ROLLOUTS):
                 choose_token(args)
                 raise_if(framework.problems(args))
-                check_version(args)
+                check_interpreter(args)
                 check_nccl(args)
                 choose_speculation(args)
                 framework.use_servers(args)

@@ -1,10 +1,12 @@
-"""Check the servers' interpreter, and refuse another release of the plugin. An older one keeps its faults."""
+"""Check that the servers' interpreter can run the engine, and has this release. An older one keeps its faults."""
 
 import contextlib
 import functools
+import importlib
 import logging
 import os
 import subprocess
+import sys
 from argparse import Namespace
 
 from megatron_rollout import __version__
@@ -12,6 +14,8 @@ from megatron_rollout.config.flags import ConfigError, raise_if
 from trainer_hooks.frameworks.settings import option
 
 logger = logging.getLogger(__name__)
+
+_TIMEOUT_S = 300
 
 
 @functools.cache  # A node has many servers.
@@ -32,8 +36,14 @@ def _run_python(python: str, code: str, *arguments: str) -> list[str]:
     # As for a server, the framework's paths are removed, and those that a wrapper of the interpreter sets still apply.
     variables = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
     command = [python, "-P", "-c", code, *arguments]
-    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=300, check=True)
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=_TIMEOUT_S, check=True)
     return done.stdout.split()
+
+
+def _cause(error: OSError | subprocess.SubprocessError) -> str:
+    """Return in one line why an interpreter has failed."""
+    output = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else ""
+    return str(output.rpartition("\n")[2] or getattr(error, "strerror", None) or error)
 
 
 def ask_python(python: str, code: str, *arguments: str) -> list[str]:
@@ -50,6 +60,39 @@ def interpreter_problems(python: str | None) -> list[str]:
     return []
 
 
+def import_engine() -> None:
+    """Import what a server imports. This patches torch and megatron-core, so call it in a process of its own."""
+    from megatron_rollout.runtime import device
+
+    device.setup_process()
+    for name in ("engine.engine", "http.app", "rank.rollout_rank", "serve.cli"):
+        importlib.import_module(f"megatron_rollout.{name}")
+
+
+@functools.cache
+def engine_import_error() -> str:
+    """Return why a server that inherits this interpreter and its PYTHONPATH cannot start, or "". It takes seconds.
+
+    Version numbers cannot answer that, because the frameworks' Megatron is a checkout without a reliable one.
+    """
+    command = [sys.executable, "-c", f"from {__name__} import import_engine; import_engine()"]
+    try:
+        subprocess.run(command, capture_output=True, text=True, timeout=_TIMEOUT_S, check=True)
+    except subprocess.SubprocessError as error:
+        return _cause(error)
+    return ""
+
+
+def check_interpreter(args: Namespace) -> None:
+    """Raise ConfigError if the servers that this run starts could not work in their interpreter."""
+    if option(args, "rollout_python"):
+        check_version(args)
+    elif not option(args, "rollout_external") and (cause := engine_import_error()):
+        problem = f"--rollout-backend megatron: the job's Python, {sys.executable}, cannot import the engine ({cause})"
+        remedy = "On every node, run `python3 install.py DIR`, and add --rollout-python DIR/bin/python"
+        raise ConfigError([f"{problem}. {remedy}"])
+
+
 def check_version(args: Namespace) -> None:
     """Run `--rollout-python` on this node before any server starts, and compare its version of the plugin.
 
@@ -64,13 +107,11 @@ def check_version(args: Namespace) -> None:
     try:
         words = _run_python(python, "from megatron_rollout import __version__; print(__version__)")
     except (OSError, subprocess.SubprocessError) as error:
-        output = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else ""
-        cause = output.rpartition("\n")[2] or getattr(error, "strerror", None) or error
         logger.warning(
             "--rollout-python %s does not work on this node (%s), so no server can start here. On every node with "
             "servers, run `python3 install.py DIR`, and give --rollout-python DIR/bin/python.",
             python,
-            cause,
+            _cause(error),
         )
         return
     if words:
