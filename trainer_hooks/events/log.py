@@ -7,11 +7,15 @@ removed line breaks the chain. The chain detects damage. It is not a signature.
 
 Each line is written before `append` returns, so it survives a crash of the driver. Durable kinds are also fsynced, so
 they and all earlier events survive a crash of the machine. A crash can leave a torn last line, which readers ignore.
-While the disk fails, a run keeps its events in memory instead (`EventLog(outlast_failures=True)`).
+While the disk fails, a run keeps its events in memory instead (`EventLog(outlast_failures=True)`). NFS takes
+the lock from a client that was cut off for too long, so the writer then opens and locks the file again, unless another
+launch has continued the log meanwhile.
 """
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import fcntl
 import hashlib
 import json
@@ -27,6 +31,7 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.events.formats import EVENT_LOG_FORMAT, check_format
+from trainer_hooks.events.lease import Lease
 from trainer_hooks.events.log_schema import KINDS, check
 from trainer_hooks.migrations.built_in import migrate_event
 
@@ -69,7 +74,7 @@ class Event:
 
 
 class EventLog:
-    """The thread-safe writer of an event log. A file lock ensures that each log has only one writer.
+    """The thread-safe writer of an event log. A file lock, or else a `Lease`, ensures that it is the only one.
 
     An existing log is verified and continued, after a torn last line has been removed.
 
@@ -91,17 +96,20 @@ class EventLog:
         self._lock = threading.Lock()
         self._broken: BaseException | None = None
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        self._fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        self._fd = -1
+        self._lease: Lease | None = None
         try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._open(os.O_CREAT)
             reader = LogReader(self.path)
             for _ in reader.read():
                 pass
             self._seq, self._end, self._sum = reader.count, reader.offset, reader.checksum
             os.ftruncate(self._fd, self._end)
+            with open(self.path, "rb") as file:
+                self._beginning = file.read(_BEGINNING_BYTES)
             _sync_directory(self.path.parent)
         except BaseException as error:
-            os.close(self._fd)
+            self._release()
             if isinstance(error, BlockingIOError):
                 raise LogInUse(f"{self.path} is being written by another process") from None
             raise
@@ -112,6 +120,7 @@ class EventLog:
         self._needs_sync = False
         self._failing = False
         self._may_be_torn = False  # Whether the file may extend beyond `_end`, after a failure or an interrupt.
+        self._is_taken_over = False
 
     @property
     def recovered(self) -> Iterator[Event]:
@@ -125,6 +134,7 @@ class EventLog:
             EventError: The fields do not match the kind. Nothing is written.
             OSError: The log is closed, or the write failed without `outlast_failures`. If the partial line could not be
                 removed, all later calls fail too.
+            LogInUse: This writer has lost its lock, and another launch has continued the log. All later calls fail too.
         """
         check(kind, fields)
         with self._lock:
@@ -140,8 +150,14 @@ class EventLog:
                 self._end += len(line)
             self._seq += 1
             self._sum = chained
+            self._beginning = self._beginning or line[:_BEGINNING_BYTES]
             if self._outlasts_failures:
                 self._catch_up()  # The event has been counted, so Ctrl-C during the write cannot break the chain.
+                if self._is_taken_over:
+                    raise LogInUse(
+                        f"another launch has taken over {self.path} while this one was cut off from its storage, so "
+                        "this one ends; the run goes on in the other launch"
+                    )
             elif KINDS[kind].durable:
                 self._sync()
         for listener in self.listeners:
@@ -151,14 +167,14 @@ class EventLog:
     def flush(self) -> bool:
         """Try to write the events that failed writes have left in memory. Return whether none is left."""
         with self._lock:
-            if self._failing and self._fd >= 0:
+            if self._failing and self._broken is None:
                 self._catch_up()
             return not self._failing
 
     def close(self) -> None:
         """Flush the log to disk and release the lock. Calling this again has no effect."""
         with self._lock:
-            if self._fd < 0:
+            if self._broken is _CLOSED:
                 return
             try:
                 if self._outlasts_failures:
@@ -167,9 +183,8 @@ class EventLog:
                 else:
                     os.fsync(self._fd)
             finally:
-                os.close(self._fd)
-                self._fd = -1
-                self._broken = ValueError("the log was closed")
+                self._release()
+                self._broken = _CLOSED
 
     def __enter__(self) -> EventLog:
         return self
@@ -177,24 +192,34 @@ class EventLog:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _open(self, flags: int = 0) -> None:
+        """Open and lock the file. Raise BlockingIOError if another process has locked it."""
+        self._fd = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | flags, 0o644)
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno not in (*_UNSUPPORTED, errno.ENOLCK):
+                raise
+            self._lease = Lease(self.path)
+
+    def _release(self) -> None:
+        """Close and unlock the file, if it is open. Whatever a failed close loses has already failed to sync."""
+        fd, lease = self._fd, self._lease
+        self._fd, self._lease = -1, None
+        if fd >= 0:
+            with contextlib.suppress(OSError):
+                os.close(fd)
+        if lease is not None:
+            lease.release()
+
     def _catch_up(self) -> None:
         """Write the buffered lines that the file lacks. After an I/O error, the next call rewrites what may be lost."""
         try:
-            if self._may_be_torn:
-                os.ftruncate(self._fd, self._end)
-            self._may_be_torn = True
-            while self._end < self._synced + len(self._unsynced):
-                written = self._end - self._synced
-                self._end += os.write(self._fd, self._unsynced[written : written + _WRITE_BYTES])
-            if self._needs_sync:
-                end = self._end
-                self._end = self._synced  # A failed fsync may have dropped anything since the last one.
-                os.fsync(self._fd)
-                self._synced = self._end = end
-                self._unsynced.clear()
-                self._needs_sync = False
+            if not self._write_while_locked():
+                self._reopen()
+                self._write_unsynced()
         except OSError as error:
-            if not self._failing:
+            if not self._failing and not self._is_taken_over:
                 logger.warning(
                     "Cannot write %s: %s. The run continues, and keeps its events in memory.", self.path, error
                 )
@@ -202,7 +227,59 @@ class EventLog:
         else:
             if self._failing:
                 logger.warning("%s is writable again, and now has the events that were kept in memory.", self.path)
-            self._failing = self._may_be_torn = False
+            self._failing = False
+
+    def _write_while_locked(self) -> bool:
+        """Call `_write_unsynced` with the present descriptor. Return False if that may have lost its lock."""
+        try:
+            if self._fd < 0 or (self._lease is not None and not self._lease.is_held()):
+                return False
+            self._write_unsynced()
+        except OSError as error:
+            if error.errno not in (errno.EIO, errno.ESTALE):  # NFS answers so until the descriptor is closed.
+                raise
+            return False
+        return True
+
+    def _write_unsynced(self) -> None:
+        if self._may_be_torn:
+            os.ftruncate(self._fd, self._end)
+        self._may_be_torn = True
+        while self._end < self._synced + len(self._unsynced):
+            written = self._end - self._synced
+            self._end += os.write(self._fd, self._unsynced[written : written + _WRITE_BYTES])
+        if self._needs_sync:
+            end = self._end
+            self._end = self._synced  # A failed fsync may have dropped anything since the last one.
+            os.fsync(self._fd)
+            self._synced = self._end = end
+            self._unsynced.clear()
+            self._needs_sync = False
+        self._may_be_torn = False
+
+    def _reopen(self) -> None:
+        """Replace the descriptor and its lock. Raise OSError, and leave the file closed, if it may not be written."""
+        self._release()
+        try:
+            self._check_contents()  # A launch that holds the lock may only be reading, so its events alone prove a takeover.
+            self._open()
+            self._check_contents()
+        except BaseException:
+            self._release()
+            raise
+        self._end, self._may_be_torn = self._synced, True
+
+    def _check_contents(self) -> None:
+        """Raise BlockingIOError, now and in later calls, if another launch has continued or replaced the file."""
+        if not self._is_taken_over:
+            with open(self.path, "rb") as file:
+                is_same_log = file.read(len(self._beginning)) == self._beginning
+                is_whole = file.seek(0, os.SEEK_END) >= self._synced
+                file.seek(self._synced)
+                unknown_lines = set(_LINE_START.findall(file.read())) - set(_LINE_START.findall(bytes(self._unsynced)))
+            self._is_taken_over = bool(unknown_lines or (self._synced and not (is_same_log and is_whole)))
+        if self._is_taken_over:
+            raise BlockingIOError
 
     def _write(self, line: bytes) -> None:
         written = 0
@@ -295,6 +372,11 @@ _WRITE_BYTES = 1 << 20
 # The first line is chained to this checksum.
 _FIRST = "0" * 32
 _LINE_START = re.compile(rb'\{"sum":"([0-9a-f]{32})",')
+# The beginning of a log includes its first checksum, which tells it from any other log.
+_BEGINNING_BYTES = 42
+# The errors of a mount that lacks an operation.
+_UNSUPPORTED = errno.EINVAL, errno.ENOSYS, errno.ENOTSUP
+_CLOSED = ValueError("the log was closed")
 
 
 def _encode(event: Event, previous: str) -> tuple[bytes, str]:
@@ -312,9 +394,12 @@ def _chain(previous: str, body: bytes) -> str:
 
 
 def _sync_directory(directory: Path) -> None:
-    """Fsync `directory`, so that a new file in it survives a power failure."""
+    """Fsync `directory`, so that a new file in it survives a power failure. Some SMB clients cannot do that."""
     fd = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(fd)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
     finally:
         os.close(fd)
