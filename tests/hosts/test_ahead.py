@@ -95,6 +95,16 @@ def test_samples_end_as_in_the_synchronous_run(start, caplog, monkeypatch, more,
     assert run.args.eval_function_path == f"{FRAMEWORK}.rollout.sglang_rollout.generate_rollout"
 
 
+@pytest.mark.parametrize("prompts", [1, 3, 6])
+def test_a_dataset_smaller_than_a_batch_fills_every_batch_epoch_by_epoch(start, tmp_path, prompts):
+    data = fake_rollouts.write_prompts(tmp_path / "few.jsonl", count=prompts)
+    run = start(f"{AHEAD} --prompt-data {data} --rollout-batch-size 8")
+    batches = [run.rollout(number)[:: run.args.n_samples_per_prompt] for number in range(5)]
+    assert [len(groups) for groups in batches] == [8] * 5 and run.problems() == []
+    drawn = [sample.prompt for sample in chain(*batches)]
+    assert all(len(set(drawn[first : first + prompts])) == prompts for first in range(0, 40 - prompts, prompts))
+
+
 @pytest.mark.parametrize("backend", ["sglang", "megatron"])
 @pytest.mark.parametrize("end", [fake_rollouts.END, "</é>".encode()], ids=["eos", "string"])
 def test_an_end_at_any_place_gets_the_status_of_the_synchronous_run(start, monkeypatch, backend, end):

@@ -135,6 +135,8 @@ class _Step:
 
     def _draw(self, count: int) -> list[list[Sample]]:
         most = self.source.groups_per_draw
+        if prompts := self.source.all_prompts:  # The frameworks' data sources wrap around only once in a call.
+            most = min(most, len(prompts))
         groups = [group for at in range(0, count, most) for group in self.source.get_samples(min(most, count - at))]
         self.source.drawn_groups |= {group[0].index: copy.deepcopy(group) for group in groups}
         return groups
