@@ -11,7 +11,7 @@ from typing import Any
 
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collect
-from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
+from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.errors import death_by, first_error
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
 from trainer_hooks.cells.supervision.health import DeathKind, death_of, is_interrupted
@@ -36,9 +36,9 @@ class MemberCalls:
     def lost_state(self) -> NoLiveCells:
         """Return the error for the loss of the last live cell, with the cause of its death."""
         message = f"no {self._fleet.role} cell holds the run's state any more"
-        if self.last_loss is not None:
-            message += f" (cell {self.last_loss.index} was the last: {self.last_loss.cause})"
-        return NoLiveCells(message)
+        if (cell := self.last_loss) is None or cell.cause is None:
+            return NoLiveCells(message)
+        return NoLiveCells(f"{message} (cell {cell.index} was the last: {cell.cause})", cell.cause.diagnosis)
 
     def by_cell(
         self, cells: Sequence[Cell], call: Call, timeout_s: float, failed: Failed = lambda cell, cause: None
@@ -74,7 +74,7 @@ class MemberCalls:
                 if cell.alive:
                     results |= self.work([cell], again, timeout_s, again)
                 continue
-            if diagnose(error) != Diagnosis():
+            if diagnose(error).ends_cell:
                 self._fleet.mark_dead(cell, death_by(DeathKind.EXCEPTION, error))
                 if cell.ready_at and not self._fleet.those(State.READY):
                     raise self.lost_state() from error

@@ -14,15 +14,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from trainer_hooks.cells.supervision.diagnosis import Diagnosis
+from trainer_hooks.cells.supervision.diagnosis import DiagnosedError, Diagnosis
 from trainer_hooks.events.log import EventLog
 
 
-class NoLiveCells(RuntimeError):
+class NoLiveCells(DiagnosedError):
     """No cell holds the training state, so the run must restart from a checkpoint."""
 
 
-class StepFailed(RuntimeError):
+class StepFailed(DiagnosedError):
     """A training step keeps failing and cannot be committed.
 
     The message holds the last cause. If the same samples cause the error in different cells, it names them.

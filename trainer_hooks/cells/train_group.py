@@ -33,7 +33,14 @@ from trainer_hooks.cells.stragglers import Stragglers
 from trainer_hooks.cells.supervision.calls import Requests, blame, collect
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
-from trainer_hooks.cells.votes import Discard, cells_not_finite, first_to_fail, is_own_failure, outcomes_of
+from trainer_hooks.cells.votes import (
+    Discard,
+    cells_not_finite,
+    first_diagnosis,
+    first_to_fail,
+    is_own_failure,
+    outcomes_of,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -199,12 +206,13 @@ class TrainGroup(Membership):
         failure = f"{step} fails whenever it is tried: {discard.cause}"
         if samples := [sample for index in decision.bad_shares for sample in discard.samples[index]]:
             failure += f" (the error follows the samples {', '.join(map(str, samples))})"
+        diagnosis = first_diagnosis(discard.votes, discard.causes)
         if decision.needs_restart:
             for cell in self.members:
-                self.suspect(cell, *first_to_fail(discard.votes[cell]))
-            raise NoCellCanGoOn(failure)
+                self.suspect(cell, *first_to_fail(discard.votes[cell]), diagnosis=diagnosis)
+            raise NoCellCanGoOn(failure, diagnosis)
         if decision.bad_shares:
-            raise StepFailed(failure)
+            raise StepFailed(failure, diagnosis)
         for cell in self.members:
             if cell.index in decision.proved:
                 cell.faulty_ranks = [rank for rank, vote in enumerate(discard.votes[cell]) if vote.nonfinite]
@@ -442,5 +450,6 @@ class TrainGroup(Membership):
                 why = causes[cell.index] or f"it has not applied the committed {attempt.step}"
                 self.mark_dead(cell, blame(DeathKind.FAILED_COMMIT, why, dict(enumerate(cell_votes))))
         if not finished:
-            raise NoLiveCells(f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}")
+            failure = f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}"
+            raise NoLiveCells(failure, first_diagnosis(votes, causes))
         return finished

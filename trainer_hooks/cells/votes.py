@@ -9,6 +9,7 @@ from trainer_hooks.cells.quorum import Step, Vote
 from trainer_hooks.cells.retries import Outcome
 from trainer_hooks.cells.supervision.calls import blame
 from trainer_hooks.cells.supervision.cell import Cell
+from trainer_hooks.cells.supervision.diagnosis import Diagnosis
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 
 
@@ -22,6 +23,13 @@ class Discard(NamedTuple):
 
     def death_of(self, cell: Cell) -> DeathCause:
         return blame(DeathKind.EXCEPTION, self.causes[cell.index], dict(enumerate(self.votes[cell])))
+
+
+def first_diagnosis(votes: Mapping[Cell, list[Vote]], causes: Mapping[int, str]) -> Diagnosis:
+    """Return what the votes of the cell that has objected first say about the cause. `causes` is in that order."""
+    by_index = {cell.index: cell_votes for cell, cell_votes in votes.items()}
+    first = by_index[next(iter(causes))]
+    return blame(DeathKind.EXCEPTION, "", dict(enumerate(first))).diagnosis
 
 
 def is_own_failure(vote: Vote) -> bool:

@@ -40,8 +40,13 @@ class RestartState:
     #: A further line for the run's last message, which names the failure that caused the first of them.
     reminder: str = ""
     was_failed_recovery: bool = False
-    #: The last exception in a trainer cell that has caused a restart, with its rollout.
+    #: The signature of the last exception that has caused a restart, with its rollout.
     exception: str = ""
+    #: Whether the loss of a node has caused one of the restarts.
+    has_lost_node: bool = False
+
+    #: Whether a launch has connected to W&B, so that the key and the project are known to be right.
+    has_reached_wandb: bool = False
 
     @classmethod
     def current(cls) -> RestartState:

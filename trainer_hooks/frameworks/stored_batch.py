@@ -24,6 +24,7 @@ from megatron_rollout.patches import Original, patched, wrapper_of
 from megatron_rollout.patches.checked import Overlay
 from megatron_rollout.sharding.split import BATCH_WIDE
 from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.frameworks.loss_inputs import BAD_NUMBERS, find_bad_numbers
 from trainer_hooks.frameworks.settings import option
 from trainer_hooks.frameworks.step_plan import PLAN, StepPlan
 from trainer_hooks.frameworks.trainer_protocols import Batch
@@ -108,7 +109,7 @@ def store_batch(
         batch: The framework's training batch. If it is already stored, it is returned as it is.
         package: `package(batch, put)` splits a batch with the framework's own code into one shard per sample, and calls
             `put` on each in order.
-        args: The run's options. The result has `MASK_SUMS` only if one of them needs that column.
+        args: The run's options. They decide whether the result has `MASK_SUMS`, and which columns `BAD_NUMBERS` covers.
         plan: Returns the framework's optimizer steps on `batch`.
         trained_lengths: Returns the length of each sample in the trainer, if that can differ from its number of tokens.
 
@@ -138,6 +139,7 @@ def store_batch(
     stored = StoredSamples(samples, [*lengths, min(lengths)], padded["rollout_ids"], ray.put(batch_wide))
     columns = {name: batch[name] for name in _DRIVER_COLUMNS if name in batch}
     columns["rollout_ids"] = padded["rollout_ids"][:filler]
+    columns[BAD_NUMBERS] = find_bad_numbers(args, batch)
     if option(args, "skip_zero_advantages") or option(args, "lean_steps") or option(args, "log_multi_turn"):
         columns[MASK_SUMS] = [int(mask.sum() if hasattr(mask, "sum") else sum(mask)) for mask in batch["loss_masks"]]
     return columns | {"tokens": [range(length) for length in lengths], STORED: stored, PLAN: plan()}

@@ -1,22 +1,25 @@
 """Errors are classified from their whole text. Each message of the table is real, and names its source."""
 
+import errno
 import pickle
 from concurrent.futures import Future
 
 import pytest
 import torch
-from ray.exceptions import RayTaskError
+from ray.exceptions import OwnerDiedError, RayActorError, RayTaskError
+from torch.distributed.checkpoint import CheckpointException
 
 from trainer_hooks.cells.quorum import Vote
 from trainer_hooks.cells.ranks.link import GlooLink, GroupError
 from trainer_hooks.cells.supervision.calls import blame
-from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
+from trainer_hooks.cells.supervision.diagnosis import Cause, Diagnosis, diagnose
 from trainer_hooks.cells.supervision.health import DeathKind, first_line
 
-PROOF = Diagnosis(needs_new_process=True, proves_gpu_faulty=True)
-LOST_CONTEXT = Diagnosis(needs_new_process=True)
-LOST_CONTEXT_ON_ANY_GPU = Diagnosis(needs_new_process=True, may_be_gpu=False)
-FULL = Diagnosis(may_be_gpu=False)
+PROOF = Diagnosis(needs_new_process=True, proves_gpu_faulty=True, cause=Cause.HARDWARE)
+LOST_CONTEXT = Diagnosis(needs_new_process=True, cause=Cause.HARDWARE)
+LOST_CONTEXT_ON_ANY_GPU = Diagnosis(needs_new_process=True, may_be_gpu=False, cause=Cause.HARDWARE)
+FULL = Diagnosis(may_be_gpu=False, cause=Cause.HARDWARE)
+WEAK_SIGN = Diagnosis(cause=Cause.HARDWARE)
 
 
 def cuda(text):
@@ -88,9 +91,9 @@ def test_real_messages_are_classified_also_behind_ray_and_other_errors(source, e
         (torch.AcceleratorError("worded anew by a later release"), LOST_CONTEXT),
         (torch.OutOfMemoryError("worded anew by a later release"), FULL),
         (MemoryError(), FULL),
-        (ValueError("the server answered CUDA error: uncorrectable ECC error encountered"), Diagnosis()),
+        (ValueError("the server answered CUDA error: uncorrectable ECC error encountered"), WEAK_SIGN),
         (GroupError("cell 1: RuntimeError: CUDA error: uncorrectable ECC error encountered"), Diagnosis()),
-        (KeyError("out of memory"), Diagnosis()),
+        (KeyError("out of memory"), WEAK_SIGN),
     ],
 )
 def test_the_type_decides_for_new_wordings_and_for_quotations(error, diagnosis):
@@ -106,6 +109,36 @@ def test_the_error_of_a_link_carries_only_a_cause_that_no_peer_can_have(last_err
     with pytest.raises(GroupError) as caught:
         GlooLink("link", 0, 2, "127.0.0.1").wait(operation, "the all-reduce", 1.0)
     assert diagnose(pickle.loads(pickle.dumps(caught.value))) == diagnosis
+
+
+def in_a_constructor(line):
+    return RayActorError(None, f"The actor died in its creation task\n  File 'a.py'\n{line}", actor_init_failed=True)
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (KeyError("label"), Cause.CODE),
+        (RayTaskError("train", "a traceback", AssertionError("too long"), "rank", 1, ""), Cause.CODE),
+        (in_a_constructor("KeyError: 'prompt'"), Cause.CODE),
+        (in_a_constructor("ValueError: rpc_port at 30000 is not available"), Cause.HARDWARE),
+        (AssertionError("found NaN in the loss"), Cause.HARDWARE),
+        (FloatingPointError("a gradient is not finite"), Cause.HARDWARE),
+        (CheckpointException("read", {0: (EOFError(), [])}), Cause.STORAGE),
+        (CheckpointException("read", {0: (cuda("unspecified launch failure"), [])}), Cause.HARDWARE),
+        (OSError(errno.EIO, "Input/output error"), Cause.STORAGE),
+        (OSError(errno.ESTALE, "Stale file handle", "/no/such/model"), Cause.STORAGE),
+        (OSError(errno.ESTALE, "Stale file handle", __file__), Cause.UNKNOWN),
+        (OSError(errno.ENOSPC, "No space left on device"), Cause.UNKNOWN),
+        (ModuleNotFoundError("No module named 'flash_attn'"), Cause.UNKNOWN),
+        (RuntimeError("shape '[3, 8]' is invalid"), Cause.UNKNOWN),
+        (OwnerDiedError("00", None, ""), Cause.LOST_SAMPLES),
+    ],
+)
+def test_an_error_has_a_cause_that_its_vote_carries_to_the_death_of_its_cell(error, cause):
+    votes = {0: Vote((0, 0)), 1: Vote(None, "it has failed", diagnosis=diagnose(error))}
+    death = blame(DeathKind.EXCEPTION, "", pickle.loads(pickle.dumps(votes)))
+    assert death.diagnosis.cause is cause and death.may_be_gpu == (cause in (Cause.UNKNOWN, Cause.HARDWARE))
 
 
 def test_the_logged_line_keeps_the_cause_that_nccl_names_last():

@@ -1,5 +1,6 @@
 """What the launcher does when the script of a run with cells raises an error in its start."""
 
+import errno
 import os
 import sys
 
@@ -9,6 +10,7 @@ from saving_runs import Script
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks import run_base
+from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
 from trainer_hooks.frameworks.driver.growth import MoreGpus
 from trainer_hooks.frameworks.driver.run import Run
@@ -87,6 +89,22 @@ def test_the_launchers_options_count_although_an_actor_with_another_command_line
     script.run_in_cells(3)
     sys.argv = launchers
     assert restarts_after(script, BUSY_PORT) == 6
+
+
+@pytest.mark.parametrize(
+    ("cause", "suspects"),
+    [
+        (RuntimeError("it has failed"), [["node"]]),
+        (RuntimeError("CUDA error: unknown error"), [["node"]]),
+        (KeyError("prompt"), []),
+        (OSError(errno.EIO, "Input/output error"), []),
+    ],
+)
+def test_only_the_hardware_or_an_unknown_cause_makes_a_node_suspect(script, monkeypatch, cause, suspects):
+    monkeypatch.setattr(failed_start, "node_of_actor", lambda actor: "node")
+    assert isinstance(launch(script, ray.exceptions.RayTaskError("init", f"(actor_id={'0' * 32})", cause)), list)
+    events = read_events(f"{script.options['output_dir']}/events.jsonl")
+    assert [event["nodes"] for event in events if event.kind == "nodes_suspected"] == suspects
 
 
 def test_a_run_that_never_saves_ends(script):

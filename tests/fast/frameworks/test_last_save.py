@@ -9,15 +9,16 @@ import torch
 
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.broken_weights import BrokenWeights
+from trainer_hooks.cells.supervision.diagnosis import Cause, Diagnosis
 from trainer_hooks.cells.train_group import NoCellCanGoOn, StepFailed
 from trainer_hooks.frameworks.driver import live_groups
 from trainer_hooks.frameworks.rank.state import StatefulRank
 from trainer_hooks.frameworks.restart import last_save
-from trainer_hooks.frameworks.server_losses import NoLiveEngines
+from trainer_hooks.frameworks.server_losses import NoLiveEngines, WeightsNotFinite
 from trainer_hooks.frameworks.settings import Settings
 
 MANAGER_DIED = ray.exceptions.ActorDiedError()
-NAN = NoLiveEngines(BrokenWeights(shared=True).note_exit(0, 5, [0]))
+NAN = WeightsNotFinite(BrokenWeights(shared=True).note_exit(0, 5, [0]))
 
 
 class Group:
@@ -88,7 +89,7 @@ def saves_after(monkeypatch, error, **changes):
     [
         (MANAGER_DIED, True),
         (ray.exceptions.RayTaskError("generate", "", NoLiveEngines("all rollout servers have died")), True),
-        (StepFailed("a step fails whenever it is tried: OwnerDiedError: gone"), True),
+        (StepFailed("a step fails whenever it is tried", Diagnosis(cause=Cause.LOST_SAMPLES)), True),
         (NAN, False),
         (ray.exceptions.RayTaskError("generate", "", NAN), False),
         (NoLiveCells("no cell is left"), False),

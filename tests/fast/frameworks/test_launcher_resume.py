@@ -17,7 +17,7 @@ from trainer_hooks import run_base
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
-from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.events.log import Event, EventLog, read_events
 from trainer_hooks.frameworks.checkpoints import history, refusals, resume
@@ -319,8 +319,8 @@ def test_only_lost_processes_cause_a_restart():
     assert "rollout manager" in fatal_loss(ray.exceptions.ActorDiedError())
     assert fatal_loss(ray.exceptions.RayTaskError("reward", "", KeyError("label"))) == ""
     assert fatal_loss(StepFailed("a gradient is not finite")) == ""
-    lost = first_line(ray.exceptions.OwnerDiedError("00", None, ""))
-    assert "rollout manager" in fatal_loss(StepFailed(f"a step fails whenever it is tried: cell 0: {lost}"))
+    lost = diagnose(ray.exceptions.OwnerDiedError("00", None, ""))
+    assert "rollout manager" in fatal_loss(StepFailed("a step fails whenever it is tried", lost))
 
 
 def test_a_forked_checkpoint_writer_dies_with_its_rank():

@@ -1,15 +1,24 @@
 """Which failures get a restart, how many, and after which pauses."""
 
+import errno
 import os
 import random
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
+import torch
+from ray.exceptions import NodeDiedError
 
-from trainer_hooks.cells.quorum import NoCellCanGoOn, NoLiveCells
+from trainer_hooks.cells.member_calls import MemberCalls
+from trainer_hooks.cells.quorum import NoCellCanGoOn
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
+from trainer_hooks.cells.supervision.cell import Cell
+from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.errors import death_by
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, death_of
 from trainer_hooks.frameworks.restart import pause
 from trainer_hooks.frameworks.restart.losses import StartFailed, failure_of
 from trainer_hooks.frameworks.restart.policy import Failure, Progress, decide
@@ -70,12 +79,14 @@ def test_no_sequence_of_failures_restarts_a_run_more_often_than_its_progress_all
             assert in_a_row <= 6 and (decision.state is not None or number >= 6)
 
 
-def in_a_step(text):
-    return NoCellCanGoOn(f"actor step 4.0 fails whenever it is tried: cell 0: {text}")
+def in_a_step(error):
+    return NoCellCanGoOn("actor step 4.0 fails whenever it is tried", diagnose(error))
 
 
-def in_the_last_cell(cause, location="rank 0, process 4711 on 10.0.0.7"):
-    return NoLiveCells(f"no actor cell holds the run's state any more (cell 0 was the last: {cause} [{location}])")
+def in_the_last_cell(cause):
+    calls = MemberCalls(SimpleNamespace(role="actor"))
+    calls.last_loss = Cell(0, cause=cause if isinstance(cause, DeathCause) else death_by(DeathKind.EXCEPTION, cause))
+    return calls.lost_state()
 
 
 def ends_after(first, second, rollouts=(4, 4)):
@@ -86,36 +97,47 @@ def ends_after(first, second, rollouts=(4, 4)):
 
 
 def test_the_same_exception_in_the_same_rollout_ends_the_run():
-    shapes = (
-        in_a_step(f"RuntimeError: shape '[{size}, 8]' is invalid for <Tensor at {hex(size)}>") for size in (30, 171)
-    )
-    assert ends_after(*shapes)
-    assert ends_after(
-        in_a_step("KeyError: 'label'"), in_the_last_cell("exception: KeyError: 'label'", "GPU 1 of node-3")
-    )
-    assert not ends_after(in_a_step("KeyError: 'label'"), in_a_step("KeyError: 'label'"), rollouts=(4, 5))
-    assert not ends_after(in_a_step("KeyError: 'label'"), in_a_step("KeyError: 'reward'"))
+    shapes = (RuntimeError(f"shape '[{size}, 8]' is invalid for <Tensor at {hex(size)}>") for size in (30, 171))
+    assert ends_after(*map(in_a_step, shapes))
+    label = in_a_step(KeyError("label"))
+    assert ends_after(label, in_the_last_cell(KeyError("label")))
+    assert not ends_after(label, label, rollouts=(4, 5))
+    assert not ends_after(label, in_a_step(KeyError("reward")))
 
 
 @pytest.mark.parametrize(
     "error",
     [
-        in_the_last_cell("exit: it has crashed with SIGSEGV"),
-        in_the_last_cell("hang: no progress in phase 'train' for 1200 s"),
-        in_the_last_cell("exception: AcceleratorError: CUDA error: an illegal memory access was encountered"),
-        in_a_step("OutOfMemoryError: CUDA out of memory. Tried to allocate 1.16 GiB"),
-        in_a_step("RuntimeError: a gradient is not finite"),
-        in_a_step("RuntimeError: Rank 3, iteration 4: Unexpected result nan (message='found NaN in local grad norm')"),
-        in_a_step("DistBackendError: NCCL error in: NCCLUtils.cpp:93, remote process exited"),
-        in_a_step("RuntimeError: [../gloo/transport/tcp/pair.cc:534] Connection closed by peer"),
-        in_a_step("OSError: [Errno 116] Stale file handle"),
+        in_the_last_cell(DeathCause(DeathKind.EXIT, "it has crashed with SIGSEGV")),
+        in_the_last_cell(DeathCause(DeathKind.HANG, "no progress in phase 'train' for 1200 s")),
+        in_the_last_cell(torch.AcceleratorError("CUDA error: an illegal memory access was encountered")),
+        in_a_step(torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.16 GiB")),
+        in_a_step(FloatingPointError("a gradient is not finite")),
+        in_a_step(RuntimeError("Rank 3, iteration 4: Unexpected result nan (message='found NaN in local grad norm')")),
+        in_a_step(torch.distributed.DistBackendError("NCCL error in: NCCLUtils.cpp:93, remote process exited")),
+        in_a_step(RuntimeError("[../gloo/transport/tcp/pair.cc:534] Connection closed by peer")),
+        in_a_step(OSError(errno.ESTALE, "Stale file handle")),
+        in_a_step(OSError(errno.ESTALE, "Stale file handle", __file__)),
         RecoveryTimeout("the step has failed 5 times. Last error: actor step 4.0 was discarded: cell 0: KeyError: 1"),
-        StartFailed(f"it did not come up ({in_the_last_cell('exception: KeyError: 1')})"),
+        StartFailed(f"it did not come up ({in_the_last_cell(KeyError(1))})"),
     ],
-    ids=lambda error: str(error)[-60:],
 )
-def test_a_death_or_an_error_of_a_gpu_or_the_network_may_repeat(error):
+def test_a_death_or_an_error_of_a_gpu_the_network_or_the_storage_may_repeat(error):
     assert not ends_after(error, error)
+
+
+LOST_NODE = failure_of(in_the_last_cell(death_of(NodeDiedError("the node has died"))), "")
+
+
+@pytest.mark.parametrize("first", [(LOST_NODE, LOST_NODE), (LOST_NODE, FAILED_START), (FAILED_START, LOST_NODE)])
+def test_a_lost_node_lifts_the_limit_for_a_new_command_and_no_other(first):
+    def restarts(*failures, **limit):
+        return len(decisions(*[(failure, Progress(-1, has_trained=False)) for failure in failures], **limit)) - 1
+
+    assert restarts(*first, *[DEATH] * 9) == restarts(*[LOST_NODE] * 9) == 6
+    assert restarts(*first, max_restarts=0) == 0
+    assert restarts(LOST_NODE, *[failure_of(in_a_step(KeyError("label")), "")] * 9) == 2
+    assert decisions((LOST_NODE, Progress(None)))[0].state is None
 
 
 def test_the_digest_of_the_options_ignores_their_order_and_where_a_launch_reports(monkeypatch):
@@ -150,3 +172,20 @@ def test_a_pause_says_how_long_it_lasts_and_a_signal_ends_it(number):
         output, errors = process.communicate(timeout=60)
     assert (process.returncode, output) == (128 + number, "")
     assert errors == f"{number.name} has ended the run before its restart.\nThe first failure was this.\n"
+
+
+@pytest.mark.e2e
+def test_an_exit_handler_that_blocks_does_not_hold_up_a_restart():
+    code = f"""
+import atexit, threading
+from trainer_hooks.frameworks.restart import relaunch
+relaunch._EXIT_S = 0.5
+atexit.register(threading.Event().wait)
+atexit.register(print, "flushed", flush=True)
+relaunch._replace_process({SHOW_THE_PROCESS}, dict(PASSED_ON="state"))
+"""
+    with subprocess.Popen(
+        [sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as one:
+        output, errors = one.communicate(timeout=120)
+    assert output == f"flushed\n{one.pid} state\n" and "have not finished within 0.5 s" in errors

@@ -10,6 +10,7 @@ from saving_runs import Killed, Script, rollouts_in
 
 from megatron_rollout.config.flags import ConfigError
 from trainer_hooks.cells.quorum import NoCellCanGoOn, NoLiveCells
+from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.events.log import read_events
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track, tracked
 from trainer_hooks.frameworks.checkpoints.resume import prepare_resume
@@ -64,7 +65,7 @@ def test_the_first_checkpoint_renews_the_restarts(tmp_path, capsys):
 
 def test_a_run_ends_if_a_rollout_raises_the_same_exception_again(tmp_path):
     script = unsaved_script(tmp_path, max_run_restarts=6)
-    error = NoCellCanGoOn("actor step 2.0 fails whenever it is tried: cell 0: KeyError: 'label'")
+    error = NoCellCanGoOn("actor step 2.0 fails whenever it is tried", diagnose(KeyError("label")))
     for rollouts, failure in ((3, LOSS), (3, LOSS), (2, error), (3, error)):
         fail_after(script, rollouts, failure)
     with pytest.raises(SystemExit, match="Rollout 2 has raised the same exception again"):

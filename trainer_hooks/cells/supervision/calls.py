@@ -11,7 +11,7 @@ from typing import Any
 from megatron_rollout.runtime.ray_utils import get, ray
 from megatron_rollout.runtime.threads import Threads
 from trainer_hooks.cells.quorum import Vote
-from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import (
     DeathCause,
@@ -117,7 +117,8 @@ def blame(kind: DeathKind, detail: str, answers: Mapping[int, Any]) -> DeathCaus
     if any(severity.get(rank, ())):
         return DeathCause(kind, detail, diagnoses[rank], rank, seen_in=rank)
     failed = (rank for rank in diagnoses if isinstance(answers[rank], Exception) or answers[rank].cause)
-    return DeathCause(kind, detail, seen_in=next(failed, None))
+    first = next(failed, None)
+    return DeathCause(kind, detail, Diagnosis() if first is None else diagnoses[first], seen_in=first)
 
 
 def finished_calls(calls: list[Any], timeout_s: float) -> list[Any]:

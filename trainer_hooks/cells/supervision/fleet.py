@@ -22,7 +22,7 @@ from megatron_rollout.runtime.threads import Threads
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.cell import Cell as Cell
 from trainer_hooks.cells.supervision.cell import State as State
-from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 from trainer_hooks.cells.supervision.errors import death_by, rank_of
 from trainer_hooks.cells.supervision.hardware import Hardware, gpu_set_of
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Hung, first_line
@@ -144,10 +144,10 @@ class Fleet:
         """Name the hardware of some ranks of a cell (default: all) for an operator."""
         return self._places.describe(cell, ranks)
 
-    def suspect(self, cell: Cell, *ranks: int | None) -> None:
+    def suspect(self, cell: Cell, *ranks: int | None, diagnosis: Diagnosis = Diagnosis()) -> None:  # noqa: B008
         """Log the nodes of the ranks that have failed first as suspects, or all of the cell's if those are unknown."""
         nodes = {rank: slot.node for rank, slot in enumerate(self.hardware.slots_of(cell.index))}
-        self._relocation.suspect([nodes[rank] for rank in nodes.keys() & ranks] or nodes.values())
+        self._relocation.suspect([nodes[rank] for rank in nodes.keys() & ranks] or nodes.values(), diagnosis.cause)
 
     def settle(self) -> None:
         """Wait until the processes of all dead cells have been killed."""
@@ -235,7 +235,7 @@ class Fleet:
         self._announce(cell, f"is dead: {cause}")
         recorded = {"stacks": stacks} if stacks else {}
         self._note("cell_dead", cell, cause=cause.kind.value, detail=cause.detail, **recorded)
-        self.suspect(cell, cause.seen_in)
+        self.suspect(cell, cause.seen_in, diagnosis=cause.diagnosis)
 
     def _end(self, cell: Cell, why: str) -> None:
         """Kill a cell and schedule its restart, even if the `leaving` hook raises."""
@@ -324,13 +324,13 @@ class Fleet:
 
     def _fail_to_start(self, errors: Mapping[Cell, BaseException]) -> NoReturn:
         for cell, error in errors.items():
-            self.suspect(cell, rank_of(error))
+            self.suspect(cell, rank_of(error), diagnosis=diagnose(error))
         faulty = {cell: error for cell, error in errors.items() if diagnose(error).proves_gpu_faulty}
         if not faulty:
             raise next(iter(errors.values()))
         for cell, error in faulty.items():
             self._places.note_end(cell, death_by(DeathKind.NEVER_STARTED, error))
-        raise NoLiveCells(f"no {self._name} cell could start: {first_line(error)}") from error
+        raise NoLiveCells(f"no {self._name} cell could start: {first_line(error)}", diagnose(error)) from error
 
     def _await_spares(self, cell: Cell) -> None:
         """Before a cell's first start, wait a limited time for Ray to provide other GPUs, and move the cell to them."""

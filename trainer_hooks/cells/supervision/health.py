@@ -16,7 +16,7 @@ from typing import Any
 from megatron_rollout.patches import require
 from megatron_rollout.runtime.ray_utils import local_pids, process_stat, ray
 from megatron_rollout.runtime.stacks import COMPILE_S
-from trainer_hooks.cells.supervision.diagnosis import Diagnosis
+from trainer_hooks.cells.supervision.diagnosis import Cause, Diagnosis
 from trainer_hooks.cells.supervision.exits import VANISHED, describe_exit, how_it_ended
 from trainer_hooks.cells.supervision.hardware import live_nodes
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout, without_pause
@@ -156,7 +156,7 @@ class DeathCause:
     def may_be_gpu(self) -> bool:
         """Whether the cell's GPUs may have caused this death, so that moving to other GPUs could help."""
         unrelated = DeathKind.OUT_OF_MEMORY, DeathKind.NODE_LOST, DeathKind.STALLED_SAVE
-        return self.diagnosis.may_be_gpu and self.kind not in unrelated
+        return self.diagnosis.may_be_gpu and self.diagnosis.cause.may_be_node and self.kind not in unrelated
 
     @property
     def has_stalled(self) -> bool:
@@ -191,7 +191,7 @@ def death_of(error: BaseException) -> DeathCause | None:
     if isinstance(error, ray.exceptions.OutOfMemoryError) or "running low on memory" in why:
         return DeathCause(DeathKind.OUT_OF_MEMORY, text)
     if isinstance(error, ray.exceptions.NodeDiedError) or (exited and _was_on_lost_node(error)):
-        return DeathCause(DeathKind.NODE_LOST, text)
+        return DeathCause(DeathKind.NODE_LOST, text, Diagnosis(cause=Cause.LOST_NODE))
     return DeathCause(DeathKind.EXIT, text) if exited else None
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from trainer_hooks.cells.supervision.cell import Cell
+from trainer_hooks.cells.supervision.diagnosis import Cause
 from trainer_hooks.cells.supervision.exits import VANISHED, describe_process, last_signal
 from trainer_hooks.cells.supervision.hardware import Hardware, Slot, gpu_set_of, has_lost_node
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
@@ -121,5 +122,7 @@ def _may_be_place(cell: Cell, cause: DeathCause) -> bool:
     if cause.may_be_gpu:
         return True
     # New processes that have done no work cannot run out of memory through a leak. A stray process may hold the memory.
+    # And if they raise an error in code that another cell runs, their node's packages may differ.
     has_not_worked = cell.down_since < cell.died_at
-    return has_not_worked and cause.kind in (DeathKind.EXCEPTION, DeathKind.NEVER_STARTED)
+    is_own_error = cause.kind in (DeathKind.EXCEPTION, DeathKind.NEVER_STARTED)
+    return has_not_worked and is_own_error and cause.diagnosis.cause is not Cause.STORAGE

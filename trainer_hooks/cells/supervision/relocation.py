@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from trainer_hooks.cells.supervision.diagnosis import Cause
 from trainer_hooks.cells.supervision.hardware import (
     Slot,
     SlotTable,
@@ -69,9 +70,9 @@ class Relocation:
         if place := gpu_set_of(slots):
             self._append("place", named, place, gpus=_name(slots), outcome=outcome)
 
-    def suspect(self, nodes: Iterable[str]) -> None:
-        """Log that one of these nodes may have caused a failure, so that a restart of the run prefers others."""
-        if suspects := sorted(set(nodes) - {""}):
+    def suspect(self, nodes: Iterable[str], cause: Cause = Cause.UNKNOWN) -> None:
+        """Log that one of these nodes may be at fault, unless `cause` clears them. A restart then prefers others."""
+        if cause.may_be_node and (suspects := sorted(set(nodes) - {""})):
             self._log.append("nodes_suspected", nodes=suspects)
 
     def exclude(self, named: Named, place: GpuSet, gpus: str, evidence: str) -> None:

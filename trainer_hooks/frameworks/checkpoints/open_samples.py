@@ -6,6 +6,7 @@ import copy
 import copyreg
 import io
 import logging
+import math
 import pickle
 import threading
 import weakref
@@ -157,6 +158,12 @@ class KeepsOpenSamples:
         if flags := self.rollouts.changes(rollouts):
             fitting = () if {"--prompt-data", "--n-samples-per-prompt"} & set(flags) else groups.values()
             return self._draw_again(state, f"of changes to {', '.join(flags)}", fitting)
+        rewards = (
+            getattr(sample, "reward", None) for group in (*groups.values(), *passed.values()) for sample in group
+        )
+        if any(isinstance(reward, float) and not math.isfinite(reward) for reward in rewards):
+            # The run may have restarted to generate this sample again.
+            return self._draw_again(state, "one has a reward that is not finite", groups.values())
         self.rollouts.restore(rollouts)
         self.passed_groups = passed
         is_open = {group[0].index for rollout in self.rollouts.groups for group in rollout}

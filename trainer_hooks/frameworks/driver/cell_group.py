@@ -43,6 +43,7 @@ from trainer_hooks.frameworks.driver.skipping import Omissions, longest_trained,
 from trainer_hooks.frameworks.driver.step_feedback import StepFeedback
 from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.driver.train_dumps import delete_dumps, dump_of_cell
+from trainer_hooks.frameworks.loss_inputs import check_numbers
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import option, roles_in
 from trainer_hooks.frameworks.step_plan import plan_of
@@ -58,6 +59,8 @@ class FrameworkCells:
     """
 
     servers_outlive_manager = False
+    #: See `check_numbers`.
+    zeroes_bad_advantages = False
     _slots: SlotTable | None = None
     #: Whether a node may be unreachable, so that the batch's samples must be copied before the next split.
     _suspects_a_node = False
@@ -250,7 +253,9 @@ class FrameworkCells:
         self.run.faults.point("convert")
         steps = plan_of(self.args, batch).rows
         if (rollout_id, self.role) not in self.run.accepted:
-            self._accept(rollout_id, [row for rows in steps for row in rows], batch)
+            rows = list(chain(*steps))
+            self._accept(rollout_id, rows, batch)
+            check_numbers(self.args, rollout_id, batch, set(rows), zeroes_bad=self.zeroes_bad_advantages)
         batch = self._omissions.mark(rollout_id, batch, steps, self.timeouts.progress_s)
         if self.args.offload_train:  # Offloaded ranks have left the cross-cell process group.
             self.cells.disconnect()

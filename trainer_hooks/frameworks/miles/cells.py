@@ -64,6 +64,8 @@ class RayWithActorClass(RayWithThreads):
 class MilesCells(UpdatingCells):
     """Replaces Miles' `RayTrainGroup`, the driver's handle on the train actors, with one such group per cell."""
 
+    zeroes_bad_advantages = True
+
     def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
         args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
         args.use_fault_tolerance = False  # Cells have their own heartbeats, and the driver replaces the engines.

@@ -333,7 +333,7 @@ class FrameworkRank(StatefulRank):
         summed = gradients(model)
         self.sum_over_cells(summed)
         if self._must_be_finite and not all(gradient.norm().isfinite() for gradient in summed):
-            self.fail(RuntimeError("a gradient is not finite"))
+            self.fail(FloatingPointError("a gradient is not finite"))
         if num_tokens is None:  # Average across cells, as megatron-core does across data-parallel ranks.
             for gradient in summed:
                 gradient.mul_(1 / self.num_cells)

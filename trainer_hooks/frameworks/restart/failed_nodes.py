@@ -149,14 +149,19 @@ def suspects_of(args: Namespace) -> list[str]:
     return failed_nodes(readable_events([*earlier_logs(log), log]), time.time())
 
 
-def avoid_failed_nodes(framework: str, args: Namespace) -> None:
-    """If the run in --output-dir has had failures, make the framework reserve its GPUs on other nodes."""
-    if not (suspects := suspects_of(args)):
-        return
+def avoid_failed_nodes(framework: str, args: Namespace, on_request: Callable[[Any], None]) -> None:
+    """Make the framework reserve its GPUs on other nodes than those on which the run in --output-dir has failed.
+
+    Args:
+        on_request: Receives the framework's placement group, which Ray may not have placed yet.
+    """
+    suspects = suspects_of(args)
 
     @wrapper_of(f"{framework}.ray.placement_group", "placement_group")
     def placement_group(original: Original, bundles: Sequence[Mapping[str, float]], **options: object) -> Any:
-        """Restart on other nodes than those that have failed."""
+        """Restart on other nodes than those that have failed, and time the start."""
         ray.get_runtime_context()  # This connects to Ray, as the original would.
         needed = math.ceil(sum(bundle.get("GPU", 0) for bundle in bundles))
-        return place_beside(suspects, needed, lambda: original(bundles, **options))
+        group = place_beside(suspects, needed, lambda: original(bundles, **options))
+        on_request(group)
+        return group

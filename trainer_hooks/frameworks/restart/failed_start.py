@@ -8,10 +8,12 @@ import re
 from argparse import Namespace
 
 from megatron_rollout.runtime.ray_utils import ray
+from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 from trainer_hooks.cells.supervision.health import first_line, node_of_actor
 from trainer_hooks.events.log import LogInUse
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.restart.losses import StartFailed, is_refusal, names_an_option
+from trainer_hooks.frameworks.restart.start_clock import start_clock
 from trainer_hooks.frameworks.restart_state import RestartState
 
 logger = logging.getLogger(__name__)
@@ -19,6 +21,7 @@ logger = logging.getLogger(__name__)
 
 def note_failed_start(args: Namespace, error: Exception) -> Exception:
     """Return a `StartFailed` if the script has raised `error` in its start, and a restart may help. Otherwise `error`."""
+    start_clock.stop()
     if not ray.is_initialized() or (Run.current is not None and Run.current.has_begun):
         return error
     # The options of a restart have passed the framework's checks before, which an outage of the storage can make fail.
@@ -27,11 +30,12 @@ def note_failed_start(args: Namespace, error: Exception) -> Exception:
     logger.error("The run has failed in its start.", exc_info=error)
     # Ray nests the errors of actors that have called each other, so the last one is the first that has failed.
     actors = re.findall(r"actor_id[=:] ?([0-9a-f]{32})", str(error))
+    cause = diagnose(error).cause
     # The servers start before anything has opened the event log, which a restart needs.
     with contextlib.suppress(OSError, LogInUse):
         run = Run.current or run_of(args.output_dir, args.num_trainer_cells, args.check_weights, ())
-        run.relocation.suspect(map(node_of_actor, actors[-1:]))
-    failure = StartFailed(f"it did not come up ({_innermost_line(error)})")
+        run.relocation.suspect([*map(node_of_actor, actors[-1:]), *getattr(error, "nodes", ())], cause)
+    failure = StartFailed(f"it did not come up ({_innermost_line(error)})", Diagnosis(cause=cause))
     failure.__cause__ = error
     return failure
 

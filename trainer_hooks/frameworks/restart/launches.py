@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import atexit
 import copy
+import os
 import sys
 from argparse import Namespace
+from typing import Any, NoReturn
 
 from trainer_hooks.frameworks.checkpoints.directories import is_full
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role
@@ -13,8 +16,10 @@ from trainer_hooks.frameworks.restart.failed_nodes import avoid_failed_nodes
 from trainer_hooks.frameworks.restart.failed_start import note_failed_start
 from trainer_hooks.frameworks.restart.last_save import save_live_state
 from trainer_hooks.frameworks.restart.losses import fatal_loss
-from trainer_hooks.frameworks.restart.relaunch import grow, restart
+from trainer_hooks.frameworks.restart.relaunch import grow, leave, restart
 from trainer_hooks.frameworks.restart.resize import fit_to_cluster
+from trainer_hooks.frameworks.restart.start_clock import start_clock
+from trainer_hooks.frameworks.restart.wandb_outage import outlast_wandb_outages
 from trainer_hooks.frameworks.restart_state import RestartState
 from trainer_hooks.frameworks.settings import option
 
@@ -25,17 +30,35 @@ _cell_runs: list[Namespace] = []
 def watch_launch(args: Namespace) -> None:
     """Make `handle_failure` restart this run. Call this before a resume changes the load options in `args`."""
     _cell_runs.append(copy.copy(args))
+    if option(args, "use_wandb"):
+        outlast_wandb_outages(args)
 
 
 def choose_gpus(framework: str, args: Namespace, *, resumes: bool, is_command: bool) -> None:
-    """Fit a resumed or restarted run to the free GPUs, and keep it off the nodes on which it has failed.
+    """Fit a resumed or restarted run to the free GPUs, keep it off the nodes on which it has failed, and time its start.
 
     Args:
-        is_command: Whether the launcher can run this process again. Otherwise a run that shrinks could not grow back.
+        is_command: Whether the launcher can run this process again. Otherwise a run that shrinks could not grow back,
+            and nothing may end a start that hangs.
     """
     if is_command and (resumes or RestartState.current().is_restart):
         fit_to_cluster(args)
-    avoid_failed_nodes(framework, args)
+
+    def time_start(group: Any) -> None:
+        if is_command:
+            atexit.register(start_clock.stop)
+            start_clock.watch(group, args.cell_start_timeout, _end_hung_start)
+
+    avoid_failed_nodes(framework, args, time_start)
+
+
+def _end_hung_start(error: Exception) -> NoReturn:
+    """Restart or end the run from the start clock's thread, which no exception could do."""
+    try:
+        handle_failure(error)
+    except BaseException as end:
+        print(end, file=sys.stderr)
+    leave(lambda: os._exit(1))
 
 
 def handle_failure(error: Exception) -> None:

@@ -1,6 +1,7 @@
 """Tell the errors after which a restart can help from those that it would only repeat.
 
-Ranks and the constructors of actors report their exceptions only as text, so some of this matches messages.
+Our own errors carry their cause. Only a refusal of the options is recognized by its text, because the constructors of
+actors report their exceptions only as text, and the frameworks have no type for it.
 """
 
 from __future__ import annotations
@@ -13,22 +14,12 @@ from collections.abc import Iterator
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
+from trainer_hooks.cells.supervision.diagnosis import GPU_OR_NETWORK, Cause, DiagnosedError, Diagnosis
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.cells.train_group import StepFailed
+from trainer_hooks.frameworks.loss_inputs import BadSample
 from trainer_hooks.frameworks.restart.policy import Failure
-from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing
-
-#: How `TrainGroup` quotes the exception that has cost the last cell. The cell's location or its samples may follow.
-_EXCEPTION_IN_A_CELL = re.compile(
-    r"(?:whenever it is tried: cell \d+|was the last: exception|could apply it): (?:rank \d+: )?"
-    r"(\w+: .*?)(?: \[[^]]*\]\)| \(the error follows .*)?$"
-)
-#: Signs that a GPU or the network may have caused an exception. The numbers are those of sockets and of NFS.
-_GPU_OR_NETWORK = re.compile(
-    r"CUDA|CUBLAS|CUDNN|cuDNN|GPU|AcceleratorError|[Oo]ut ?[Oo]f ?[Mm]emory|not finite|\b(NaN|nan|Inf|inf)\b"
-    r"|NCCL|[Gg]loo|Dist\w+Error|GroupError|Connect|Timeout|timed out|[Ss]ocket|(\b|_)[Pp]ort\b.*(use|available)"
-    r"|Errno (98|99|1[01]\d)|(Actor|Node|Owner|Object)(Died|Lost|Unavailable)"
-)
+from trainer_hooks.frameworks.restart.start_clock import start_clock
+from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing, WeightsNotFinite
 
 
 class StartFailed(NoLiveCells):
@@ -42,14 +33,18 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
         error = getattr(error, "cause", None) or error.__cause__
 
 
+def _diagnosis(error: BaseException) -> Diagnosis:
+    """Return the diagnosis that one of our errors behind `error` carries."""
+    return next((cause.diagnosis for cause in _chain(error) if isinstance(cause, DiagnosedError)), Diagnosis())
+
+
 def fatal_loss(error: BaseException | None) -> str:
-    """If `error` comes from losing processes, so that a restart can help, describe that loss. Otherwise return ""."""
+    """If a restart can help after `error`, because processes are lost or a batch is bad, describe it. Otherwise ""."""
     losses = ray.exceptions.RayActorError, ray.exceptions.ObjectLostError, ray.exceptions.OutOfMemoryError
     for cause in _chain(error):
-        if isinstance(cause, NoLiveCells | NoLiveEngines):
+        if isinstance(cause, NoLiveCells | NoLiveEngines | BadSample):
             return first_line(cause).partition(": ")[2]
-        # Ranks fetch their samples from the rollout manager.
-        if isinstance(cause, StepFailed) and re.search(r"\b(OwnerDied|ObjectLost)Error\b", str(cause)):
+        if _diagnosis(cause).cause is Cause.LOST_SAMPLES:
             return "the samples were lost with the rollout manager or its node"
         if getattr(cause, "actor_init_failed", False):
             break
@@ -61,22 +56,21 @@ def fatal_loss(error: BaseException | None) -> str:
 def loses_trainers(error: BaseException) -> bool:
     """Return whether `error` says that the trainer cells are lost, or that their weights have killed the servers."""
     for cause in _chain(error):
-        if isinstance(cause, NoLiveCells):
+        if isinstance(cause, NoLiveCells | WeightsNotFinite):
             return not isinstance(cause, RecoveryTimeout)
-    return "weights are not finite" in fatal_loss(error)
+    return False
 
 
 def failure_of(error: Exception, details: str) -> Failure:
     """Describe a `fatal_loss` for the policy. `details` is appended to its description."""
-    loss = fatal_loss(error)
-    if isinstance(error, StartFailed):
-        return Failure(loss + details, is_in_start=True, is_failed_recovery=True)
-    exception = "".join(_EXCEPTION_IN_A_CELL.findall(loss))
+    diagnosis = _diagnosis(error)
     return Failure(
-        loss + details,
-        is_failed_recovery=isinstance(error, RecoveryTimeout | UpdateKeepsFailing),
-        # Sizes, addresses and process IDs differ between two launches.
-        exception="" if _GPU_OR_NETWORK.search(exception) else re.sub(r"0x[0-9a-f]+|\d+", "N", exception[:500]),
+        fatal_loss(error) + details,
+        is_in_start=isinstance(error, StartFailed),
+        is_failed_recovery=isinstance(error, StartFailed | RecoveryTimeout | UpdateKeepsFailing),
+        exception=diagnosis.signature,
+        # The first sign of a lost node is often the error of a peer, a server or the manager, which cannot tell.
+        cause=Cause.LOST_NODE if start_clock.has_lost_node() else diagnosis.cause,
     )
 
 
@@ -89,7 +83,7 @@ def names_an_option(args: Namespace, error: Exception) -> bool:
     """Return whether `error` looks like the framework's rejection of one of the options in `args`."""
     messages = _messages_of("AssertionError|ValueError|NotImplementedError", error)
     names = {word.replace("-", "_") for word in re.findall(r"(?<=--)[\w-]+|\w+_\w+", messages)}
-    return not names.isdisjoint(vars(args)) and not _GPU_OR_NETWORK.search(messages)
+    return not names.isdisjoint(vars(args)) and not GPU_OR_NETWORK.search(messages)
 
 
 def _messages_of(types: str, error: Exception) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from trainer_hooks.cells.supervision.diagnosis import Cause
 from trainer_hooks.frameworks.restart_state import RestartState
 
 #: The pause after a failed start, by the number of restarts so far. Starts fail within minutes in an outage, so the
@@ -15,17 +16,18 @@ _REMINDER = "The first failure before the launcher's restarts was: {:.2000}.\n"
 
 @dataclass(frozen=True)
 class Failure:
-    """A failed start or a loss of processes.
+    """A failed start, a loss of processes, or a batch that cannot be trained.
 
     Attributes:
         is_failed_recovery: Whether a start, a step or a weight update kept failing, as it does with a lasting fault.
-        exception: The exception in a trainer cell that caused it, or "". A GPU's or the network's error does not count.
+        exception: The `Diagnosis.signature` of the exception behind it, or "" if it may recur and still pass.
     """
 
     description: str
     is_in_start: bool = False
     is_failed_recovery: bool = False
     exception: str = ""
+    cause: Cause = Cause.UNKNOWN
 
 
 @dataclass(frozen=True)
@@ -81,7 +83,8 @@ def decide(state: RestartState, failure: Failure, progress: Progress, max_restar
             return end(f"Rollout {progress.rollout} has raised the same exception again after a restart. {remedy}")
         state = replace(state, exception=exception)
 
-    if progress.has_trained:
+    has_lost_node = state.has_lost_node or failure.cause is Cause.LOST_NODE
+    if progress.has_trained or has_lost_node:
         how = "in a row, and has only reached" if checkpoint > state.checkpoint else "from"
         limit = max_restarts
         used_up = f"It was restarted {state.restarts} times {how} {origin}, the limit of --max-run-restarts."
@@ -104,6 +107,7 @@ def decide(state: RestartState, failure: Failure, progress: Progress, max_restar
         checkpoint=checkpoint,
         reminder=state.reminder or _REMINDER.format(failure.description),
         was_failed_recovery=failure.is_failed_recovery,
+        has_lost_node=has_lost_node,
     )
     return Decision(
         f"{failed} {plan} from {origin} (restart {following.restarts} of {limit}).", following, pause_minutes

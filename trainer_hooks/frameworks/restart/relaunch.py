@@ -10,7 +10,9 @@ import atexit
 import contextlib
 import os
 import sys
+import threading
 from argparse import Namespace
+from collections.abc import Callable
 from dataclasses import replace
 from typing import NoReturn
 
@@ -25,6 +27,8 @@ from trainer_hooks.frameworks.restart_state import RestartState
 
 #: The environment at launch. Trackers such as wandb later add the addresses of helpers that do not survive a restart.
 _ENVIRONMENT = dict(os.environ)
+#: How long the exit handlers may take. A tracker's waits for as long as its service is down.
+_EXIT_S = 60.0
 
 
 def restart(args: Namespace, error: Exception) -> NoReturn:
@@ -59,13 +63,33 @@ def _command(state: RestartState) -> list[str]:
 
 def _replace_process(command: list[str], variables: dict[str, str]) -> NoReturn:
     """End the cells and the Ray job, and execute `command` in this process with additional environment `variables`."""
+
+    def execute() -> NoReturn:
+        for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2}:
+            with contextlib.suppress(OSError):
+                os.set_inheritable(descriptor, False)  # Native libraries leave their sockets inheritable.
+        os.execve(command[0], command, _ENVIRONMENT | variables)
+
+    leave(execute)
+
+
+def leave(end: Callable[[], NoReturn]) -> NoReturn:
+    """Run the exit handlers for at most a minute, and then `end`, which ends or replaces the process from any thread."""
+
+    def give_up() -> NoReturn:
+        with contextlib.suppress(OSError):  # A blocked handler may hold the lock of `sys.stderr`.
+            os.write(2, f"The exit handlers have not finished within {_EXIT_S:g} s, and are abandoned.\n".encode())
+        end()
+
     node = require("ray._private.worker", "_global_node", reason="A restart shuts Ray down only to stop its own node.")
     if not (node and node.is_head()):  # A shutdown can crash the process while another thread calls Ray.
         atexit.unregister(ray.shutdown)
-    atexit._run_exitfuncs()  # Stop the cells and flush the trackers.
-    sys.stdout.flush()
-    sys.stderr.flush()
-    for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2}:
-        with contextlib.suppress(OSError):
-            os.set_inheritable(descriptor, False)  # Native libraries leave their sockets inheritable.
-    os.execve(command[0], command, _ENVIRONMENT | variables)
+    deadline = threading.Timer(_EXIT_S, give_up)
+    deadline.start()
+    try:
+        atexit._run_exitfuncs()  # Stop the cells and flush the trackers.
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        deadline.cancel()
+    end()

@@ -14,7 +14,6 @@ from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.rollouts.episodes import record_episodes
 from trainer_hooks.frameworks.rollouts.eval_scores import keep_scores, take_scores
 from trainer_hooks.frameworks.rollouts.generation_time import GenerationTimer
-from trainer_hooks.frameworks.server_losses import NoLiveEngines
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link
 from trainer_hooks.frameworks.servers.proxy import check_proxy
@@ -40,7 +39,7 @@ async def while_servers_can_return(service: ServerService, generation: Awaitable
     while not task.done():
         await asyncio.wait([task], timeout=_POLL_S)
         if not task.done() and service.failure:
-            raise NoLiveEngines(service.failure)
+            raise service.loss(service.failure)
     return task.result()
 
 

@@ -22,7 +22,7 @@ from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.limits import AdaptiveTimeout
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
 from trainer_hooks.frameworks.rollouts.staleness import VersionCheck
-from trainer_hooks.frameworks.server_losses import NoLiveEngines
+from trainer_hooks.frameworks.server_losses import NoLiveEngines, WeightsNotFinite
 from trainer_hooks.frameworks.server_protocols import RolloutManager, ServedModel
 from trainer_hooks.frameworks.servers.actors import ActorLauncher, ActorServer, GroupLayout, probe_generation
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
@@ -278,6 +278,11 @@ class ServerService:
         """Why generation cannot succeed any more, or ""."""
         return self._rescue_failure or (self.policy.failure if self.policy else "")
 
+    def loss(self, description: str) -> NoLiveEngines:
+        """Return the error with which the run loses its servers. Its type says whether the weights are the cause."""
+        is_broken = self.policy is not None and self.policy.broken_weights
+        return WeightsNotFinite(description) if is_broken else NoLiveEngines(description)
+
     def explain(self, error: Exception) -> None:
         """Raise NoLiveEngines from an error of a rollout function, if the loss of the servers or the router caused it.
 
@@ -287,7 +292,7 @@ class ServerService:
         if isinstance(error, NoLiveEngines):
             return
         if cause := self._worst_outage() if _is_unserved(error) else self._lost_servers():
-            raise NoLiveEngines(cause) from error
+            raise self.loss(cause) from error
 
     def _lost_servers(self) -> str:
         has_none = self.policy is not None and self.policy.servers and not self.policy.serves
@@ -333,7 +338,7 @@ class ServerService:
             while supervisor and self._holds(supervisor) and time.monotonic() < deadline:
                 await asyncio.sleep(_ROUND_S)
             if supervisor and (failure := supervisor.broken_weights or self._rescue_failure):
-                raise NoLiveEngines(failure)  # The router would retry each attempt for seconds.
+                raise self.loss(failure)  # The router would retry each attempt for seconds.
 
         hold_requests(served, lambda url: url in self.dead_urls)
 
@@ -391,7 +396,7 @@ class ServerService:
         self.check()
         self._wait(lambda: policy.failure or policy.admit(wait_for_all), self._limit_s)
         if policy.servers and not any(server.joined for server in policy.servers):
-            raise NoLiveEngines(policy.failure or f"no rollout server came back within {self._limit_s:g} s")
+            raise self.loss(policy.failure or f"no rollout server came back within {self._limit_s:g} s")
 
     def end_update(self, version: int) -> None:
         if (policy := self.policy) is not None:

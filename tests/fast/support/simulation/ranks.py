@@ -270,7 +270,7 @@ class Rank(CellRank):
             world.rules.harm(self.cell_state)
             self._nonfinite = True
         if self.in_cell(number, self._nonfinite):
-            self.fail(RuntimeError("a gradient is not finite"))
+            self.fail(FloatingPointError("a gradient is not finite"))
             with contextlib.suppress(GroupError):
                 self._all_reduce([gradient])
         self.sum_over_cells([gradient])
