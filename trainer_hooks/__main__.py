@@ -16,6 +16,7 @@ COMMANDS = {
     "miles": ("trainer_hooks.miles", "run a Miles training script with the plugin"),
     "train": ("trainer_hooks.trainer", "run the built-in trainer"),
     "serve": ("megatron_rollout.serve", "start a rollout server"),
+    "stop": ("trainer_hooks.stop", "save what a run has trained, and end it"),
     "view": ("trainer_hooks.view", "open the dashboard of a run"),
     "audit": ("trainer_hooks.audit", "verify the event log of a run"),
 }

@@ -14,6 +14,20 @@ from megatron_rollout.config.flags import EntryPoint, Number, count, natural, op
 from trainer_hooks.samples.zero_advantages import SKIP
 
 BACKENDS = ("megatron", "sglang")
+#: The options of the optimizer and of the run's length. A resume takes them from its command, and prints their changes.
+OPTIMIZER_OPTIONS = (
+    *("lr", "min_lr", "lr_decay_style", "lr_decay_iters", "lr_warmup_iters", "lr_warmup_fraction", "lr_warmup_init"),
+    *(
+        "lr_wsd_decay_style",
+        "lr_wsd_decay_iters",
+        "decoupled_lr",
+        "decoupled_min_lr",
+        "critic_lr",
+        "critic_lr_warmup_iters",
+    ),
+    *("weight_decay", "weight_decay_incr_style", "start_weight_decay", "end_weight_decay", "clip_grad"),
+    *("adam_beta1", "adam_beta2", "adam_eps", "sgd_momentum", "muon_momentum", "num_rollout", "num_epoch"),
+)
 amount = Number(float, "a finite number >= 0", lambda x: math.isfinite(x) and x >= 0)
 fraction = Number(float, "in [0, 1]", lambda x: 0 <= x <= 1)
 port = Number(int, "in [0, 65535]", lambda n: 0 <= n < 2**16)

@@ -16,7 +16,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Audit the log that the command line names, print the result and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m trainer_hooks.audit", description=__doc__)
     parser.add_argument("log", help="a run's --output-dir, or its event log")
-    parser.add_argument("--unfinished", action="store_true", help="accept a run that is still running or was killed")
+    parser.add_argument("--unfinished", action="store_true", help="accept a running, failed or killed run")
     parser.add_argument("--shrinks", type=int, help="require that exactly this many cells left a quorum")
     parser.add_argument("--heals", type=int, help="require that exactly this many cells were healed by a peer")
     options = parser.parse_args(argv)
@@ -40,7 +40,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     for problem in report.problems:
         print(f"PROBLEM  {problem}")
     if not (report.finished or options.unfinished) and report.counts.get("run_started"):
-        print("note: the run has not finished. If it is still running or was killed, audit it with --unfinished")
+        print(
+            "note: the run has not finished. If it is still running, has failed or was killed, audit it with --unfinished"
+        )
     if report.counts.get("inexact"):
         print("note: some steps ran with fewer cells or other shards, so the run is not bitwise reproducible")
     if torn:

@@ -22,7 +22,7 @@ _RULES = (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, Ahe
 class AuditReport:
     """The violated rules, one message each, and counts of events, committed samples, shrinks and heals.
 
-    `finished` says whether the log ends with `run_finished`.
+    `finished` says whether the log ends with `run_finished`, or with a stop.
     """
 
     problems: list[str]
@@ -43,17 +43,20 @@ class Auditor:
         #: The problems that no later event can resolve. A report adds those that depend on where the log ends.
         self.problems: list[str] = []
         self._groups = [rules(self._counts) for rules in _RULES]
-        self._finished = False
+        self._finished = self._is_stopped = False
 
     def see(self, event: Event) -> None:
         """Check the next event."""
-        self._finished = event.kind == "run_finished"
+        if event.kind in ("run_started", "launch_ended"):
+            self._is_stopped = event.get("outcome") == "stopped"
+        self._finished = self._is_stopped or event.kind == "run_finished"
         self._counts[event.kind] += 1
         for rules in self._groups:
             self.problems += [f"{event}: {problem}" for problem in rules.see(event)]
 
     def report(self, unfinished: bool) -> AuditReport:
         """Return the report on the events so far. `unfinished` is as in `audit`."""
+        unfinished |= self._is_stopped
         problems = self.problems + [problem for rules in self._groups for problem in rules.end(unfinished)]
         return AuditReport(problems, dict(sorted(self._counts.items())), self._finished)
 
@@ -65,7 +68,8 @@ def audit(
 
     Args:
         events: The log, from `iter_events` or `read_events`, which verify the checksum chain.
-        unfinished: Accept a log without `run_finished`, and samples that have not been committed yet.
+        unfinished: Accept a log without `run_finished`, and samples that have not been committed yet. The log of a
+            stopped run is always accepted.
         shrinks: Require that exactly this many cells left a quorum.
         heals: Require that exactly this many cells were healed by a peer.
     """

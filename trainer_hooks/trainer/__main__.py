@@ -1,18 +1,19 @@
 """The entry point of the built-in trainer, `python -m trainer_hooks.trainer`.
 
-It exits with 0 when the run finishes, 1 when it fails, 2 for invalid options or inputs, and 130 when interrupted.
+It exits with 0 when the run finishes, 1 when it fails, 2 for invalid options or inputs, and 130 when stopped.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import sys
 from collections.abc import Sequence
 
 from megatron_rollout import __version__
 from trainer_hooks.failures import reject
+from trainer_hooks.stop import STOPPED
+from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer.waiting import waiting_for
 
 os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # Otherwise a late cell restart starts a second Ray node.
@@ -22,21 +23,26 @@ def main(argv: Sequence[str] | None = None) -> int:
     if list(sys.argv[1:] if argv is None else argv) == ["--version"]:
         print(f"megatron-rollout {__version__}")
         return 0
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        with waiting_for(lambda: "this process to import its libraries and to read the model, prompts and reward"):
-            from trainer_hooks.trainer.options import parse_args
-            from trainer_hooks.trainer.setup import prepare
+    with listener.handling_signals():
+        try:
+            return _run(argv)
+        except KeyboardInterrupt:
+            print("interrupted; everything was ended", file=sys.stderr)
+            return STOPPED
 
-            try:
-                job = prepare(parse_args(argv))
-            except (OSError, ValueError) as error:
-                return reject(error)
-            from trainer_hooks.trainer.loop import run
+
+def _run(argv: Sequence[str] | None) -> int:
+    with waiting_for(lambda: "this process to import its libraries and to read the model, prompts and reward"):
+        from trainer_hooks.trainer.options import parse_args
+        from trainer_hooks.trainer.setup import prepare
+
+        try:
+            job = prepare(parse_args(argv))
+        except (OSError, ValueError) as error:
+            return reject(error)
+        from trainer_hooks.trainer.loop import run
+    with listener.accepting_requests(job.args.output_dir):
         return run(job)
-    except KeyboardInterrupt:
-        print("interrupted; everything was ended", file=sys.stderr)
-        return 130
 
 
 if __name__ == "__main__":

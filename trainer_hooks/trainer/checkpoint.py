@@ -10,17 +10,19 @@ import os
 import shlex
 import shutil
 import sys
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from copy import copy, deepcopy
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from megatron_rollout.model.config_summary import changed_settings
 from megatron_rollout.runtime.directories import write_atomically
+from trainer_hooks.arguments import OPTIMIZER_OPTIONS
 from trainer_hooks.cells.quorum import NoLiveCells, Position
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
@@ -28,6 +30,8 @@ from trainer_hooks.cells.supervision.health import death_of, first_line
 from trainer_hooks.events.formats import CHECKPOINT_FORMAT
 from trainer_hooks.migrations.built_in import migrate_data_position
 from trainer_hooks.samples.ahead import OpenRollouts
+from trainer_hooks.stop.ending import CANCELLED, Ending
+from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer.checkpoint_files import (
     KEPT_OPTIONS,
     STATE,
@@ -82,13 +86,14 @@ class Checkpoints:
         self.log = self.actor.log
         self.prompts = prompts
         self.directory = save_directory(args)
+        self._saves = bool(args.save or args.save_interval)  # Otherwise that directory belongs to another run.
         self._thread = ThreadPoolExecutor(1, "checkpoint")  # Ctrl-C reaches only the main thread.
-        self._saving = threading.Lock()  # Held from the start of the copy until the checkpoint is published.
-        self._ending = False
         self._writing: Future[None] | None = None
         self._failures = 0
         self._abandoned = False
         self._last_end: _RolloutEnd | None = None
+        #: The optimizer's options and the run's length, where the command differs from the loaded checkpoint.
+        self.changed_options: list[str] = []
         #: The first checkpoint that was loaded, and its state, which has the digests of its files.
         self._origin: tuple[Path, dict[str, Any]] | None = None
         for unfinished in self.directory.glob("rollout-*.partial"):  # Left by a driver that died.
@@ -107,7 +112,7 @@ class Checkpoints:
         and the file is written in the background.
         """
         self._accepted.add(rollout_id)
-        if not (self.args.save or self.args.save_interval):
+        if not self._saves:
             return
         if not self.open_rollouts.ahead:
             return self.spill.write(rollout_id, samples)
@@ -148,7 +153,8 @@ class Checkpoints:
         """
         self._settle(wait=True)
         if isinstance(cause, RecoveryTimeout):
-            self._save_last_rollout()
+            if self._savable_end() is not None and (problem := self._save_last_rollout()):
+                logger.warning("The cells have not saved before the restart, because %s.", problem)
             for group in self.groups.values():
                 group.kill_stuck_cells()
         checkpoints = self._resumable()
@@ -166,27 +172,34 @@ class Checkpoints:
     def _savable_end(self) -> _RolloutEnd | None:
         """Return the last trained rollout, unless the run saves nothing or a role has taken a step since."""
         end = self._last_end
-        if not (self.args.save or self.args.save_interval) or end is None or end.steps != self._steps():
-            return None
-        return end
+        return end if self._saves and end is not None and end.steps == self._steps() else None
 
-    def _save_last_rollout(self) -> None:
-        """Save the last trained rollout, if that is possible and it has no checkpoint. Log a failure."""
-        end = self._savable_end()
-        if end is not None and not (self.directory / f"rollout-{end.rollout_id:07d}").exists():
-            try:
-                self._begin(end)
-                self._settle(wait=True)
-            except Exception as error:
-                logger.warning("The cells have not saved before the restart: %s.", first_line(error))
+    def _is_saved(self, end: _RolloutEnd) -> bool:
+        return self._saves and (self.directory / f"rollout-{end.rollout_id:07d}").exists()
+
+    def _save_last_rollout(self) -> str:
+        """Complete a save in progress, and save the last trained rollout. Return why it has no checkpoint, or ""."""
+        try:
+            self._settle(wait=True)
+            if (end := self._last_end) is None or self._is_saved(end):
+                return ""
+            if self._savable_end() is None:
+                return "a rollout is only partly trained" if self._saves else "it has no --save or --save-interval"
+            self._begin(end).result()
+        except Exception as error:
+            return f"its last save has failed ({first_line(error)})"
+        self._settle(wait=True)
+        return ""
+
+    def _optimizer_options(self) -> dict[str, Any]:
+        return {f"--{name.replace('_', '-')}": getattr(self.args, name, None) for name in OPTIMIZER_OPTIONS}
 
     def _steps(self) -> dict[str, Position | None]:
         return {role: self.actor.arbiter.committed.get(role) for role in self.groups}
 
     def _resumable(self) -> list[Path]:
         """List the checkpoints to recover from: those that this run has saved, or else the one that it was started from."""
-        saves = self.args.save or self.args.save_interval  # Otherwise the directory belongs to another run.
-        if saves and (checkpoints := complete(self.directory)):
+        if self._saves and (checkpoints := complete(self.directory)):
             return checkpoints
         # The run that wrote it may have continued, and saved later checkpoints or overwritten this one.
         if self._origin is not None:
@@ -221,6 +234,8 @@ class Checkpoints:
                 if checkpoint == found[0]:
                     raise
         self._origin = self._origin or (checkpoint, state)
+        self._last_end = None
+        self.changed_options = changed_settings(state.get("optimizer", {}), self._optimizer_options())
         self.actor.version = max(self.actor.version, state["version"])  # Rollout cells may hold a later version.
         # Rollouts accepted after the checkpoint are read from the spill, or generated again if they are missing.
         lost = sorted(r for r in self._accepted if r > state["rollout_id"] and self.spill.read(r) is None)
@@ -234,13 +249,17 @@ class Checkpoints:
         self.prompts.load_state_dict(migrate_data_position(state["data"], self.prompts))
         return int(state["rollout_id"]) + 1
 
-    def maybe_save(self, rollout_id: int) -> None:
-        """Start a checkpoint if one is due after this rollout. After the last rollout, also wait for it."""
+    def note_trained(self, rollout_id: int) -> None:
+        """Record the driver's state at the end of a rollout's training, which the next checkpoint will hold."""
+        self._last_end = _RolloutEnd(rollout_id, self._steps(), self.prompts.state_dict(), self._open_json)
+
+    def maybe_save(self) -> None:
+        """Start a checkpoint if one is due after the rollout that was just trained. After the last one, also wait for it."""
         self._settle(wait=False)
-        end = self._last_end = _RolloutEnd(rollout_id, self._steps(), self.prompts.state_dict(), self._open_json)
-        every = self.args.save_interval
-        last = rollout_id + 1 == self.args.num_rollout
-        due = bool(every and (rollout_id + 1) % every == 0) or bool(self.args.save and last)
+        end, every = self._last_end, self.args.save_interval
+        assert end is not None
+        last = end.rollout_id + 1 == self.args.num_rollout
+        due = bool(every and (end.rollout_id + 1) % every == 0) or bool(self.args.save and last)
         if due or (self._failures and self._writing is None):
             self._settle(wait=True)
             self._begin(end)
@@ -249,51 +268,47 @@ class Checkpoints:
             if self._failures:
                 self._begin(end)
 
-    def finish(self, note: Callable[[str], None]) -> None:
-        """Wait for the checkpoint that is being written, unless Ctrl-C is pressed meanwhile, and allow no further saves."""
-        self._ending = True
-        try:
-            if self._saving.locked():
-                note("waiting for the checkpoint that is being written; press Ctrl-C again to skip it")
-                with self._saving:
-                    pass
-        except KeyboardInterrupt:
-            self._abandoned = True
+    def save_at_exit(self, ending: Ending, note: Callable[[str], None]) -> Ending:
+        """Save the last trained rollout unless an interrupt cancels that, and return `ending` with the result."""
+        if (end := self._last_end) is None:
+            return ending
+        problem = CANCELLED
+        with suppress(KeyboardInterrupt):
+            if not listener.is_cancelled:
+                if self._saves and not self._is_saved(end):
+                    note(f"saving rollout {end.rollout_id}; a second Ctrl-C cancels that")
+                problem = self._save_last_rollout()
+        self._abandoned = True
+        return replace(ending, saved=end.rollout_id) if self._is_saved(end) else replace(ending, unsaved=problem)
 
-    def interrupt(self, note: Callable[[str], None]) -> None:
-        """Handle Ctrl-C: wait for the save in progress, and print through `note` how to resume the run."""
-        self.finish(note)
-        checkpoints = complete(self.directory) if self.args.save or self.args.save_interval else []
-        if checkpoints:
-            how = "the same command resumes from it" if "output_dir" in self.args.given else _hint(checkpoints)
-            note(f"the latest checkpoint is {checkpoints[-1]}; {how}")
+    def how_to_resume(self) -> str:
+        """Return a sentence on how to go on from the latest checkpoint, or "" if there is none."""
+        if not (checkpoints := complete(self.directory) if self._saves else []):
+            return ""
+        how = "the same command resumes from it" if "output_dir" in self.args.given else _hint(checkpoints)
+        return f"The latest checkpoint is {checkpoints[-1]}; {how}"
 
     def _settle(self, *, wait: bool) -> None:
         """Collect the result of the save in progress, and raise its error if saves keep failing."""
         writing = self._writing
         if writing is None or not (wait or writing.done()):
             return
-        self._writing = None
         error = writing.exception()
+        self._writing = None
         self._failures = 0 if error is None else self._failures + 1
         if error is not None and death_of(error) is None and self._failures >= _FAILURES:
             raise error
 
-    def _begin(self, end: _RolloutEnd) -> None:
-        """Start a checkpoint, and return once the state has been copied. Raises the error of a failed copy."""
+    def _begin(self, end: _RolloutEnd) -> Future[None]:
+        """Start a checkpoint, and return its write once the state has been copied. Raises the error of a failed copy."""
         self._await_spill()
         copied: Future[None] = Future()
-
-        def save() -> None:
-            with self._saving:
-                if not self._ending:
-                    self._save(end, copied)
-
-        writing = self._thread.submit(save)
+        self._writing = writing = self._thread.submit(self._save, end, copied)
         next(as_completed([copied, writing]))
         if not copied.done():
+            self._writing = None
             writing.result()
-        self._writing = writing
+        return writing
 
     def _save(self, end: _RolloutEnd, copied: Future[None]) -> None:
         """Let a cell of each role copy its state, set `copied`, and publish the checkpoint once the files are written."""
@@ -312,6 +327,7 @@ class Checkpoints:
             "model": model_dimensions(self.args),
             "configs": getattr(self.args, "configs", {}),
             "shards": shards(self.args),
+            "optimizer": self._optimizer_options(),
             "rollout_id": end.rollout_id,
             "version": self.actor.version,
             "data": end.data_position,

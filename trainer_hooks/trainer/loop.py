@@ -16,9 +16,12 @@ from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.failures import save_traceback
 from trainer_hooks.samples.zero_advantages import SHARE
+from trainer_hooks.stop import STOPPED
+from trainer_hooks.stop.ending import Ending, log_ending
+from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer.advice import saving_advice, step_times
 from trainer_hooks.trainer.checkpoint import Checkpoints
-from trainer_hooks.trainer.data import prompt_ids
+from trainer_hooks.trainer.data import Sample, prompt_ids
 from trainer_hooks.trainer.export import note_owner
 from trainer_hooks.trainer.initial_policy import keep_initial_policy
 from trainer_hooks.trainer.report import Report
@@ -47,18 +50,41 @@ def run(job: Job) -> int:
     report = Report(args.output_dir, args.num_rollout)
     with job.open, report.bar:
         report.note(f"{args.num_trainer_cells} trainer cells, {args.num_rollout_cells} rollout servers; starting")
-        try:
-            with ExitStack() as started:
-                _hide_worker_deaths(started)
-                cells = "the cells to get their resources, import torch and megatron-core, and load the model"
-                with waiting_for(lambda: cells if ray.is_initialized() else "Ray to start"):
-                    runtime = Runtime(args, started)
-                train(job, runtime, report)
-        except Exception as error:
-            report.note(f"error: {first_line(error)}{save_traceback(error, args.output_dir)}")
-            return 1
+        with ExitStack() as started:
+            ending = _launch(job, report, started)
+        if ending is not None:
+            log_ending(args.output_dir, ending)
+            return STOPPED if ending.outcome == "stopped" else 1
     report.summary()
     return 0
+
+
+def _launch(job: Job, report: Report, started: ExitStack) -> Ending | None:
+    """Start the cells and train. After an error or a stop, save what they have trained, and return how the launch ends."""
+    args, checkpoints = job.args, None
+    try:
+        _hide_worker_deaths(started)
+        cells = "the cells to get their resources, import torch and megatron-core, and load the model"
+        with waiting_for(lambda: cells if ray.is_initialized() else "Ray to start"):
+            runtime = Runtime(args, started)
+        checkpoints = Checkpoints(args, runtime.run, runtime.groups, job.prompts)
+        _train(job, runtime, checkpoints, report)
+        listener.begin_exit()
+        return None
+    except (Exception, KeyboardInterrupt) as error:
+        listener.begin_exit()
+        details = save_traceback(error, args.output_dir) if isinstance(error, Exception) else ""
+        ending = Ending("failed", first_line(error))
+        if checkpoints is not None and runtime.fleet.has_broken_weights:
+            ending = replace(ending, unsaved="its weights make every server compute NaN")
+        elif checkpoints is not None:
+            ending = checkpoints.save_at_exit(ending, report.note)
+        if not (cause := listener.cause_of(error)):
+            report.note(f"{ending.describe_save()}\nerror: {ending.cause}{details}".lstrip())
+            return ending
+        ending = replace(ending, outcome="stopped", cause=cause)
+        report.note(f"{ending.describe()} {checkpoints.how_to_resume() if checkpoints else ''}".rstrip())
+        return ending
 
 
 def _hide_worker_deaths(started: ExitStack) -> None:
@@ -71,29 +97,19 @@ def _hide_worker_deaths(started: ExitStack) -> None:
             original({**data, "lines": lines}, ignore_prefix)
 
 
-def train(job: Job, runtime: Runtime, report: Report) -> None:
-    """Run `--num-rollout` rollouts from where `--load` left off (or from the start)."""
-    checkpoints = Checkpoints(job.args, runtime.run, runtime.groups, job.prompts)
-    runtime.can_recover = checkpoints.can_recover
-    if job.args.save_hf:
-        note_owner(job.args.save_hf, runtime.run)
-    try:
-        _train(job, runtime, checkpoints, report)
-    except KeyboardInterrupt:
-        checkpoints.interrupt(report.note)
-        raise
-    except Exception:  # For example, a reward has failed. The checkpoint is sound.
-        checkpoints.finish(report.note)
-        raise
-
-
 def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) -> None:
+    """Run `--num-rollout` rollouts from where `--load` left off (or from the start)."""
     args = job.args
+    runtime.can_recover = checkpoints.can_recover
+    if args.save_hf:
+        note_owner(args.save_hf, runtime.run)
     report.log_event = runtime.log.append
     start = checkpoints.resume()
     if start:
         left = max(0, args.num_rollout - start)
         report.note(f"resumed after {start} rollouts; {left} of --num-rollout {args.num_rollout} are left")
+    if checkpoints.changed_options:
+        report.note(f"the command changes {', '.join(checkpoints.changed_options)}")
     runtime.profile.resumed(start)
     runtime.finish_generation()
     if start == 0 and job.warmup:
@@ -115,11 +131,17 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
                     report.evaluation(rollout_id, evaluate(job, runtime.generation, job.held_out.all()))
             if ends:
                 break
-            one_rollout(job, runtime, checkpoints, report, rollout_id)
+            samples, tokens = generate_rollout(job, runtime, checkpoints, report, rollout_id)
+            with listener.deferred("training"):
+                train_rollout(job, runtime, report, rollout_id, samples)
+                checkpoints.note_trained(rollout_id)
+                with report.phase("refit"):
+                    refit(runtime, report)
+                runtime.tokens_per_s = report.end(tokens=tokens, version=runtime.group.version)
             if not report.signal.is_lost:
                 advice.note_rollout(step_times(report.rows[-1]), report.rows[-1][SHARE])
             with report.phase("save") if args.save or args.save_interval else nullcontext():
-                checkpoints.maybe_save(rollout_id)
+                checkpoints.maybe_save()
             rollout_id += 1
         except NoLiveCells as cause:
             rollout_id, refitted = checkpoints.recover(cause), False
@@ -130,8 +152,10 @@ def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report)
     runtime.log.append("run_finished", rollouts=args.num_rollout)
 
 
-def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report, rollout_id: int) -> None:
-    """Generate one rollout, train on it and update the servers' weights. Raises NoLiveCells if all trainer state is lost."""
+def generate_rollout(
+    job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report, rollout_id: int
+) -> tuple[list[Sample], int]:
+    """Return a rollout's samples and the number of tokens generated for them, which is 0 if a restore has kept them."""
     args = job.args
     runtime.begin(rollout_id)
     report.begin(rollout_id, live_cells=(len(runtime.group.live), len(runtime.generation.live_cells)))
@@ -153,6 +177,12 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
             runtime.accept(rollout_id, samples)
             tokens = sum(sample.response_length for sample in samples)
         runtime.finish_generation()
+    return samples, tokens
+
+
+def train_rollout(job: Job, runtime: Runtime, report: Report, rollout_id: int, samples: list[Sample]) -> None:
+    """Train on a rollout. Raises NoLiveCells if all trainer state is lost."""
+    args = job.args
     with report.phase("convert"):
         runtime.faults.point("convert")
         compact(samples)
@@ -170,9 +200,6 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
     with report.phase("train"):
         steps = [runtime.train_step(rollout_id, i, step) for i, step in enumerate(optimizer_steps(args, data))]
         report.add_steps(steps, mismatch_moves=args.use_rollout_logprobs, omits_samples=any(data.get(SKIPPED, ())))
-    with report.phase("refit"):
-        refit(runtime, report)
-    runtime.tokens_per_s = report.end(tokens=tokens, version=runtime.group.version)
 
 
 def refit(runtime: Runtime, report: Report) -> None:

@@ -65,13 +65,13 @@ def built_in(*options: str) -> None:
     from trainer_hooks.trainer import loop
     from trainer_hooks.trainer.__main__ import main
 
-    @wrapper_of(loop, "one_rollout")
-    def one_rollout(original: Original, job: Any, *arguments: Any) -> None:
+    @wrapper_of(loop, "generate_rollout")
+    def generate_rollout(original: Original, job: Any, *arguments: Any) -> Any:
         """The chaos testbed holds the run between rollouts."""
         (gate := Path(job.args.output_dir, "gate")).touch()
         while gate.exists():
             time.sleep(0.1)
-        original(job, *arguments)
+        return original(job, *arguments)
 
     _use_own_address()
     status = main([*options, "--ray-address", os.environ["RAY_ADDRESS"]])

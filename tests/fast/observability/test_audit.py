@@ -255,6 +255,16 @@ def test_every_broken_rule_is_found(name: str, tmp_path: Path) -> None:
     assert main([str(path)]) == 1
 
 
+@pytest.mark.parametrize(("outcome", "status"), [("stopped", 0), ("failed", 1), ("restarting", 1)])
+def test_only_a_stop_completes_an_unfinished_log(tmp_path: Path, outcome: str, status: int) -> None:
+    run = failures(tmp_path / "log")
+    drop(run.events, "run_finished")
+    run.say("launch_ended", outcome=outcome, cause="SIGTERM")
+    assert main([str(run.write())]) == status
+    run.start(resumed=True)
+    assert main([str(run.write())]) == 1
+
+
 def test_a_restarted_driver_begins_with_new_processes(tmp_path: Path) -> None:
     run = failures(tmp_path / "log")
     drop(run.events, "run_finished")

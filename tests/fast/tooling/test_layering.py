@@ -28,7 +28,7 @@ LAYERS = {
         "migrations",
         "events samples",
         "failures arguments",
-        "cells",
+        "cells stop",
         "audit view run_base",
         "trainer frameworks",
         "slime miles",

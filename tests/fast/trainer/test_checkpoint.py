@@ -97,7 +97,8 @@ class Run:
         self.group.weight += 1
         self.group.version = self.data["next"] = rollout_id + 1
         self.group.arbiter.committed["actor"] = (rollout_id, 0)
-        self.checkpoints.maybe_save(rollout_id)
+        self.checkpoints.note_trained(rollout_id)
+        self.checkpoints.maybe_save()
 
     def written(self) -> None:
         """Wait for the pending write to succeed or fail. The next rollout sees the result."""
@@ -139,7 +140,8 @@ def test_a_spill_that_hangs_ends_the_run_with_the_command_that_resumes_it(
     try:
         with pytest.raises(RunLost, match=r"spill was not written within 0\.2 s; .* go on with: .* --load"):
             if waiter == "checkpoint":
-                run.checkpoints.maybe_save(1)
+                run.checkpoints.note_trained(1)
+                run.checkpoints.maybe_save()
             else:
                 run.checkpoints.recover(NoLiveCells("all cells died"))
     finally:

@@ -1,4 +1,4 @@
-"""Ctrl-C never loses a checkpoint that has begun, or damages the event log that a resume needs."""
+"""A stop or an error saves what the built-in trainer has trained, and leaves the event log whole."""
 
 import os
 import random
@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,10 +19,14 @@ from job_support import _COMMAND, _end
 from test_checkpoint import Run
 
 import tests.chaos.testbed
+from megatron_rollout.runtime.threads import wait_until
 from tests.chaos.testbed.fork_servers import fork_servers
 from trainer_hooks.audit.cli import main as audit
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.events import log
+from trainer_hooks.stop.cli import main as stop
+from trainer_hooks.stop.ending import CANCELLED, Ending
+from trainer_hooks.stop.listener import listener
 from trainer_hooks.trainer import checkpoint, loop
 
 
@@ -33,18 +38,21 @@ def ctrl_c():
     signal.signal(signal.SIGINT, before)
 
 
-def train(run, monkeypatch, note, then):
-    """Run two rollouts and `then` under the trainer's handling of interrupts and errors."""
+def train(run, monkeypatch, note, then, has_broken_weights=False):
+    """Run two rollouts and `then` under the trainer's handling of interrupts and errors, and return the ending."""
 
     def rollouts(*_):
         run.rollout(0)
         run.rollout(1)
         then()
 
+    fleet = SimpleNamespace(has_broken_weights=has_broken_weights)
+    anything = SimpleNamespace(args=run.args, prompts=None, run=None, groups={}, note=note, fleet=fleet)
+    monkeypatch.setattr(loop, "Runtime", lambda *_: anything)
     monkeypatch.setattr(loop, "Checkpoints", lambda *_: run.checkpoints)
     monkeypatch.setattr(loop, "_train", rollouts)
-    anything = SimpleNamespace(args=SimpleNamespace(save_hf=None), prompts=None, run=None, groups={}, note=note)
-    loop.train(anything, anything, anything)
+    with listener.handling_signals(), ExitStack() as started:
+        return loop._launch(anything, anything, started)
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["once", "twice"])
@@ -72,35 +80,59 @@ def test_ctrl_c_waits_for_the_checkpoint_unless_it_is_repeated(tmp_path, monkeyp
 
     def note(text):
         notes.append(text)
-        if text.startswith("waiting"):
+        if text.startswith("saving"):
             threading.Timer(0.05, ctrl_c if again else go_on.set).start()
 
     run.group.begin_save = begin_save
     monkeypatch.setattr(checkpoint, "write_atomically", publish)
-    with pytest.raises(KeyboardInterrupt):
-        train(run, monkeypatch, note, then=lambda: [time.sleep(0.01) for _ in range(3000)])
+    ending = train(run, monkeypatch, note, then=lambda: [time.sleep(0.01) for _ in range(3000)])
     saved = run.names()
     go_on.set()
-    run.checkpoints.finish(print)
+    run.written()
     assert saved == ([0] if again else [0, 1])
-    assert notes[0].startswith("waiting for the checkpoint")
-    assert notes[1:] == [
-        f"the latest checkpoint is {tmp_path}/rollout-{saved[-1]:07d}; the same command resumes from it"
-    ]
+    assert ending == Ending("stopped", "Ctrl-C", *((None, CANCELLED) if again else (1, None)))
+    assert notes[0].startswith("saving rollout 1") and len(notes) == 2
+    assert notes[1].endswith(f"checkpoint is {tmp_path}/rollout-{saved[-1]:07d}; the same command resumes from it")
 
 
 def test_an_error_waits_for_the_checkpoint_too(tmp_path, monkeypatch):
     run = Run(tmp_path, save_interval=2)
     run.group.fast.clear()
-    with pytest.raises(ZeroDivisionError):
-        train(run, monkeypatch, lambda _: threading.Timer(0.05, run.group.fast.set).start(), then=lambda: 1 / 0)
-    assert run.names() == [1]
+    ending = train(run, monkeypatch, lambda _: threading.Timer(0.05, run.group.fast.set).start(), then=lambda: 1 / 0)
+    assert run.names() == [1] and ending == Ending("failed", "ZeroDivisionError: division by zero", saved=1)
+    assert "ZeroDivisionError" in (tmp_path / "error.log").read_text()
+
+
+@pytest.mark.parametrize(
+    ("options", "fault", "reason"),
+    [
+        ({}, "", None),
+        ({"save": None, "save_interval": None}, "", "it has no --save or --save-interval"),
+        ({}, "step", "a rollout is only partly trained"),
+        ({}, "cells", "its last save has failed (NoLiveCells: none is left)"),
+        ({}, "weights", "its weights make every server compute NaN"),
+    ],
+)
+def test_an_error_saves_the_last_trained_rollout_or_says_why_not(tmp_path, monkeypatch, options, fault, reason):
+    run = Run(tmp_path, **{"save_interval": 20} | options)
+
+    def fail():
+        if fault == "step":
+            run.group.arbiter.committed["actor"] = (2, 0)
+        elif fault == "cells":
+            run.group.begin_save = no_cell
+        raise KeyError("label")
+
+    ending = train(run, monkeypatch, print, fail, has_broken_weights=fault == "weights")
+    assert ending == Ending("failed", "KeyError: 'label'", None if reason else 1, reason)
+    assert [path.name for path in tmp_path.glob("rollout-*[0-9]")] == ["rollout-0000001"] * (not reason)
+
+
+def no_cell(_):
+    raise NoLiveCells("none is left")
 
 
 def test_a_failed_copy_raises_in_the_training_loop(tmp_path):
-    def no_cell(_):
-        raise NoLiveCells("none is left")
-
     run = Run(tmp_path)
     run.group.begin_save = no_cell
     with pytest.raises(NoLiveCells):
@@ -180,4 +212,27 @@ def test_a_run_resumes_from_the_newest_checkpoint_that_had_begun(tmp_path, ray_a
         if seed is not None:
             assert saved >= begun
             print(f"seed {seed}: checkpoint {begun} was {'being saved' if unfinished else 'complete'}; {saved} is kept")
+    assert audit([str(tmp_path)]) == 0
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("layout", ["--colocate", "--num-rollout-cells 1"])
+def test_stop_saves_the_last_trained_rollout_and_only_ends_one_launch(tmp_path, ray_address, layout):
+    options = f"--output-dir {tmp_path} --save-interval 1000 {_TINY.replace('--colocate', layout)}".split()
+    command = [*_COMMAND, *options, "--ray-address", ray_address, "--num-rollout"]
+    job = subprocess.Popen([*command, "1000"], stderr=subprocess.PIPE, text=True, start_new_session=True)
+    try:
+        metrics = tmp_path / "metrics.jsonl"
+        assert wait_until(lambda: metrics.exists() and '"rollout_id": 2' in metrics.read_text(), 240, 0.05)
+        assert stop([str(tmp_path)]) == 0
+        said = job.communicate(timeout=60)[1]
+    finally:
+        _end(job)
+    *events, end = log.read_events(tmp_path / "events.jsonl")
+    trained = max(event["rollout_id"] for event in events if event.kind == "committed")
+    assert job.returncode == 130 and audit([str(tmp_path)]) == 0, said
+    assert end.fields == {"outcome": "stopped", "cause": "megatron-rollout stop", "saved": trained}, said
+    resumed = subprocess.run([*command, str(trained + 3), "--lr", "0.5"], capture_output=True, text=True, timeout=240)
+    assert resumed.returncode == 0 and f"resumed after {trained + 1} rollouts" in resumed.stderr, resumed.stderr
+    assert re.search(rf"changes --lr \S+ \(now 0.5\), --num-rollout 1000 \(now {trained + 3}\)", resumed.stderr)
     assert audit([str(tmp_path)]) == 0

@@ -167,7 +167,7 @@ def test_ctrl_c_ends_everything(tmp_path: Path) -> None:
         process.send_signal(signal.SIGINT)
         _, errors = process.communicate(timeout=60)
         assert process.returncode == 130
-        assert "interrupted" in errors
+        assert "stopped by Ctrl-C" in errors
         assert not _left_behind(output)
     finally:
         _end(process)

@@ -55,9 +55,10 @@ def _other_rate_case(rank: int, world: int, checkpoint: str) -> dict[str, float]
         first.step()
     rates = {}
     for keep in (True, False):
-        other = _trainer(checkpoint, optimizer=OptimizerSpec(lr=5e-4), with_reference=True)
+        other = _trainer(checkpoint, optimizer=OptimizerSpec(lr=5e-4, adam_beta2=0.5), with_reference=True)
         other.load_state(first.state(), keep_schedule=keep)
         rates["kept" if keep else "own"] = other.learning_rate
+        assert {group["betas"][1] for group in other.optimizer.param_groups} == {0.95 if keep else 0.5}
     first.use_optimizer(OptimizerSpec(lr=1e-3))
     policy, reference = (first.logprobs(data, reference=r) for r in (False, True))
     apart = max(float((p - q).abs().max()) for p, q in zip(policy, reference, strict=True) if len(p))

@@ -37,6 +37,8 @@ class RolloutFleet(Fleet):
         self.generation = generation
         self._trainers = trainers
         self._broken_weights = BrokenWeights(shared=trainers is not None)
+        #: Whether the trainer's weights have made every server fail, so that they must not be saved.
+        self.has_broken_weights = False
         super().__init__("rollout", generation.cells, make_actors, **fleet)
         if trainers is not None:
             trainers.on_down = lambda cell, why: self.died(cell.index, why)
@@ -77,6 +79,7 @@ class RolloutFleet(Fleet):
             servers = [cell.index for cell in self.cells.values() if not cell.out]
             reason = self._broken_weights.note_exit(index, self.generation.newest_version, servers)
         if reason:
+            self.has_broken_weights = True
             self.generation.dispatcher.fail_all(reason)
 
     def leaving(self, cell: Cell, why: str) -> None:

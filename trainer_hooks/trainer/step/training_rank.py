@@ -236,24 +236,25 @@ class TrainerRank:
         }
 
     def load_state(self, state: Mapping[str, Any], *, keep_schedule: bool = True) -> None:
-        """Restore `state`. Without `keep_schedule`, this run's learning rate options apply from the saved step on."""
+        """Restore `state`. Without `keep_schedule`, this run's optimizer options apply from the saved step on."""
         self.model.load_state_dict(state["model"], strict=False)
         if self.reference is not None and state["reference"]:
             self.reference.load_state_dict(state["reference"], strict=False)
         saved, configured = state["scheduler"], self.spec.optimizer
-        self._bound_learning_rates(saved["max_lr"], saved["min_lr"])  # megatron-core matches groups by these.
+        self._set_groups(max_lr=saved["max_lr"], min_lr=saved["min_lr"])  # megatron-core matches groups by these.
         load_optimizer_state(self.optimizer, state["optimizer"])
         if not keep_schedule:
-            self._bound_learning_rates(configured.lr, min(configured.min_lr, configured.lr))
+            self._set_groups(max_lr=configured.lr, min_lr=min(configured.min_lr, configured.lr))
+            self._set_groups(betas=(configured.adam_beta1, configured.adam_beta2), eps=configured.adam_eps)
         self.scheduler.override_opt_param_scheduler = not keep_schedule
         self.scheduler.num_steps = 0  # megatron-core adds the saved count to this.
         self.scheduler.load_state_dict(state["scheduler"])
         torch.set_rng_state(state["rng"])
         load_random_states(state["rng_tracker"])
 
-    def _bound_learning_rates(self, highest: float, lowest: float) -> None:
+    def _set_groups(self, **settings: object) -> None:
         for group in self.optimizer.param_groups:
-            group.update(max_lr=highest, min_lr=lowest)
+            group.update(settings)
 
     def checksums(self) -> dict[str, str]:
         """Return the checksum of every Hugging Face tensor. All TP and PP ranks must call this."""
