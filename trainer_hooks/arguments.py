@@ -91,7 +91,10 @@ def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
     parsing.
     """
     add = option_group(parser, "Independent trainer cells")
-    add("--num-trainer-cells", count, "Number of trainer cells (default: off in slime and Miles, else from the GPUs)")
+    cells = (
+        "Number of trainer cells (default: in slime and Miles, 1 with --run-dir and else off; otherwise from the GPUs)"
+    )
+    add("--num-trainer-cells", count, cells)
     retry = "Retry a step with the surviving cells, or wait for the replacement"
     add("--on-cell-failure", ("continue", "wait"), retry, "continue")
     add("--control-port", port, "Port of the dashboard and control API; 0 picks a free one (default: off)")

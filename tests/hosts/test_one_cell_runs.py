@@ -1,7 +1,5 @@
 """A run with one cell loses little to a failure: frequent asynchronous saves, pruning, and a save before a restart."""
 
-import re
-
 import pytest
 import torch
 from framework_runs import LIMIT_S, forks
@@ -51,7 +49,6 @@ def undisturbed(job, directory, nodes, roles):
     calm = KilledRun(job, directory, nodes.environment, roles, "--num-rollout", str(ROLLOUTS), "--save-interval", "4")
     calm.start()
     calm.finish()
-    assert len(re.findall("If the whole run restarts once a day", calm.log.read_text())) == 1
     return calm
 
 

@@ -9,6 +9,7 @@ import pytest
 import torch
 from framework_modules import framework_module
 from miles_stand_in import accept_as_stand_in
+from script_plans import plan_of
 from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
@@ -58,3 +59,14 @@ def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.Monke
 def test_script_table_is_up_to_date() -> None:
     written = Path(__file__).parents[2] / f"docs/reference/scripts_{FRAMEWORK}.md"
     assert written.read_text() == page(list(examples(ROOT))), "tests/hosts/support/scripts.py writes it anew"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_every_script_that_one_cell_accepts_gets_a_plan() -> None:
+    """The table of scripts says how many cells each allows."""
+    plans = {plan.script: plan for plan in examples(ROOT, plan_of)}
+    assert sum(bool(plan.rows) for plan in plans.values()) > 40
+    assert [plan for plan in plans.values() if plan.refusal and "--num-trainer-cells cannot" not in plan.refusal] == []
+    assert [plan for plan in plans.values() if plan.error and plan.is_parsed_alone] == []
+    assert all(plan.rows["Saves"].startswith("to DIR/checkpoints") for plan in plans.values() if plan.trains)

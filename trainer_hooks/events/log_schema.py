@@ -195,8 +195,10 @@ KINDS: dict[str, Kind] = {
     ),
     "checkpoint_failed": Kind("Writing a checkpoint failed.", {"checkpoint": str, "cause": str}),
     "checkpoint_deleted": Kind(
-        "The driver deletes a role's checkpoint at `path`, because all roles have completed that of `replaced_by`.",
-        {"role": str, "checkpoint": str, "path": str, "replaced_by": str},
+        "The driver deletes a role's checkpoint at `path`, because all roles have completed that of `replaced_by`, or "
+        "else because the disk is full.",
+        {"role": str, "checkpoint": str, "path": str},
+        {"replaced_by": str},
     ),
     "restored": Kind(
         "All trainer state went back to a checkpoint (null: to the initial weights). Commits after `steps` are rolled "

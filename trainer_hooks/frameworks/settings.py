@@ -8,6 +8,8 @@ import pkgutil
 import sys
 from typing import Any
 
+from trainer_hooks.arguments import OPTIMIZER_OPTIONS
+
 #: The attribute of `args` that holds `Settings`.
 SETTINGS = "megatron_rollout_settings"
 _NOT_FOUND = (ImportError, AttributeError, ValueError)
@@ -54,6 +56,19 @@ def roles_in(args: object, rollout: int) -> tuple[str, ...]:
     return ("critic",) if is_critic_only else roles(args)
 
 
+def describe_optimizer(args: Any) -> dict[str, Any]:
+    """Return the optimizer's options and the run's length by their flags, without the values that others imply."""
+    values = {name: getattr(args, name) for name in OPTIMIZER_OPTIONS if hasattr(args, name)}
+    implied = [name for name in values if name.startswith("critic_") and not option(args, "use_critic")]
+    implied += ["start_weight_decay", "end_weight_decay"] * (values.get("weight_decay_incr_style") == "constant")
+    implied += ["num_rollout"] * (values.get("num_rollout") is None)  # It follows from --num-epoch later.
+    if values.get("lr_decay_iters") and values.get("num_rollout"):  # The ranks fill in the run's number of steps.
+        samples = args.num_rollout * args.rollout_batch_size * args.n_samples_per_prompt
+        if args.lr_decay_iters == samples // args.global_batch_size:
+            values["lr_decay_iters"] = None
+    return {f"--{name.replace('_', '-')}": value for name, value in values.items() if name not in implied}
+
+
 class Settings:
     """The plugin's own settings, stored inside the framework's `args` so that they reach its other processes.
 
@@ -87,6 +102,8 @@ class Settings:
     init_hooks: tuple[str, ...] = ()
     #: What the user has given for each role, as in `checkpoints/load_options.py`.
     load_options: dict[str, Any] | None = None
+    #: Whether the driver chooses the interval of the recovery saves, as in `checkpoints/recovery_interval.py`.
+    measures_recovery_interval = False
     #: The model's settings, as in `checkpoints/same_model.py`. A resume compares them with those in its checkpoint.
     model: dict[str, Any] | None = None
     #: `restart_state.options_digest` of the launcher. An actor that writes the event log has another command line.

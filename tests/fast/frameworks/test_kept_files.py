@@ -296,7 +296,7 @@ def test_an_evaluation_is_no_resume_and_has_its_own_log(tmp_path, monkeypatch):
     script.options["num_rollout"] = 0
     args = script.parse("--ckpt-step 3")
     with mock.patch.object(launch, "importlib"):
-        launch.use_trainer_cells(mock.Mock(), args)
+        launch.use_trainer_cells(mock.Mock(), args, mock.Mock())
     script.options["output_dir"] = args.output_dir
     script.run_in_cells(0, "--ckpt-step 3")
     assert script.trainers["actor"].loaded == 3 and before.items() <= files(tmp_path).items()

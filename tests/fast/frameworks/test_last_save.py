@@ -1,4 +1,4 @@
-"""When the live cells save before a restart, and when they must not."""
+"""When the live cells save before a launch ends, and when they must not."""
 
 import threading
 from types import SimpleNamespace
@@ -78,6 +78,10 @@ def start_groups(monkeypatch, actor=(), critic=(), **options):
     return calls
 
 
+def interrupt(*_, **__):
+    raise KeyboardInterrupt
+
+
 def saves_after(monkeypatch, error, **changes):
     calls = start_groups(monkeypatch, **changes)
     last_save.save_live_state(error)
@@ -94,10 +98,11 @@ def saves_after(monkeypatch, error, **changes):
         (ray.exceptions.RayTaskError("generate", "", NAN), False),
         (NoLiveCells("no cell is left"), False),
         (NoCellCanGoOn("every cell fails"), False),
-        (KeyError("label"), False),
+        (KeyError("label"), True),
+        (KeyboardInterrupt(), True),
     ],
 )
-def test_only_the_loss_of_the_manager_or_the_servers_leads_to_a_save(monkeypatch, error, saves):
+def test_every_end_leads_to_a_save_unless_the_cells_or_their_weights_are_lost(monkeypatch, error, saves):
     assert saves_after(monkeypatch, error) == [("actor", 4), ("critic", 4)] * saves
 
 
@@ -108,7 +113,9 @@ def test_only_the_loss_of_the_manager_or_the_servers_leads_to_a_save(monkeypatch
         (dict(actor={"latest": 4}, critic={"pending": 4}), [("critic", 4)], ""),
         (dict(actor={"trained": None}, num_critic_only_steps=5), [("critic", 4)], ""),
         (dict(actor={"trained": None}, critic={"trained": None}), [], ""),
-        (dict(save=None), [], ""),
+        (dict(save=None), [], "it has no --save"),
+        (dict(actor={"save": lambda *_, **__: None}), [], "the disk of --save is full"),
+        (dict(actor={"save": interrupt}), [], "a second Ctrl-C"),
         (dict(actor={"trained": 5}, critic={"trained": 5}), [], "the dataset position of rollout 5 is missing"),
         (dict(critic={"is_finite": False}, actor={"pending": 4}), [], "the critic's weights are not finite"),
         (dict(critic={"trained": 5}), [], "only partly trained"),
@@ -122,9 +129,18 @@ def test_only_the_loss_of_the_manager_or_the_servers_leads_to_a_save(monkeypatch
         (dict(actor={"save": lambda *_, **__: 1 / 0}), [], "ZeroDivisionError"),
     ],
 )
-def test_what_is_saved(monkeypatch, caplog, changes, saved, reason):
-    assert saves_after(monkeypatch, MANAGER_DIED, **changes) == saved
-    assert reason in caplog.text and ("have not saved" in caplog.text) == bool(reason)
+def test_what_is_saved(monkeypatch, changes, saved, reason):
+    calls = start_groups(monkeypatch, **changes)
+    result = last_save.save_live_state(MANAGER_DIED)
+    assert calls == saved and reason in (result.unsaved or "") and bool(result.unsaved) == bool(reason)
+    assert result.saved == (4 if saved and not reason else None)
+
+
+def test_offloaded_roles_take_turns_on_the_gpus(monkeypatch):
+    calls = start_groups(monkeypatch, offload_train=True)
+    monkeypatch.setattr(Group, "offload", lambda self: calls.append((self.role, "offload")), raising=False)
+    last_save.save_live_state(KeyboardInterrupt())
+    assert calls == [("actor", "offload"), ("critic", "offload"), ("actor", 4), ("critic", 4)]
 
 
 @pytest.mark.parametrize("checkpoint", [None, 0])
@@ -163,8 +179,9 @@ def test_the_servers_are_not_ended_for_a_save_that_is_refused(monkeypatch):
         (NoLiveCells("no"), False),
     ],
 )
-def test_another_error_only_lets_a_written_checkpoint_complete(monkeypatch, error, completes):
-    assert saves_after(monkeypatch, error, actor={"pending": 3}) == [("actor", 3)] * completes
+def test_a_written_checkpoint_is_completed_first(monkeypatch, error, completes):
+    expected = [("actor", 3), ("actor", 4), ("critic", 4)]
+    assert saves_after(monkeypatch, error, actor={"pending": 3}) == expected * completes
 
 
 @pytest.mark.parametrize("value", [1.0, torch.nan, torch.inf])
@@ -174,4 +191,5 @@ def test_a_rank_checks_the_policy_and_not_the_reference(value):
         model=[model], role="actor", _active_model_tag="ref", _onloaded=lambda phase: torch.no_grad()
     )
     rank._switch_model = lambda tag: model.bias.fill_(value)
+    rank._use_policy = lambda: StatefulRank._use_policy(rank)
     assert StatefulRank.has_finite_weights(rank) == (value == 1.0)

@@ -20,6 +20,7 @@ def launch(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.fake"])
     monkeypatch.setattr(launcher, "trainer_cell_problems", lambda args: [])
     monkeypatch.setattr("trainer_hooks.frameworks.restart.launches._cell_runs", [])
+    monkeypatch.setattr("trainer_hooks.frameworks.driver.run.Run.current", None)
 
     def run(options, strict=False):
         def parse_args(add_custom_arguments=None):
@@ -56,3 +57,14 @@ def test_a_program_that_calls_the_launcher_gets_the_exception(launch, monkeypatc
     monkeypatch.setattr(sys, "orig_argv", ["python", "program.py"])
     with pytest.raises(ConfigError, match="does not know --nothing-like-it"):
         launch("--nothing-like-it")
+
+
+def test_help_shows_eight_options_and_says_where_the_rest_are(launch, capsys):
+    launch("--lr 1 --help")
+    text = capsys.readouterr().out
+    options = [line.split()[0] for line in text.splitlines() if line.startswith("  --")]
+    assert len(options) == 8 and options[:2] == ["--run-dir", "--dry-run"]
+    assert "docs/reference/options.md" in text and "--help-all" in text
+    with pytest.raises(SystemExit):
+        launch("--help-all")
+    assert "--max-run-restarts" in capsys.readouterr().out

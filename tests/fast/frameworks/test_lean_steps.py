@@ -11,7 +11,14 @@ from trainer_hooks.frameworks.cell_data import CellData, Skipped
 from trainer_hooks.frameworks.driver import skipping
 from trainer_hooks.frameworks.driver.skipping import IS_LEAN, Omissions
 from trainer_hooks.frameworks.init_hooks import expose_to_patches
-from trainer_hooks.frameworks.options.lean_steps import COMPLETE_EVERY, Work, needs_of, use_lean_steps
+from trainer_hooks.frameworks.options.lean_steps import (
+    COMPLETE_EVERY,
+    Work,
+    describe,
+    describe_metrics,
+    needs_of,
+    use_lean_steps,
+)
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.samples.zero_advantages import named_of_trained
@@ -94,14 +101,14 @@ def test_miles_own_check_decides_about_its_old_logprobs(miles):
     assert needs_of("miles", options())[OLD] == ["this version of Miles"]
 
 
-def test_the_launcher_says_what_it_omits_and_what_needs_the_rest(capsys):
+def test_the_launcher_says_what_it_omits_and_what_needs_the_rest():
     use_lean_steps("slime", args := options(global_batch_size=4, keep_old_actor=True))
-    assert capsys.readouterr().err == (
+    assert f"{describe(needs_of('slime', args))} {describe_metrics(needs_of('slime', args))}" == (
         "--lean-steps omits the reference pass and the samples whose advantage is zero in 9 of 10 rollouts. "
         "It keeps the old-logprob pass because of --global-batch-size and --keep-old-actor. "
         "Only complete rollouts log the metrics of an omitted pass, such as train/kl_loss. "
         "If a rollout omits samples, its means over tokens get the suffix _of_trained, as in "
-        "train/entropy_loss_of_trained and train/train_rollout_logprob_abs_diff_of_trained.\n"
+        "train/entropy_loss_of_trained and train/train_rollout_logprob_abs_diff_of_trained."
     )
     assert needs_of("slime", args)[REFERENCE] == [], "our own init hook is no custom function"
 
@@ -131,8 +138,8 @@ def marks(monkeypatch, rollouts, model_problems=(), role="actor", **given):
     return complete, [len(marked[rollout].get("rows", ())) for rollout in rollouts[:2]]
 
 
-def test_every_tenth_rollout_of_a_launch_is_complete_and_the_others_skip_only_exact_zeros(monkeypatch):
-    assert marks(monkeypatch, range(7, 30)) == ([7, 17, 27], [0, 8])
+def test_the_fourth_and_every_tenth_rollout_of_a_launch_are_complete_and_the_others_skip_only_exact_zeros(monkeypatch):
+    assert marks(monkeypatch, range(7, 30)) == ([7, 10, 17, 27], [0, 8])
     assert marks(monkeypatch, range(3), lean_steps=False) == marks(monkeypatch, range(3), role="critic")
     assert marks(monkeypatch, range(3), lean_steps=False) == ([0, 1, 2], [0, 0])
     assert marks(monkeypatch, range(3), skip_zero_advantages=True) == ([0], [16, 16])

@@ -18,7 +18,7 @@ from trainer_hooks.frameworks.checkpoints import directories, role_saver
 from trainer_hooks.frameworks.checkpoints.directories import tracked
 from trainer_hooks.frameworks.checkpoints.save_schedule import script_saves_after
 from trainer_hooks.frameworks.launcher import launch
-from trainer_hooks.frameworks.restart import launches
+from trainer_hooks.frameworks.restart import exit_path, launches
 
 
 def logged(script, kind, field):
@@ -47,7 +47,7 @@ def test_an_epoch_ends_with_a_save_only_if_the_framework_counts_epochs(tmp_path,
     monkeypatch.setattr(launches, "_cell_runs", [])
     monkeypatch.setattr(launch.importlib, "import_module", mock.Mock())
     args = Script(tmp_path, save_interval=4, num_epoch=2, num_rollout=given_rollouts).parse()
-    launch.use_trainer_cells(mock.Mock(), args)
+    launch.use_trainer_cells(mock.Mock(), args, mock.Mock())
     args.num_rollout = 14
     assert [rollout for rollout in range(14) if script_saves_after(args, rollout)] == saved
 
@@ -219,7 +219,7 @@ def test_a_full_disk_is_called_that(tmp_path, monkeypatch, number, is_full):
     assert not directories.is_full(str(tmp_path))
     monkeypatch.setattr(os, "fsync", fail)
     error = RuntimeError("basic_ios::clear: iostream error")
-    launches._note_full_disk(Namespace(save=str(tmp_path), output_dir="run"), error)
+    exit_path._note_full_disk(Namespace(save=str(tmp_path), output_dir="run"), error)
     assert (f"The disk of --save {tmp_path} is full" in str(vars(error).get("__notes__"))) == is_full
 
 

@@ -12,6 +12,7 @@ import pytest
 import torch
 from ray.exceptions import NodeDiedError
 
+from megatron_rollout.runtime.threads import wait_until
 from trainer_hooks.cells.member_calls import MemberCalls
 from trainer_hooks.cells.quorum import NoCellCanGoOn
 from trainer_hooks.cells.recovery_deadline import RecoveryTimeout
@@ -153,8 +154,8 @@ def test_the_digest_of_the_options_ignores_their_order_and_where_a_launch_report
 SHOW_THE_PROCESS = [sys.executable, "-S", "-c", "import os; print(os.getpid(), os.environ['PASSED_ON'])"]
 
 
-def paused(seconds):
-    command = pause.before(SHOW_THE_PROCESS, seconds, "The first failure was this.\n")
+def paused(seconds, request="nowhere"):
+    command = pause.before(SHOW_THE_PROCESS, seconds, "The first failure was this.\n", request)
     output = dict(stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     return subprocess.Popen(command, env=os.environ | {"PASSED_ON": "state"}, **output)
 
@@ -162,6 +163,12 @@ def paused(seconds):
 def test_the_command_runs_in_the_same_process_after_its_pause():
     with paused(0.01) as process:
         assert process.communicate(timeout=60)[0] == f"{process.pid} state\n"
+
+
+def test_a_request_to_stop_cuts_the_pause_short(tmp_path):
+    with paused(600, str(tmp_path / "request")) as process:
+        assert wait_until(lambda: (tmp_path / "request").touch() or process.poll() is not None, 60, 0.05)
+        assert process.stdout.read() == f"{process.pid} state\n"
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

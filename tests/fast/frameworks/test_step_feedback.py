@@ -99,14 +99,16 @@ def test_the_hint_comes_once_the_signal_is_back(run):
     assert [rollout for rollout, message in enumerate(messages) if "Add --lean-steps" in message] == [6]
 
 
-def test_the_gain_is_logged_after_each_complete_rollout_and_at_the_end(run):
+def test_the_gain_is_logged_by_the_fifth_rollout_after_each_complete_rollout_and_at_the_end(run):
     rows, messages = run([HALF_EQUAL] * 12, lean_steps=True)
-    assert [row[HAS_OMITTED] for row in rows] == [0, *[1] * 9, 0, 1]
-    assert [row.get(SAVED_TIME) for row in rows] == [None] * 10 + [pytest.approx(7 * 8), pytest.approx(8 * 8)]
-    assert messages[:10] == [""] * 10 and messages[11].startswith("--lean-steps has saved about 64.0 s")
+    assert [row[HAS_OMITTED] for row in rows] == [0, 1, 1, 0, *[1] * 6, 0, 1]
+    assert [row.get(SAVED_TIME) for row in rows[:4]] == [None] * 4
+    assert [row[SAVED_TIME] for row in rows[4:]] == pytest.approx([8 * lean for lean in (1, 2, 3, 4, 5, 6, 6, 7)])
+    assert [rollout for rollout, message in enumerate(messages) if message] == [4, 10, 11]
+    assert messages[4].startswith("--lean-steps has saved about 8.0 s of the trainer's time in 2 rollouts.")
     assert messages[10] == (
-        "--lean-steps has saved about 56.0 s of the trainer's time in 8 rollouts. "
-        f"They ran {8 * 20 / (7 * 12 + 20):.2f} times as fast as they would have without it."
+        "--lean-steps has saved about 48.0 s of the trainer's time in 8 rollouts. "
+        f"They ran {8 * 20 / (6 * 12 + 2 * 20):.2f} times as fast as they would have without it."
     )
 
 

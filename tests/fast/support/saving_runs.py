@@ -130,6 +130,7 @@ class Trainer:
 
 class _Rank(state.StatefulRank, Trainer):
     __init__ = Trainer.__init__
+    _active_model_tag = "actor"
 
     def _onloaded(self, phase):
         return contextlib.nullcontext()
@@ -356,7 +357,7 @@ def _without_cluster():
     with (
         mock.patch.object(run_base, "StoreServer", lambda host: None),
         mock.patch.object(ray.util, "get_node_ip_address", lambda: "127.0.0.1"),
-        mock.patch.object(state, "dist", SimpleNamespace(get_rank=lambda: 0)),
+        mock.patch.object(state, "dist", SimpleNamespace(get_rank=lambda: 0, get_world_size=lambda: 1)),
         mock.patch("os.fsync", lambda descriptor: None),
         mock.patch.dict(resume._resumed, clear=True),
         mock.patch.object(Run, "current", None),

@@ -171,7 +171,7 @@ def ray_address(ctrl_c, monkeypatch):
     with fork_servers({sys.executable: _MODULES}, {}) as servers:
         for name, value in servers.variables.items():
             monkeypatch.setenv(name, value)
-        with local_ray(1):
+        with local_ray(2):
             yield ray.get_runtime_context().gcs_address
 
 

@@ -30,6 +30,7 @@ from tests.chaos.testbed import job
 from tests.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.driver.run import run_of
 from trainer_hooks.frameworks.launcher import launch
+from trainer_hooks.frameworks.launcher.plan import Plan
 from trainer_hooks.frameworks.options.args import add_launcher_arguments
 
 State = dict[tuple[str, str], np.ndarray]
@@ -227,7 +228,9 @@ class Job:
         given += self._critic_options(save=f"{self.directory}/saved-critic")
         args = self._parse("cells", gpus, [*given, *more], add_launcher_arguments).args
         run_of.cache_clear()
-        launch.use_trainer_cells(importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK, args)
+        launch.use_trainer_cells(
+            importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK, args, Plan(FRAMEWORK, "")
+        )
         places = (None, list(range(gpus)), list(range(gpus)))
         groups: list[Any] = []
         with forked.cluster(str(self.directory / "ranks.log")), object_store():

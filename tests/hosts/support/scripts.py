@@ -279,8 +279,8 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
     return found | ({"quantization_config": quantized} if quantized else {})
 
 
-def parse(words: list[str], model: dict[str, Any], directory: Path) -> argparse.Namespace:
-    """Parse options through our launcher. Unsupported ones raise ConfigError."""
+def parse(words: list[str], model: dict[str, Any], directory: Path, ours: str) -> argparse.Namespace:
+    """Parse a script's options and `ours` through our launcher. Unsupported ones raise ConfigError."""
     (directory / "model").mkdir()
     (directory / "model/config.json").write_text(json.dumps(model))
     if model["model_type"] not in CONFIG_MAPPING:  # This model ships its own code.
@@ -288,7 +288,7 @@ def parse(words: list[str], model: dict[str, Any], directory: Path) -> argparse.
     for option in NEWER.keys() & set(words):
         del words[words.index(option) : words.index(option) + 1 + NEWER[option]]
     at = words.index("--hf-checkpoint") + 1
-    sys.argv = ["train.py", *words[:at], str(directory / "model"), *words[at + 1 :], "--rollout-backend", "megatron"]
+    sys.argv = ["train.py", *words[:at], str(directory / "model"), *words[at + 1 :], *ours.split()]
     install(LAUNCHER.FRAMEWORK)
     return _parse_args()
 
@@ -344,22 +344,28 @@ def _short(problem: str, directory: str) -> str:
     )
 
 
+def read_script(path: Path, words: list[str], checkout: Path, directory: Path) -> tuple[list[str], dict[str, Any]]:
+    """Return the options that a script submits and its model's config, and make this process ready to parse them."""
+    for stream in (1, 2):
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream)
+    argparse.ArgumentParser.error = _raise_error
+    torch.cuda.get_device_properties = lambda *_: SimpleNamespace(major=9, minor=0, total_memory=80 << 30)
+    torch.cuda.get_device_capability = lambda *_: (9, 0)
+    command = submitted(path, words, checkout, directory)
+    options = command[next(i for i, word in enumerate(command) if word.endswith(".py")) + 1 :]
+    model = config(options, checkout)
+    os.chdir(checkout)
+    import_from(checkout)
+    return options, model
+
+
 def examine(path: Path, words: list[str], checkout: Path) -> Example:
     """Check one script. It modifies this process, so call this through `alone`."""
     script, model = str(path.relative_to(checkout)), {"model_type": ""}
-    with tempfile.TemporaryDirectory() as directory, open(os.devnull, "w") as nothing:
-        for stream in (1, 2):
-            os.dup2(nothing.fileno(), stream)
-        argparse.ArgumentParser.error = _raise_error
-        torch.cuda.get_device_properties = lambda *_: SimpleNamespace(major=9, minor=0, total_memory=80 << 30)
-        torch.cuda.get_device_capability = lambda *_: (9, 0)
+    with tempfile.TemporaryDirectory() as directory:
         try:
-            command = submitted(path, words, checkout, Path(directory))
-            options = command[next(i for i, word in enumerate(command) if word.endswith(".py")) + 1 :]
-            model = config(options, checkout)
-            os.chdir(checkout)
-            import_from(checkout)
-            args = parse(options, model, Path(directory))
+            options, model = read_script(path, words, checkout, Path(directory))
+            args = parse(options, model, Path(directory), "--rollout-backend megatron")
         except ConfigError as error:
             return Example(script, model["model_type"], [_short(line, directory) for line in error.problems])
         except (Exception, SystemExit) as error:  # Scripts and the framework's parser may raise anything.
@@ -386,7 +392,7 @@ def _describe(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"
 
 
-def examples(checkout: Path) -> Iterator[Example]:
+def examples[T](checkout: Path, examine: Callable[[Path, list[str], Path], T] = examine) -> Iterator[T]:
     framework_module("utils.arguments")
     framework_module("backends.megatron_utils.arguments")
     framework_module("utils.external_utils.command_utils")

@@ -4,12 +4,12 @@ Start with `resume.choose_start`, which decides what a launch loads, and `destin
 write. Both also apply without cells. `retention.py` decides what a run may then delete or overwrite.
 
 Most modules run in the driver. `record.py`, `background.py` and `loading.py` run in the train actors, and
-`data_position.py` and `open_samples.py` in the rollout manager.
+`data_position.py` and `open_samples.py` in the rollout manager. `optimizer_options.py` has a part for the train actors.
 
 Terms:
     driver: One launch of the training script. A run is the sequence of drivers that share an event log.
     role: The actor or the critic. Each has its own checkpoint directory.
     tracker file: Megatron's `latest_checkpointed_iteration.txt`, which names the checkpoint to load.
     script checkpoint: One that the framework's training script asks for, and that would also exist without cells.
-    recovery checkpoint: A temporary one that we add, for --recovery-save-interval or before a restart.
+    recovery checkpoint: A temporary one that we add, at an interval or before a launch ends early.
 """

@@ -17,7 +17,7 @@ from typing import Any, NotRequired, TypedDict
 from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.events.formats import ADAPTER_STATE_FORMAT, check_format
 from trainer_hooks.frameworks.checkpoints.directories import ADAPTER_MARK
-from trainer_hooks.frameworks.settings import Settings
+from trainer_hooks.frameworks.settings import Settings, describe_optimizer
 
 #: Miles' file with the first rank's part of the adapter.
 _FIRST_SHARD = "adapter/adapter_megatron_rank0.pt"
@@ -32,6 +32,7 @@ class Manifest(TypedDict):
         digests: The digest of each rank's state file.
         adapter: The digest of one of Miles' files, which changes if Miles alone overwrites the checkpoint.
         model: The base model's settings, as in `same_model.py`. Releases up to 0.6.0 lack them.
+        optimizer: The options that a resume compares with its own. Releases up to 0.6.0 lack them.
     """
 
     format: int
@@ -40,6 +41,7 @@ class Manifest(TypedDict):
     digests: list[str]
     adapter: str
     model: NotRequired[dict[str, Any]]
+    optimizer: NotRequired[dict[str, Any]]
 
 
 def layout_of(args: Namespace, cell_size: int) -> dict[str, object]:
@@ -72,6 +74,7 @@ def write_manifest(checkpoint: Path, args: Namespace, digests: Sequence[str]) ->
         digests=list(digests),
         adapter=_adapter_digest(checkpoint),
         model=Settings(args).model or {},
+        optimizer=describe_optimizer(args),
     )
     write_atomically(checkpoint / ADAPTER_MARK, json.dumps(manifest, indent=1))
 

@@ -9,12 +9,11 @@ import contextlib
 import errno
 import os
 import tempfile
-from concurrent.futures import wait
 from pathlib import Path
 from typing import NamedTuple
 
 from megatron_rollout.runtime.directories import write_atomically
-from megatron_rollout.runtime.threads import in_daemon_thread
+from megatron_rollout.runtime.threads import in_daemon_thread, wait_until
 
 #: Megatron truncates and rewrites this file after a checkpoint is complete.
 TRACKER = "latest_checkpointed_iteration.txt"
@@ -37,10 +36,12 @@ class SaveReport(NamedTuple):
     Attributes:
         complete: The rollouts whose checkpoints the call has completed, or found complete.
         failure: Why an earlier background write has failed, if it has.
+        error: Why the call's own write has failed, if it has and was allowed to.
     """
 
     complete: frozenset[int]
     failure: str = ""
+    error: str = ""
 
 
 def path_of(directory: str, rollout: int) -> Path:
@@ -75,7 +76,7 @@ def is_full(directory: str) -> bool:
             os.fsync(file.fileno())
 
     written = in_daemon_thread(write)
-    error = written.exception() if wait([written], _PROBE_S).done else None
+    error = written.exception() if wait_until(written.done, _PROBE_S, 0.001) else None
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -123,6 +124,12 @@ def track(directory: str, rollout: int) -> None:
         name = _ADAPTER_TRACKER if holds_adapter(directory, rollout) else TRACKER
         Path(directory, _TRAIN_STATE).unlink(missing_ok=True)
         write_atomically(Path(directory, name), str(rollout))
+
+
+def untrack(directory: str) -> None:
+    """Remove the tracker file, because `directory` is about to lose its only checkpoint."""
+    Path(directory, _TRAIN_STATE).unlink(missing_ok=True)
+    tracker_of(directory).unlink(missing_ok=True)
 
 
 def track_if_behind(directory: str, rollout: int) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.events.log import Event, iter_events
+from trainer_hooks.frameworks.checkpoints.directories import path_of
 
 
 class LogReplay:
@@ -29,7 +30,7 @@ class LogReplay:
         known_saves: The rollout and the driver of each save that was begun, and of each rollout that was rolled back.
         save_directories: By role, the --save of each launch. Releases up to 1898d3d did not log it.
         exports: The actor's --save and --save-hf in each launch that had both. Releases up to 0.6.0 did not log that.
-        completed: By role, the rollout and the directory of each logged checkpoint that was not rolled back.
+        completed: By role, the rollout and the directory of each logged checkpoint that was not rolled back or deleted.
         trained_by: The identity of the driver that has trained each rollout.
         trained_with: The `options_digest` of each launch that has committed a step. Releases up to 50edc53b have None.
         origins: By role, the rollout and the identity of the checkpoint that the run began with.
@@ -110,6 +111,14 @@ class LogReplay:
                 self.has_checkpoint |= not self._unsaved_roles[step[0]]
             if step and is_written and self.save_directories[role]:
                 self.completed[role].append((step[0], self.save_directories[role][-1]))
+
+    def _on_checkpoint_deleted(self, event: Event) -> None:
+        role = event["role"]
+        self.completed[role] = [
+            (rollout, path) for rollout, path in self.completed[role] if path_of(path, rollout) != Path(event["path"])
+        ]
+        if "replaced_by" not in event.fields:
+            self.has_checkpoint &= any(self.completed.values())
 
     def _on_restored(self, event: Event) -> None:
         lost = self.accepted & set(event["lost_rollouts"])

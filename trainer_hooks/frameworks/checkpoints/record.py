@@ -23,6 +23,7 @@ from trainer_hooks.cells.ranks.checksums import fingerprint
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.ranks.state import named_tensors, raw_tensor
 from trainer_hooks.frameworks.checkpoints.background import shards_of
+from trainer_hooks.frameworks.checkpoints.optimizer_options import keeping_options
 from trainer_hooks.frameworks.checkpoints.refusals import choices
 from trainer_hooks.frameworks.settings import Settings
 
@@ -111,7 +112,8 @@ class CheckpointRecord:
             """Compare what was loaded with what was saved."""
             self._loaded = None
             self._layers = _layers_of(chunks)
-            loaded = original(chunks, optimizer, scheduler, **options)
+            with keeping_options(optimizer, scheduler):
+                loaded = original(chunks, optimizer, scheduler, **options)
             self._verify(model.get_args(), chunks, getattr(scheduler, "num_steps", 0))
             return loaded
 

@@ -7,13 +7,13 @@ import logging
 import os
 import uuid
 from argparse import Namespace
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.runtime.directories import set_aside, write_atomically
-from trainer_hooks.events.log import EventLog, LogCorrupt, LogInUse
+from trainer_hooks.events.log import EventLog, LogCorrupt, LogInUse, iter_events
 from trainer_hooks.frameworks.checkpoints import directories, load_options
 from trainer_hooks.frameworks.checkpoints.damage import damage_of_checkpoint, damage_of_position
 from trainer_hooks.frameworks.checkpoints.destinations import check_destinations
@@ -62,6 +62,23 @@ class Start:
     starts_over: bool = False
     keeps_log: bool = False
 
+    @property
+    def resumes(self) -> bool:
+        return self.rollout is not None
+
+    @property
+    def first_rollout(self) -> int:
+        """The rollout with which the launch begins."""
+        if (first := option(self.roles["actor"], "start_rollout_id")) is not None:
+            return int(first)
+        last = self.rollout if self.resumes else loaded_rollout(self.roles["actor"])
+        return 0 if last is None else last + 1
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the loaded checkpoint leaves none of the run's rollouts to train."""
+        return 0 < (option(self.roles["actor"], "num_rollout") or 0) <= self.first_rollout
+
 
 def choose_start(args: Namespace, history: History) -> Start:
     """Decide what a launch loads, and check that it may write where its options say. This changes no file.
@@ -76,13 +93,10 @@ def choose_start(args: Namespace, history: History) -> Start:
     """
     roles = options_by_role(args)
     start = Start(roles) if history.first is None else _continue_log(args, history)
-    last = start.rollout if start.rollout is not None else loaded_rollout(start.roles["actor"])
-    first = option(start.roles["actor"], "start_rollout_id")
-    if first is None:
-        first = 0 if last is None else last + 1
-    check_destinations(roles, history, first)
-    _check_files(args, history, start, first - 1)
-    check_model(start.roles, resumes=start.rollout is not None)
+    exports_at_once = start.is_finished and option(args, "num_trainer_cells") is not None
+    check_destinations(roles, history, start.first_rollout - exports_at_once)
+    _check_files(args, history, start, start.first_rollout - 1)
+    check_model(start.roles, resumes=start.resumes)
     return start
 
 
@@ -107,16 +121,26 @@ def _reads_stock_position(args: Namespace) -> bool:
     return bool(reads_prompts) and has_stock_data_source(args)
 
 
-def prepare_without_cells(args: Namespace) -> None:
+def prepare_without_cells(args: Namespace) -> Start:
     """Check a launch that has no event log, and make its checkpoints record its model. Raises ConfigError."""
-    Settings(args).model = describe_model(choose_start(args, History(())).roles["actor"])
+    start = choose_start(args, History(()))
+    Settings(args).model = describe_model(start.roles["actor"])
+    return start
 
 
-def prepare_resume(args: Namespace) -> bool:
+def preview_start(args: Namespace) -> Start:
+    """Return what a launch with cells would load, also while its run is active. This changes no file."""
+    return choose_start(args, _read_history(args, locks=False))
+
+
+def prepare_resume(args: Namespace, announce: Callable[[Start], object] = lambda start: None) -> bool:
     """If `args.output_dir` holds an earlier run, make the framework load that run's last checkpoint.
 
     It also draws the identity that this driver's checkpoints carry. No checkpoint changes, and no tracker file unless it is
     damaged, so a launch that is interrupted before its state has loaded leaves the run as it was.
+
+    Args:
+        announce: Called with what the launch loads.
 
     Returns:
         Whether the run resumes from a checkpoint.
@@ -141,7 +165,7 @@ def prepare_resume(args: Namespace) -> bool:
     history = _read_history(args)
     settings.earlier_drivers = tuple(sorted(history.drivers))
     settings.earlier_checkpoint_steps = tuple(sorted(history.checkpoint_steps))
-    start = choose_start(args, history)
+    announce(start := choose_start(args, history))
     if start.rollout is None or start.sources is None:
         note_initial_weights(args, start.roles)
         if start.starts_over:
@@ -156,13 +180,15 @@ def prepare_resume(args: Namespace) -> bool:
     return True
 
 
-def _read_history(args: Namespace) -> History:
+def _read_history(args: Namespace, *, locks: bool = True) -> History:
     """Read the event log in --output-dir. Raise ConfigError if it is in use or damaged, or if a restart misses it."""
     path = Path(args.output_dir) / "events.jsonl"
     if not path.exists():
         note_missing_log(args, path)
         return History(())
     try:
+        if not locks:
+            return History(iter_events(path))
         with EventLog(path) as log:
             return History(log.recovered)
     except (LogInUse, LogCorrupt) as error:

@@ -15,6 +15,8 @@ The script's own saves overwrite what has their number, as they do without cells
 6. No deletion is replayed from the event log. A kill may therefore leave one checkpoint too many.
 7. A resume is refused if the tracker file of --save names another run's checkpoint that this run did not begin with, or
    one that this run has rolled back. `History` checks both at launch, before any file changes.
+8. On a full disk, recovery checkpoints that no resume could use are deleted, and all of them if the script's save needs
+   the space. The tracker file is moved off a checkpoint first.
 
 Megatron's own deletion is turned off in cells. It would delete a role's previous checkpoint before the other role has
 saved and before the log covers the new one, and it would take a recovery checkpoint for the script's.
@@ -40,7 +42,7 @@ from trainer_hooks.events.log import EventLog
 from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.checkpoints.directories import path_of
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout
-from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.frameworks.settings import Settings, option, roles_in
 
 logger = logging.getLogger(__name__)
 
@@ -96,6 +98,8 @@ class Pruner:
         self._requested: dict[int, set[str]] = defaultdict(set)
         self._completed: dict[int, set[str]] = defaultdict(set)
         self._deletions: dict[Path, Future[None]] = {}
+        #: The role and the rollout of each checkpoint that was deleted from a full disk, and not begun again.
+        self.freed: set[tuple[str, int]] = set()
 
     def add_role(self, role: str, args: Namespace) -> None:
         """Find the checkpoint that Megatron alone would delete next. Call this before a resume moves the tracker file."""
@@ -119,6 +123,7 @@ class Pruner:
             problem = f"deleting the old checkpoint there has taken {_DELETE_S:g} s"
             raise TimeoutError(f"{path} cannot be saved: {problem}. Check that storage.")
         if overwrites:
+            self.freed.discard((role, rollout))
             directories.mark_incomplete(args.save, rollout)
         if temporary:
             marker = {"identity": Settings(args).checkpoint_identity, "follows": unreplaced[-1] if unreplaced else None}
@@ -151,10 +156,56 @@ class Pruner:
                     log.append("checkpoint_deleted", role=owner, path=str(path), **names)
                     self._deletions[path] = _delete_in_background(path)
 
+    def has_recovery_checkpoints(self) -> bool:
+        return any(_recovery_checkpoints(args) for args in self._roles.values())
+
+    def free_space(self, role: str, log: EventLog, *, keep_usable: bool, is_idle: bool) -> None:
+        """Delete recovery checkpoints after a write of `role` has filled the disk (the module's invariant 8).
+
+        Args:
+            keep_usable: Keep the checkpoints that all roles have completed.
+            is_idle: Whether `role` has no write in the background. An incomplete checkpoint stays if it may be written.
+        """
+        self.finish()
+        complete = {owner: directories.finish_times(args.save).keys() for owner, args in self._roles.items()}
+        for owner in sorted(self._roles, key=lambda owner: owner != role):
+            args = self._roles[owner]
+            rollouts = {
+                rollout
+                for rollout in _recovery_checkpoints(args)
+                if ((owner == role and is_idle) or rollout in complete[owner])
+                and not (keep_usable and all(rollout in complete.get(other, ()) for other in roles_in(args, rollout)))
+            }
+            # The incomplete ones go first, since a new tracker file needs space.
+            for rollout in sorted(rollouts, key=lambda rollout: rollout in complete[owner]):
+                if rollout in complete[owner]:
+                    _track_before(args.save, rollout, complete[owner] - rollouts)
+                if _invalidate(args, rollout):
+                    self.freed.add((owner, rollout))
+                    self._completed[rollout].discard(owner)
+                    path = path_of(args.save, rollout)
+                    wait([_delete_in_background(path)], _DELETE_S)
+                    log.append("checkpoint_deleted", role=owner, path=os.path.abspath(path), checkpoint=path.name)
+
     def finish(self) -> None:
         """Wait for the running deletions, because the next driver would not finish deleting a script checkpoint."""
         if self._deletions:
             wait(self._deletions.values(), _DELETE_S)
+
+
+def _recovery_checkpoints(args: Namespace) -> list[int]:
+    """Return the rollouts of a role's recovery checkpoints, complete or not."""
+    numbers = [file.parent.name.removeprefix("iter_") for file in Path(args.save).glob(f"iter_*/{MARKER}")]
+    return [int(number) for number in numbers if number.isdigit() and _recovery_marker(args, args.save, int(number))]
+
+
+def _track_before(directory: str, rollout: int, staying: Collection[int]) -> None:
+    """If the tracker file names `rollout` or is damaged, make it name the latest earlier one of `staying`, or remove it."""
+    if directories.tracked(directory) in (rollout, None):
+        if earlier := [number for number in staying if number < rollout]:
+            directories.track(directory, max(earlier))
+        else:
+            directories.untrack(directory)
 
 
 def _replaced_recovery_checkpoints(args: Namespace, latest: int) -> Iterator[int]:
@@ -162,11 +213,10 @@ def _replaced_recovery_checkpoints(args: Namespace, latest: int) -> Iterator[int
 
     A later checkpoint of this driver is still being written. A later one of an earlier driver was rolled back.
     """
-    for file in list(Path(args.save).glob(f"iter_*/{MARKER}")):
-        if (number := file.parent.name.removeprefix("iter_")).isdigit():
-            is_earlier_driver = _read_json(file).get("identity") != Settings(args).checkpoint_identity
-            if (int(number) < latest or is_earlier_driver) and _recovery_marker(args, args.save, int(number)):
-                yield int(number)
+    for rollout in _recovery_checkpoints(args):
+        identity = _read_json(path_of(args.save, rollout) / MARKER).get("identity")
+        if rollout < latest or identity != Settings(args).checkpoint_identity:
+            yield rollout
 
 
 def _recovery_marker(args: Namespace, directory: str, rollout: int) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import os
 import time
@@ -20,10 +21,10 @@ from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
-from trainer_hooks.frameworks.checkpoints.advice import Advisor
 from trainer_hooks.frameworks.checkpoints.directories import SaveReport
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.identity import identity_of, loaded_rollout, resumed_rollout
+from trainer_hooks.frameworks.checkpoints.recovery_interval import SaveTimer
 from trainer_hooks.frameworks.checkpoints.retention import Pruner, is_retained
 from trainer_hooks.frameworks.settings import Settings, option, roles_in
 
@@ -53,22 +54,21 @@ class RoleSaver:
     """Runs the framework's `save_model` for the role of `cells`. `args` are that role's options.
 
     Create it once the cells have started, because it logs which checkpoint they have loaded. The roles of a run share
-    `pruner` and `advisor`.
+    `pruner` and `timer`.
 
     Attributes:
-        latest: The rollout of the last checkpoint that this saver has completed.
         has_lost_script_save: Whether the failed write that `finalize` has last reported was of a script checkpoint.
     """
 
     def __init__(
-        self, args: Namespace, cells: Membership, *, pruner: Pruner | None = None, advisor: Advisor | None = None
+        self, args: Namespace, cells: Membership, *, pruner: Pruner | None = None, timer: SaveTimer | None = None
     ) -> None:
-        self.latest: int | None = None
+        self._latest: int | None = None
         self.has_lost_script_save = False
         self._args = args
         self._cells = cells
         self._pruner = pruner or Pruner()
-        self._advisor = advisor or Advisor()
+        self._timer = timer or SaveTimer()
         self._prunes = True
         #: With --async-save, the checkpoint that its cell has yet to finalize.
         self._pending: _Save | None = None
@@ -100,6 +100,11 @@ class RoleSaver:
         #: The identities in --save that need no warning, or no further one.
         self._known = {None, self._identity, loaded}
 
+    @property
+    def latest(self) -> int | None:
+        """The rollout of the last checkpoint that this saver has completed, unless a full disk has cost it."""
+        return None if (self._cells.role, self._latest) in self._pruner.freed else self._latest
+
     def return_to(self, rollout: int, history: History) -> None:
         """Point the tracker file of --save at the state that the run resumes from, once all roles have loaded `rollout`."""
         directory = option(self._args, "save")
@@ -117,12 +122,54 @@ class RoleSaver:
     ) -> list[object]:
         """Save on one cell, or on the next if it dies. Return the results by rank. Raises NoLiveCells.
 
+        A recovery checkpoint that does not fit on the disk is left out, and one that the script needs replaces them all.
+
         Args:
             for_recovery: The script has not asked for this checkpoint, so it is not exported, and the next one replaces
                 it. If the script then saves the same rollout, it adopts the checkpoint. Check `recovery_save_problem` first.
             keep: Do not let the next checkpoint replace this recovery save, which makes up for a script checkpoint.
         """
+        directory, temporary = self._args.save, for_recovery and not keep
+        write = functools.partial(self._write, rollout_id, force_sync, for_recovery=for_recovery, keep=keep)
+        if not directory or not (temporary or self._pruner.has_recovery_checkpoints()):
+            return write(may_fail=False)
+        results: list[object] = []
+        if rollout_id == self.latest or not checkpoint_dirs.is_full(directory):  # Adopting a checkpoint needs no space.
+            results = write(may_fail=True)
+            if not _report_of(results).error:
+                return results
+        if self._free_space(keep_usable=temporary) and temporary:
+            self._timer.note_stall(rollout_id, 0.0)
+            self._log_failure(rollout_id, f"the disk of --save {directory} is full, so the run goes on without it")
+            return results
+        return write(may_fail=False)  # After any other error, the cell raises it, and another one takes over.
+
+    def _free_space(self, *, keep_usable: bool) -> bool:
+        """If the disk is full, delete recovery checkpoints as `Pruner.free_space` does. Return whether it was full."""
+        if not checkpoint_dirs.is_full(self._args.save):
+            return False
+        try:
+            self._pruner.free_space(
+                self._cells.role, self._cells.log, keep_usable=keep_usable, is_idle=not self.is_writing
+            )
+        except OSError as error:
+            logger.warning("The recovery checkpoints on the full disk were not deleted: %s", error)
+        return True
+
+    def export(self, rollout_id: int) -> None:
+        """Write --save-hf from the checkpoint of `rollout_id`, which the cells have loaded."""
+
+        def begin(cell: Cell) -> list[ObjectRef]:
+            return [actor.save_model.remote(rollout_id, force_sync=True, keep_checkpoint=True) for actor in cell.actors]
+
+        self._cells.save_on_one(begin, self._directories(rollout_id))
+
+    def _write(
+        self, rollout_id: int, force_sync: bool, *, for_recovery: bool, keep: bool, may_fail: bool
+    ) -> list[object]:
         directory, role = self._args.save, self._cells.role
+        if (role, rollout_id) in self._pruner.freed:
+            self._last_rollout = None
         is_new = rollout_id != self._last_rollout
         if directory and (is_new or not for_recovery):
             temporary = for_recovery and not keep
@@ -141,7 +188,7 @@ class RoleSaver:
         kind = {"for_recovery": True} if for_recovery else {}
 
         def begin(cell: Cell) -> list[ObjectRef]:
-            options = {"force_sync": force_sync, **kind}
+            options = {"force_sync": force_sync, **kind} | ({"may_fail": True} if may_fail else {})
             if directory and rollout_id == self._last_rollout:
                 self._await_directory()
                 # The previous cell may have died after the checkpoint, for example in --save-hf.
@@ -161,13 +208,13 @@ class RoleSaver:
         report = _report_of(results)
         self._pending = None
         save = _Save(rollout_id, for_recovery, self._last_step(), cell, began, time.monotonic() - began, time.time())
-        self._advisor.note_stall(save.stall_s)
+        self._timer.note_stall(rollout_id, save.stall_s)
         is_unconfirmed = previous is not None and not self._record(previous, report)
         if previous is not None and is_unconfirmed and (report.failure or previous.cell is not cell):
-            self._report_loss(previous, report.failure)
+            self._report_loss(previous, report.failure, frees_space=not report.error)
             if report.failure and for_recovery and not previous.for_recovery:  # This save does not stay.
                 self._lost = previous
-        if self._record(save, report):
+        if report.error or self._record(save, report):
             return results
         if option(self._args, "async_save") and not force_sync:
             self._pending = save
@@ -266,14 +313,14 @@ class RoleSaver:
     def _note_complete(self, save: _Save) -> None:
         """Report a complete checkpoint, so that its cost is measured and the checkpoints that it replaces are deleted."""
         role = self._cells.role
-        self.latest = save.rollout_id
+        self._latest = save.rollout_id
         write_s = 0.0
         if option(self._args, "async_save"):
             write_s = time.monotonic() - save.began - save.stall_s
             # The driver notices the end of a write only before the next training. The storage's clock may be off.
             if (written_at := checkpoint_dirs.written_at(self._args.save, save.rollout_id)) is not None:
                 write_s = min(write_s, max(0.0, written_at - save.returned_at))
-        self._advisor.note_save(role, save.stall_s, write_s)
+        self._timer.note_save(role, save.stall_s, write_s)
         if self._prunes and self._cells.log.flush():  # A restart passes over a checkpoint that the log does not cover.
             self._pruner.note_complete(role, save.rollout_id, roles_in(self._args, save.rollout_id), self._cells.log)
 
@@ -288,11 +335,16 @@ class RoleSaver:
             )
             logger.warning(message, latest, directory)
 
-    def _report_loss(self, save: _Save, failure: str) -> None:
-        name = checkpoint_dirs.path_of("", save.rollout_id).name
+    def _report_loss(self, save: _Save, failure: str, *, frees_space: bool = True) -> None:
         cause = f"{self._cells.role} cell {save.cell.index} left the run before it had finalized its asynchronous save"
         if failure:
             cause = f"the {self._cells.role}'s background write has failed ({failure})"
+            if frees_space:
+                self._free_space(keep_usable=True)
+        self._log_failure(save.rollout_id, cause)
+
+    def _log_failure(self, rollout_id: int, cause: str) -> None:
+        name = checkpoint_dirs.path_of("", rollout_id).name
         logger.warning("Checkpoint %s is incomplete: %s.", name, cause)
         self._cells.log.append("checkpoint_failed", checkpoint=name, cause=cause)
 

@@ -9,6 +9,9 @@ from argparse import Namespace
 
 from trainer_hooks.frameworks.settings import Settings, option
 
+#: The --save-interval of a script that has none. The frameworks then save only after the last rollout, or each epoch.
+ONLY_AT_THE_END = 2**31 - 1
+
 
 def script_saves_after(args: Namespace, rollout: int) -> bool:
     """Return whether the framework's script is scheduled to save after a rollout. Miles can also save on request."""

@@ -45,11 +45,15 @@ from trainer_hooks.frameworks.driver.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.driver.train_dumps import delete_dumps, dump_of_cell
 from trainer_hooks.frameworks.loss_inputs import check_numbers
 from trainer_hooks.frameworks.options.zero_advantages import Obstacle
-from trainer_hooks.frameworks.settings import option, roles_in
+from trainer_hooks.frameworks.settings import Settings, option, roles_in
 from trainer_hooks.frameworks.step_plan import plan_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, publish_values
 from trainer_hooks.frameworks.timeouts import cell_timeouts, start_limit
 from trainer_hooks.frameworks.trainer_protocols import Batch, BuildDpSchedule, Placement
+from trainer_hooks.stop.listener import listener
+
+#: A stop also waits between the critic's training and the actor's, because the roles must save the same rollout.
+_ALL_ROLES = "training of this rollout"
 
 
 class FrameworkCells:
@@ -110,7 +114,7 @@ class FrameworkCells:
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.add_group(self.cells)
         self.run.log.listeners.append(self._feedback.gain.see)
-        self.saver = RoleSaver(args, self.cells, pruner=self.run.pruner, advisor=self.run.advisor)
+        self.saver = RoleSaver(args, self.cells, pruner=self.run.pruner, timer=self.run.save_timer)
         self.run.savers.append(self.saver)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
         self.cells.on_down = lambda cell, why: self._note_down(cell)
@@ -124,6 +128,8 @@ class FrameworkCells:
         self._give_gpus_back()
         starts = [start for _, of_cell in sorted(self._first_rollouts.items()) for start in of_cell]
         self.next_rollout = starts[0] if args.start_rollout_id is None else args.start_rollout_id
+        if self.role == "actor" and option(args, "save_hf") and 0 < args.num_rollout <= self.next_rollout:
+            self.saver.export(self.next_rollout - 1)  # The script trains nothing, and so would export nothing.
         if self.role == "critic" or not option(args, "use_critic"):  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
             self.run.request_gpus(args)
@@ -233,8 +239,12 @@ class FrameworkCells:
         self, rollout_id: int, rollout_data_ref: object, external_data: Sequence[ObjectRef] | None = None
     ) -> list[ObjectRef]:
         """Train on a rollout until all its steps are committed. Return references to a critic's values, by rank."""
+        listener.defer(_ALL_ROLES)
         with self.run.timed("train"):
             values = self._train(rollout_id, rollout_data_ref, external_data)
+            roles = roles_in(self.args, rollout_id)
+            if all(group.trained == rollout_id for role, group in live_groups.items() if role in roles):
+                listener.allow(_ALL_ROLES)
         self._save_for_recovery(rollout_id)
         return values
 
@@ -278,7 +288,6 @@ class FrameworkCells:
             self._check_state()
         self._give_gpus_back()
         if self.role == "actor":
-            self.run.advisor.note_rollout(self.args, len(self.run.groups))
             self._feedback.comment(batch, tracker.step_times(), is_last=self.next_rollout == self.args.num_rollout)
         return publish_values(self.cells.results, *filler_rows(batch))
 
@@ -361,10 +370,14 @@ class FrameworkCells:
     def _save_for_recovery(self, rollout_id: int) -> None:
         """Save a recovery checkpoint after a rollout, if one is due and the training script does not save this rollout."""
         makes_up = rollout_id in self.run.makes_up_after
-        is_due = (makes_up or is_recovery_due(self.args, rollout_id)) and not script_saves_after(self.args, rollout_id)
+        is_timely = self.run.save_timer.is_due(rollout_id) and Settings(self.args).measures_recovery_interval
+        is_wanted = makes_up or is_timely or is_recovery_due(self.args, rollout_id)
+        is_due = is_wanted and not script_saves_after(self.args, rollout_id)
         if is_due and self.run.allows_recovery_save(self.args, rollout_id):
             force_sync = makes_up or rollout_id + 1 == self.args.num_rollout
             self._save(rollout_id, force_sync, for_recovery=True, keep=self.run.makes_up_after.get(rollout_id, False))
+            if self.saver.latest != rollout_id and not self.saver.is_writing:
+                self.run.skip_recovery_save(rollout_id)
 
     @property
     def is_within_rollout(self) -> bool:
@@ -378,6 +391,8 @@ class FrameworkCells:
     def take_gpus_from_servers(self) -> bool:
         """Kill colocated servers and their rollout manager to free the trainer's GPU memory. Return whether it is free."""
         if self._manager is None or not option(self.args, "colocate") or option(self.args, "debug_train_only"):
+            return True
+        if self.run.stopped_after in ("train", "save"):  # The script has not woken the servers yet.
             return True
         if self.servers_outlive_manager:
             return False
@@ -436,7 +451,7 @@ class FrameworkCells:
         self._ending = True
         self.run.may_start[self.role].set()  # A start that waits for the GPUs gives up.
         if self.role == "actor":  # The actor's group ends the run.
-            if self.next_rollout == self.args.num_rollout and self.cells.live:
+            if self.next_rollout >= self.args.num_rollout and self.cells.live and not self.run.has_ended:
                 self.run.log.append("run_finished", rollouts=self.args.num_rollout)
             self.run.pruner.finish()
             self.run.close()

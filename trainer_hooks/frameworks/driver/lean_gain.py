@@ -11,10 +11,8 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from trainer_hooks.events.log import Event
+from trainer_hooks.frameworks.options.lean_steps import WARM_UP_ROLLOUTS
 from trainer_hooks.samples.zero_advantages import LEAN, SAVED_RATIO, SAVED_TIME, StepTimes
-
-#: A launch's first rollouts compile kernels, and are not counted.
-_WARM_UP = 3
 
 
 @dataclass
@@ -52,7 +50,7 @@ class LeanGain:
         """Record a trained rollout. `tokens` are those that the run would train without --lean-steps."""
         self._rollouts += 1
         is_disturbed, self._is_disturbed = self._is_disturbed, False
-        if self._rollouts <= _WARM_UP or is_disturbed or not (tokens and times.trainer_s and times.step_s):
+        if self._rollouts <= WARM_UP_ROLLOUTS or is_disturbed or not (tokens and times.trainer_s and times.step_s):
             return
         totals = self._totals_by_cells[self._cells]
         totals.rollouts += 1
@@ -64,7 +62,7 @@ class LeanGain:
             totals.complete_s_per_token.append(times.trainer_s / tokens)
 
     def metrics(self) -> dict[str, float]:
-        """Return the estimate so far, or {} until a complete rollout has been counted."""
+        """Return the estimate so far, or {} until a complete rollout and a lean one have been counted."""
         if not (comparable := self._comparable()):
             return {}
         saved_s = sum(median(totals.complete_s_per_token) * totals.lean_tokens - totals.lean_s for totals in comparable)
@@ -83,4 +81,4 @@ class LeanGain:
         return f"{saving} They ran {1 + metrics[SAVED_RATIO]:.2f} times as fast as they would have without it."
 
     def _comparable(self) -> list[_Totals]:
-        return [totals for totals in self._totals_by_cells.values() if totals.complete_s_per_token]
+        return [totals for totals in self._totals_by_cells.values() if totals.complete_s_per_token and totals.lean_s]

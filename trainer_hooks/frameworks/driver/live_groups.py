@@ -24,11 +24,14 @@ class SavingCells(Protocol):
     saver: RoleSaver
     timeouts: CellTimeouts
     trained: int | None
+    next_rollout: int
 
     @property
     def is_within_rollout(self) -> bool: ...
 
     def has_finite_weights(self) -> bool: ...
+
+    def offload(self) -> object: ...
 
     def take_gpus_from_servers(self) -> bool: ...
 

@@ -19,10 +19,10 @@ from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.events.log import EventLog
-from trainer_hooks.frameworks.checkpoints.advice import Advisor
 from trainer_hooks.frameworks.checkpoints.data_position import recovery_save_problem
 from trainer_hooks.frameworks.checkpoints.history import History
 from trainer_hooks.frameworks.checkpoints.log_replay import earlier_logs, readable_events
+from trainer_hooks.frameworks.checkpoints.recovery_interval import SaveTimer
 from trainer_hooks.frameworks.checkpoints.retention import Pruner
 from trainer_hooks.frameworks.checkpoints.role_saver import RoleSaver
 from trainer_hooks.frameworks.driver.growth import GpuRequest, MoreGpus
@@ -31,8 +31,13 @@ from trainer_hooks.frameworks.driver.tracking import RunTracker
 from trainer_hooks.frameworks.phases import timed
 from trainer_hooks.frameworks.settings import Settings
 from trainer_hooks.run_base import RunBase
+from trainer_hooks.stop.ending import Ending
+from trainer_hooks.stop.listener import listener
 
 logger = logging.getLogger(__name__)
+
+#: What a stop says that it waits for in each phase.
+_WORK = {"train": "training", "save": "save", "offload": "offload", "update": "weight update"}
 
 
 class Run(RunBase[TrainGroup]):
@@ -60,7 +65,7 @@ class Run(RunBase[TrainGroup]):
         #: true if the training script had requested the failed checkpoint, so that its substitute must be kept.
         self.makes_up_after: dict[int, bool] = {}
         self._recovery_problems: dict[int, str] = {}
-        self.advisor = Advisor()
+        self.save_timer = SaveTimer()
         self.slots: SlotTable | None = None
         self.accepted: set[tuple[int, str]] = set()
         # By role. Cleared while colocated engines or the other role hold the GPU memory that a starting cell needs.
@@ -74,12 +79,20 @@ class Run(RunBase[TrainGroup]):
         self._grows_after: int | None = None
         #: Whether the start is over: the cells have their state, and the servers their first weights.
         self.has_begun = False
+        #: Whether the log has this launch's `launch_ended`.
+        self.has_ended = False
+        #: The phase at whose end a stop has interrupted the script, if any.
+        self.stopped_after = ""
         Run.current = self
 
     def request_gpus(self, args: Namespace) -> None:
         """If the run has resumed on fewer GPUs than it should have, ask Ray for more."""
         if gpus := Settings(args).gpus_to_grow:
             self._growth = GpuRequest(gpus)
+
+    def skip_recovery_save(self, rollout_id: int) -> None:
+        """Keep the other role from saving a recovery checkpoint of this rollout, which would be useless alone."""
+        self._recovery_problems[rollout_id] = "the disk is full"
 
     def allows_recovery_save(self, args: Namespace, rollout_id: int) -> bool:
         """Return whether a recovery checkpoint may be saved after this rollout, and warn the first time that it may not.
@@ -136,9 +149,27 @@ class Run(RunBase[TrainGroup]):
         lost = sorted(rollout for rollout in history.accepted if rollout >= next_rollout)
         self.arbiter.restore(checkpoint, steps, history.version, lost)
 
-    def timed(self, phase: str) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager that logs the duration of its block as a `phase` event."""
-        return timed(phase, lambda fields: self.log.append("phase", **fields))
+    @contextlib.contextmanager
+    def timed(self, phase: str) -> Iterator[None]:
+        """Log the duration of the block, in which the cells work, as a `phase` event. A stop waits for its end."""
+        is_done = False
+        try:
+            with listener.deferred(_WORK[phase]) if self.has_begun else contextlib.nullcontext():
+                with timed(phase, lambda fields: self.log.append("phase", **fields)):
+                    yield
+                is_done = True
+        except KeyboardInterrupt:
+            self.stopped_after = phase if is_done else ""
+            raise
+
+    def end_launch(self, ending: Ending) -> None:
+        """Stop supervising the servers and the cells, and log how the launch ends."""
+        if self.pool is not None:
+            self.pool.finish()
+        for group in self.groups.values():
+            group.close()
+        self.has_ended = True
+        self.log.append("launch_ended", **ending.fields())
 
     def engines(self) -> Sequence[ActorHandle | None]:
         """Return the first actor of each server, or None for one that is out of service."""

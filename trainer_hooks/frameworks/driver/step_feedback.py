@@ -29,6 +29,7 @@ class StepFeedback:
         self._args = args
         self._omissions = omissions
         self._signal = RewardSignal(args)
+        self._has_told_gain = False
         self._advice = SavingAdvice(StepSavings(args, omissions.omittable, measure))
         self.gain = LeanGain(overlaps=script_is_asynchronous() or bool(option(args, "max_rollouts_ahead")))
 
@@ -45,5 +46,6 @@ class StepFeedback:
         if self._signal.is_lost:
             return
         self._advice.note_rollout(times, zero_share(self._args, batch))
-        if (is_last or IS_LEAN not in batch) and (gain := self.gain.describe()):
+        if (is_last or IS_LEAN not in batch or not self._has_told_gain) and (gain := self.gain.describe()):
+            self._has_told_gain = True
             logger.info("%s", gain)

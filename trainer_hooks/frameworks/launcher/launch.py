@@ -39,18 +39,33 @@ from trainer_hooks.frameworks.checkpoints.destinations import lock_saves
 from trainer_hooks.frameworks.checkpoints.initial_weights import parse_with_initial_weights
 from trainer_hooks.frameworks.checkpoints.load_options import given_load_options
 from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
-from trainer_hooks.frameworks.checkpoints.resume import keep_wandb_run, prepare_resume, prepare_without_cells
+from trainer_hooks.frameworks.checkpoints.resume import (
+    Start,
+    keep_wandb_run,
+    prepare_resume,
+    prepare_without_cells,
+    preview_start,
+)
 from trainer_hooks.frameworks.checkpoints.roles import options_by_role, separate_critic
 from trainer_hooks.frameworks.imported_names import replace_everywhere
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.launcher.ahead import use_rollouts_ahead
+from trainer_hooks.frameworks.launcher.defaults import (
+    choose_lean_steps,
+    choose_low_memory_logprobs,
+    choose_recovery_saves,
+)
 from trainer_hooks.frameworks.launcher.on_policy import use_exact_training
+from trainer_hooks.frameworks.launcher.plan import Plan
+from trainer_hooks.frameworks.launcher.run_dir import check_save, expand_command_line
 from trainer_hooks.frameworks.launcher.run_facts import write_run_facts
 from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.launcher.start_check import StartCheck
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions, refuse_unread_code
 from trainer_hooks.frameworks.launcher.unread_options import refuse_unknown, used_parsers
+from trainer_hooks.frameworks.launcher.usage import HELP_ALL, short_help
 from trainer_hooks.frameworks.options.args import (
+    RUN_DIR,
     add_launcher_arguments,
     raise_if,
     trainer_cell_problems,
@@ -63,6 +78,7 @@ from trainer_hooks.frameworks.options.zero_advantages import skip_problems
 from trainer_hooks.frameworks.releases.installed import Installed
 from trainer_hooks.frameworks.releases.needs import Feature, Layout
 from trainer_hooks.frameworks.releases.source import Source
+from trainer_hooks.frameworks.restart.exit_path import listen_for_stops
 from trainer_hooks.frameworks.restart.launches import choose_gpus, handle_failure, watch_launch
 from trainer_hooks.frameworks.rollouts.run_settings import record_settings
 from trainer_hooks.frameworks.servers.drafts import choose_speculation
@@ -139,10 +155,11 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
     if list(argv) == ["--version"]:
         print(f"megatron-rollout {__version__}")
         return
+    if list(argv) in (["--help"], ["-h"]):
+        print(short_help(framework.name), end="")
+        return
     if not argv or not argv[0].endswith(".py"):
-        raise SystemExit(
-            f"usage: python -m trainer_hooks.{framework.name} TRAIN_SCRIPT.py [options of {framework.name}]"
-        )
+        raise SystemExit(short_help(framework.name).partition("\n")[0])
     if not os.path.isfile(argv[0]):
         raise SystemExit(f"{argv[0]}: no such file; give the path of {framework.name}'s own training script")
     sys.argv = list(argv)
@@ -158,22 +175,25 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
         elif "--" in argv or (_SUBMIT in source and framework.arguments not in source):
             hint = f"where it starts train.py, write -m trainer_hooks.{framework.name} train.py and our options"
             raise SystemExit(f"{Path(argv[0]).name} does not call execute_train; {hint}")
+        elif {"--help", "-h"} & set(argv):
+            return print(short_help(framework.name), end="")
         else:
+            sys.argv = ["--help" if word == HELP_ALL else word for word in argv]
             with _explained(framework):
                 install(framework)
         runpy.run_path(argv[0], run_name="__main__")
         while _start_checks:
             _start_checks.pop().warn_if_skipped()
-    except Exception as error:
+    except BaseException as error:
         # A program that calls `launch` itself gets the exception instead of being ended or run again.
-        if _is_command(framework):
-            handle_failure(error)
+        handle_failure(error, is_command=_is_command(framework))
         if isinstance(error, ConfigError) and _is_command(framework):
             raise SystemExit(reject(error)) from None
         if isinstance(error, subprocess.CalledProcessError) and _SUBMIT in str(error.cmd) and _is_command(framework):
             # A traceback would bury the job's own error.
             raise SystemExit(error.returncode if error.returncode > 0 else 128 - error.returncode) from None
         raise
+    handle_failure(None)
 
 
 def _is_command(framework: Framework) -> bool:
@@ -198,6 +218,7 @@ def install(framework: Framework) -> None:
                 parser.error = partial(reject_usage, parser)  # type: ignore[method-assign, assignment]
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
+        passed_over = expand_command_line()
         with _explained(framework), used_parsers() as used:
             parse = partial(parse_into_scratch, module, lambda: original(add, **more))
             args, parsed = framework.read(lambda: parse_with_initial_weights(module, parse))
@@ -205,14 +226,19 @@ def install(framework: Framework) -> None:
         if framework.parsers is not None:
             seen += framework.parsers()
             refuse_unknown(sys.argv[1:], seen, used, framework.name)
+        check_save(args)
         installed = framework.installed()
+        plan = Plan(framework.name, installed.version, passed_over)
+        plan.no_low_memory = choose_low_memory_logprobs(framework.name, installed, args)
+        plan.no_lean_steps = choose_lean_steps(framework.name, installed, args)
+        plan.no_recovery_saves = choose_recovery_saves(args)
         features = _requested_features(args)
         installed.require(*features)
         refuse_unread_code(installed, args)
         if installed.has(Feature.DUMP_SETTINGS):
             record_settings(framework.name, args, seen, sys.argv[1:])
         if args.recovery_save_interval and args.num_trainer_cells is None:
-            raise ConfigError(["--recovery-save-interval saves only in trainer cells; add --num-trainer-cells 1"])
+            raise ConfigError(["--recovery-save-interval saves only in trainer cells; add --run-dir DIR"])
         if args.skip_zero_advantages:
             raise_if(skip_problems(args), SKIP)
         if args.max_rollouts_ahead:
@@ -236,9 +262,18 @@ def install(framework: Framework) -> None:
         use_rope_scaling(framework.name, installed, args)
         _check_start(framework.name, installed, args, features)
         if Feature.CELLS in features:
-            use_trainer_cells(framework, args)
+            plan_text = use_trainer_cells(framework, args, plan)
         else:
-            prepare_without_cells(args)
+            plan.loads(prepare_without_cells(args))
+            plan_text = plan.describe(args)
+        if not framework.is_tested(installed.version):
+            joint = " and " if framework.also_tested else " at "
+            tested = joint.join(filter(None, (framework.tested_release, f"commit {framework.tested}")))
+            logger.warning("this is %s; whole runs are tested with %s only", installed.version, tested)
+        if args.dry_run:
+            print(plan_text)
+            raise SystemExit(0)
+        if Feature.CELLS not in features:
             write_run_facts(args, installed.version)
         if _is_command(framework):  # A program that calls `install` itself may only want to read the options.
             lock_saves(options_by_role(args))
@@ -246,10 +281,7 @@ def install(framework: Framework) -> None:
             choose_admin_token(args)
         if installed.has(Feature.OPEN_SAMPLES):
             keep_open_samples(args)
-        if not framework.is_tested(installed.version):
-            joint = " and " if framework.also_tested else " at "
-            tested = joint.join(filter(None, (framework.tested_release, f"commit {framework.tested}")))
-            logger.warning("this is %s; whole runs are tested with %s only", installed.version, tested)
+        print(plan_text, file=sys.stderr)
         return parsed
 
 
@@ -276,8 +308,8 @@ def _check_start(framework: str, installed: Installed, args: argparse.Namespace,
             check.install(framework)
 
 
-def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
-    """Enable trainer cells, and resume the run in --output-dir if there is one. Raises ConfigError."""
+def use_trainer_cells(framework: Framework, args: argparse.Namespace, plan: Plan) -> str:
+    """Enable trainer cells, and resume the run in --output-dir if there is one. Return the plan, or raise ConfigError."""
     problems = trainer_cell_problems(args)
     if framework.cells is None:
         problems = [f"{framework.name} has no trainer cells yet"]
@@ -293,21 +325,36 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     Settings(args).load_options = dict(given_load_options(sys.argv[1:], args))
     Settings(args).position_directory = option(args, "save") or ""
     Settings(args).ignores_epochs = bool(option(args, "num_rollout") and option(args, "num_epoch"))
-    watch_launch(args)
+    is_dry_run = option(args, "dry_run")
+    if not is_dry_run:
+        watch_launch(args)
     try:
-        with needed_directory("--output-dir", args.output_dir):
+        with needed_directory(RUN_DIR if option(args, "run_dir") else "--output-dir", args.output_dir):
             pass
     except OSError as error:
         raise ConfigError([str(error)]) from None
-    resumes = not only_evaluates and prepare_resume(args)
-    keep_wandb_run(args, resumes)
-    run_directory = shlex.quote(os.path.abspath(args.output_dir))  # The adapter of slime 0.4.0 removes that option.
+    if only_evaluates:
+        plan.loads(Start(options_by_role(args)))
+    elif is_dry_run:
+        plan.loads(preview_start(args))
+    resumes = not (only_evaluates or is_dry_run) and prepare_resume(args, plan.loads)
     with _explained(framework, Feature.CELLS):
-        if not framework.keeps_gpus():
-            choose_gpus(framework.name, args, resumes=resumes, is_command=_is_command(framework))
-        write_run_facts(args, framework_version(framework))
+        if not is_dry_run:
+            _begin_launch(framework, args, resumes)
+        plan_text = plan.describe(args)  # The adapter of slime 0.4.0 removes the cells' options.
         importlib.import_module(str(framework.cells)).use_trainer_cells(args)
-    print(f"To open the dashboard of this run: megatron-rollout view {run_directory}", file=sys.stderr)
+    return plan_text
+
+
+def _begin_launch(framework: Framework, args: argparse.Namespace, resumes: bool) -> None:
+    """Do the part of a launch with cells that writes files or connects to Ray."""
+    if is_command := _is_command(framework):
+        lock_saves(options_by_role(args))  # A second launch must not take the requests that are meant for the first.
+        listen_for_stops(args)
+    keep_wandb_run(args, resumes)
+    if not framework.keeps_gpus():
+        choose_gpus(framework.name, args, resumes=resumes, is_command=is_command)
+    write_run_facts(args, framework_version(framework))
 
 
 @contextlib.contextmanager

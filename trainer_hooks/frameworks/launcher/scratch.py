@@ -7,24 +7,23 @@ redirected again after it.
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import logging
 import os
 import re
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import ModuleType
-from typing import Any
 
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.patches import Original, wrapper_of
-from megatron_rollout.runtime.directories import write_atomically
 from trainer_hooks.failures import needed_directory
 from trainer_hooks.frameworks.checkpoints.directories import is_same_directory, tracked
 from trainer_hooks.frameworks.checkpoints.roles import critic_directory
+from trainer_hooks.frameworks.launcher.override_files import Options, OverrideFile, read_yaml
+from trainer_hooks.frameworks.launcher.run_dir import temporary_directory
 from trainer_hooks.frameworks.options.path_options import OVERRIDE_FILES, READ, TURNED_OFF, WRITTEN, listed_name
 from trainer_hooks.frameworks.settings import option
 
@@ -33,13 +32,8 @@ logger = logging.getLogger(__name__)
 FLAG = "--scratch-dir"
 #: Marks a directory whose files a later run may overwrite.
 _MARK = ".scratch"
-#: Miles takes the content of a file in place of its path.
-_INLINE = "base64:"
 #: Miles' dumper takes its settings as KEY=VALUE, and `dir` among them overrides --dumper-dir.
 _DUMPER_SETTINGS = ("dumper_inference", "dumper_fwd_only", "dumper_fwd_bwd")
-
-#: Options by their names in `args`: those of the command line, or the overrides of a role or of a group of servers.
-type _Options = dict[str, Any]
 
 
 def parse_into_scratch[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
@@ -53,8 +47,9 @@ def parse_into_scratch[T](arguments: ModuleType, parse: Callable[[], T]) -> T:
         if args.scratch_dir is None:
             return original(args, *more, **named)
         _check_custom_config(args)
-        scratch = _claim(args.scratch_dir)
-        _start_over(args, scratch)
+        is_dry_run = option(args, "dry_run")
+        scratch = _claim(args.scratch_dir, is_dry_run)
+        _start_over(args, scratch, Path(temporary_directory()) if is_dry_run else scratch)
         _move_outputs(args, scratch)
         result = original(args, *more, **named)
         _move_outputs(args, scratch)
@@ -72,16 +67,14 @@ def _check_custom_config(args: Namespace) -> None:
 
     The framework applies that file during its validation, which is too late for --scratch-dir to redirect them.
     """
-    import yaml
-
     path = option(args, "custom_config_path")
-    config = yaml.safe_load(_text_of(path)) if path else None
+    config = read_yaml(path) if path else None
     if late := [name for name in ("load", "critic_load", *OVERRIDE_FILES) if name in (config or {})]:
         flags = " and ".join(f"--{name.replace('_', '-')}" for name in late)
         raise ConfigError([f"{FLAG} cannot follow {flags} in --custom-config-path; move that to the command line"])
 
 
-def _claim(directory: str) -> Path:
+def _claim(directory: str, is_dry_run: bool) -> Path:
     """Create the scratch directory and return its path. Reject a directory with other files, which may be a real run's."""
     scratch = Path(os.path.abspath(directory))  # Ray's actors may start elsewhere.
     if not directory or re.search("[{}]", str(scratch)):
@@ -90,54 +83,34 @@ def _claim(directory: str) -> Path:
         )
     try:
         with needed_directory(FLAG, scratch):
-            scratch.mkdir(parents=True, exist_ok=True)
-            if not (scratch / _MARK).exists() and (names := sorted(os.listdir(scratch))):
+            if scratch.exists() and not (scratch / _MARK).exists() and (names := sorted(os.listdir(scratch))):
                 raise ConfigError([f"{FLAG} {directory} has other files, such as {names[0]}; choose a new directory"])
-            (scratch / _MARK).touch()
+            if not is_dry_run:
+                scratch.mkdir(parents=True, exist_ok=True)
+                (scratch / _MARK).touch()
     except OSError as error:
         raise ConfigError([str(error)]) from None
     return scratch
 
 
-def _start_over(args: Namespace, scratch: Path) -> None:
-    """Keep the run from resuming its real checkpoints, and redirect the outputs that its YAML files set."""
-    import yaml
-
-    files = {name: yaml.safe_load(_text_of(path)) for name in OVERRIDE_FILES if (path := option(args, name))}
-    groups = {name: list(_overrides_in(content)) for name, content in files.items()}
-    all_options = [vars(args), *(overrides for group in groups.values() for _, overrides in group)]
+def _start_over(args: Namespace, scratch: Path, copies: Path) -> None:
+    """Keep the run from resuming its real checkpoints, and redirect the outputs of its YAML files in their `copies`."""
+    files = {name: OverrideFile(path) for name in OVERRIDE_FILES if (path := option(args, name))}
+    all_options = [vars(args), *(overrides for file in files.values() for _, overrides in file.overrides)]
     saves = [options[name] for options in all_options for name in ("save", "critic_save") if options.get(name)]
     saves += [critic_directory(path) for path in saves]
     can_start_over = bool(args.ref_load) or option(args, "megatron_to_hf_mode") == "bridge"
     if can_start_over:
         vars(args).update(dict.fromkeys(_resuming_options(vars(args), saves)))
-    for name, content in files.items():
-        before = yaml.safe_dump(content, sort_keys=False)
-        for owner, overrides in groups[name]:
+    for name, file in files.items():
+        for owner, overrides in file.overrides:
             for key in _resuming_options(overrides, saves) if can_start_over else ():
                 del overrides[key]  # The role then has the command line's.
             _move(overrides, scratch / owner)
-        if (text := yaml.safe_dump(content, sort_keys=False)) != before:
-            write_atomically(path := scratch / f"{name}.yaml", text)
-            setattr(args, name, str(path))
+        setattr(args, name, file.write_changes(copies / f"{name}.yaml"))
 
 
-def _text_of(path: str) -> str:
-    return base64.b64decode(path.removeprefix(_INLINE)).decode() if path.startswith(_INLINE) else Path(path).read_text()
-
-
-def _overrides_in(node: object) -> Iterator[tuple[str, _Options]]:
-    """Yield (folder in the scratch directory, overrides) for each set of option overrides in a parsed YAML file."""
-    if isinstance(node, dict):
-        for key in ("overrides", "args"):
-            if isinstance(node.get(key), dict):
-                yield node["role"] if node.get("role") in ("actor", "critic") else "servers", node[key]
-        node = list(node.values())
-    for child in node if isinstance(node, list) else ():
-        yield from _overrides_in(child)
-
-
-def _resuming_options(options: _Options, saves: Sequence[str]) -> list[str]:
+def _resuming_options(options: Options, saves: Sequence[str]) -> list[str]:
     """Return the names of the options with which the script would resume from a checkpoint that it has saved itself.
 
     That checkpoint changes while the real run goes on, and its rollout may be beyond --num-rollout.
@@ -159,7 +132,7 @@ def _move_outputs(args: Namespace, scratch: Path) -> None:
         args.wandb_mode = "disabled" if args.wandb_mode == "disabled" else "offline"
 
 
-def _move(options: _Options, scratch: Path) -> None:
+def _move(options: Options, scratch: Path) -> None:
     """Redirect the output paths among `options` into `scratch`. This is idempotent."""
     for key, value in options.items():
         name = listed_name(key.replace("-", "_"))
@@ -191,7 +164,7 @@ def _check_the_rest(args: Namespace) -> None:
         raise ConfigError([f"{problem}; let the framework start its own, or leave out {FLAG}"])
     for key, value in vars(args).items():
         is_path = isinstance(value, str) and value.startswith(("/", "./", "../", "~/")) and not key.endswith("endpoint")
-        if is_path and listed_name(key) not in READ | WRITTEN.keys() | {"scratch_dir"}:
+        if is_path and listed_name(key) not in READ | WRITTEN.keys() | {"scratch_dir", "run_dir"}:
             logger.warning(
                 "%s does not know the option %s, and leaves it at %s. The run may write there.", FLAG, key, value
             )

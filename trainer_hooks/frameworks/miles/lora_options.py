@@ -29,7 +29,9 @@ def separate_base_model(args: Namespace, given_load: str | None) -> None:
     base = {name: getattr(args, name) for name in _BASE_OPTIONS}
     if tracks_adapters(given_load) and not (args.finetune and option(args, "lora_adapter_path")):
         base["ckpt_step"] = None
-        if load := initial_load(args):  # The run began with it while `given_load` was empty.
+        if (load := initial_load(args)) and not tracks_adapters(
+            load
+        ):  # The run began with it while `given_load` was empty.
             base["load"] = load
         args.load = given_load
         args.start_rollout_id = None

@@ -24,6 +24,7 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot, chec
 from trainer_hooks.cells.ranks.state import weight_values
 from trainer_hooks.frameworks.checkpoints import adapters
 from trainer_hooks.frameworks.checkpoints.directories import path_of, track
+from trainer_hooks.frameworks.checkpoints.optimizer_options import keeping_options
 from trainer_hooks.frameworks.miles.lora_options import adapter_checkpoint
 from trainer_hooks.frameworks.miles.push import PushingRank
 from trainer_hooks.frameworks.settings import Settings
@@ -120,7 +121,8 @@ class LoraRank(PushingRank):
         check_digest(file, adapters.read_manifest(checkpoint)["digests"][dist.get_rank()])
         state = torch.load(file, map_location=_on_own_device, weights_only=True)
         del state["sleeps"]  # This entry matters only at the end of a heal.
-        self.load_state(state)
+        with keeping_options(self.optimizer, self.opt_param_scheduler):
+            self.load_state(state)
 
 
 def _pass_on_per_token_loss(args: Namespace) -> None:

@@ -12,7 +12,7 @@ import re
 import sys
 from typing import TYPE_CHECKING, Any
 
-from megatron_rollout.config.flags import ConfigError, count, natural, option_group, positive
+from megatron_rollout.config.flags import ConfigError, natural, option_group, positive
 from megatron_rollout.model.hf_config import Architecture, read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from trainer_hooks.frameworks.server_protocols import ServerGroupConfig
 
 BACKEND = "megatron"
+RUN_DIR = "--run-dir"
 TRUST_STEP = "--trust-training-step"
 
 #: The --sglang-* options that the frameworks read themselves.
@@ -37,6 +38,13 @@ _MAY_ASK_FOR_CELLS = (CELLS, "--ft-components")
 
 def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     """Add the options of Megatron rollouts and trainer cells to the framework's parser."""
+    add = option_group(parser, "The run")
+    run_dir = (
+        "Directory of this experiment's event log and checkpoints. The same one resumes it. This also turns on one trainer "
+        "cell, recovery saves, and lean steps and low-memory logprobs where they are safe"
+    )
+    add(RUN_DIR, str, run_dir, metavar="DIR")
+    add("--dry-run", None, "Print what the launch would load, save and turn on, and exit")
     add_engine_arguments(parser, entry_point="launcher")
     add_cell_arguments(parser)
     add_skipping_argument(parser)
@@ -44,6 +52,8 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
         "In nine of ten rollouts, omit the trainer's work that cannot change the gradient. Some metrics become sparse"
     )
     option_group(parser, "Work without a gradient")(LEAN, None, lean)
+    complete = f"Compute and log everything in every rollout, also with {RUN_DIR}"
+    option_group(parser, "Work without a gradient")("--no-lean-steps", None, complete)
     trust = "Allow the command's options with code that the plugin has not read. The start says what you vouch for"
     option_group(parser, "Your own code in the trainer")(TRUST_STEP, None, trust)
     for action in parser._actions:
@@ -53,7 +63,9 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
         if action.dest == "eval_global_batch_size" and any(text.startswith(_MAY_ASK_FOR_CELLS) for text in sys.argv):
             action.default = 0
     low_memory = "Compute the trainer's logprobs and entropy from the bfloat16 logits, so that longer samples fit"
-    option_group(parser, "Trainer memory")("--low-memory-logprobs", None, low_memory)
+    add = option_group(parser, "Trainer memory")
+    add("--low-memory-logprobs", None, low_memory)
+    add("--no-low-memory-logprobs", None, f"Let the framework compute the logprobs, also with {RUN_DIR}")
     add = option_group(parser, "Trials")
     add("--scratch-dir", str, "New directory that takes all outputs, so that a trial cannot change the real run")
     add = option_group(parser, "Megatron rollouts")
@@ -70,8 +82,11 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     add = option_group(parser, "Independent trainer cells")
     log = "Directory of the event log. An existing run there is resumed (default: runs/FRAMEWORK-DATE)"
     add("--output-dir", str, log)
-    between = "Also save every N rollouts. Such a checkpoint is not exported, and the next complete one replaces it"
-    add("--recovery-save-interval", count, between)
+    between = (
+        "Also save every N rollouts, or never with 0. Such a checkpoint is not exported, and the next complete one replaces "
+        f"it (default: with {RUN_DIR}, the interval that loses the least time)"
+    )
+    add("--recovery-save-interval", natural, between)
     add = option_group(parser, "Advanced: trainer cells")
     restarts = "Automatic restarts from the same checkpoint after a failure that the trainer cells cannot absorb"
     add("--max-run-restarts", natural, restarts, 6)

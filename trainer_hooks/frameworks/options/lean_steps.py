@@ -9,19 +9,19 @@ from __future__ import annotations
 import enum
 import importlib
 import re
-import sys
 from argparse import Namespace
 from collections.abc import Mapping
 
-from trainer_hooks.frameworks.checkpoints.roles import options_by_role
 from trainer_hooks.frameworks.init_hooks import add_init_hook
 from trainer_hooks.frameworks.options.rules import CELLS
 from trainer_hooks.frameworks.options.zero_advantages import skip_obstacles, trainer_functions
 from trainer_hooks.frameworks.settings import Settings, option
-from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED, SKIP
+from trainer_hooks.samples.zero_advantages import LEAN, OF_TRAINED
 
 #: One in so many rollouts is complete. It must stay below `limits.MEMORY`, so that the hang timeouts remember one.
 COMPLETE_EVERY = 10
+#: A launch's first rollouts compile kernels. The one after them is complete too, so that the gain can be measured early.
+WARM_UP_ROLLOUTS = 3
 #: The functions of these options get neither the reference model's logprobs nor the batch.
 _BLIND_TO_REFERENCE = ("--custom-tis-function-path", "--custom-pg-loss-reducer-function-path")
 _FLAG = re.compile(r"--[\w-]+")
@@ -44,7 +44,8 @@ type Needs = Mapping[Work, list[str]]
 
 def is_lean(rollout_id: int, first_rollout_id: int) -> bool:
     """Return whether a rollout is lean, given the first rollout that the policy trains in this launch."""
-    return (rollout_id - first_rollout_id) % COMPLETE_EVERY != 0
+    position = rollout_id - first_rollout_id
+    return position % COMPLETE_EVERY != 0 and position != WARM_UP_ROLLOUTS
 
 
 def omitted(needs: Needs) -> list[Work]:
@@ -150,7 +151,12 @@ def describe(needs: Needs) -> str:
     sentences = [f"{LEAN} omits nothing in this run."]
     if omitted_work := _listed([work.value for work in omitted(needs)]):
         sentences = [f"{LEAN} omits {omitted_work} in {COMPLETE_EVERY - 1} of {COMPLETE_EVERY} rollouts."]
-    sentences += [f"It keeps {work.value} because of {_listed(options)}." for work, options in needs.items() if options]
+    return " ".join(filter(None, [*sentences, describe_kept(needs)]))
+
+
+def describe_metrics(needs: Needs) -> str:
+    """Return the sentences on the metrics that lean rollouts lack or rename, or "" if there are none."""
+    sentences = []
     if examples := [_LEFT_OUT[work] for work in omitted(needs) if work in _LEFT_OUT]:
         sentences.append(f"Only complete rollouts log the metrics of an omitted pass, such as {_listed(examples)}.")
     if Work.ZEROS in omitted(needs):
@@ -161,18 +167,18 @@ def describe(needs: Needs) -> str:
     return " ".join(sentences)
 
 
+def describe_kept(needs: Needs) -> str:
+    """Return the sentences that say why lean rollouts keep some work, or "" if they keep none."""
+    return " ".join(f"It keeps {work.value} because of {_listed(flags)}." for work, flags in needs.items() if flags)
+
+
 def _listed(names: list[str]) -> str:
     return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
 
 
 def use_lean_steps(framework: str, args: Namespace) -> None:
-    """In a training step that may omit work, say what --lean-steps omits, and add both options' init hook."""
+    """In a training step that may omit work, add the init hook of --lean-steps and --skip-zero-advantages."""
     Settings(args).supports_lean_steps = True  # The hint of a run without the option reads this too.
     if not (args.lean_steps or args.skip_zero_advantages) or option(args, "debug_rollout_only"):
         return
-    if args.lean_steps:
-        announcement = describe(needs_of(framework, options_by_role(args)["actor"]))
-        if args.skip_zero_advantages:
-            announcement += f" {SKIP} omits its samples in every rollout."
-        print(announcement, file=sys.stderr)
     add_init_hook(framework, args, "trainer_hooks.frameworks.rank.lean_steps.install")

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from ray.actor import ActorHandle
+from torch.distributed.checkpoint.api import CheckpointException
 
 from megatron_rollout.runtime.fault_injection import fault_point
 from trainer_hooks.cells.memory import RankMemory, measure_rank
@@ -90,7 +91,13 @@ class StatefulRank(CellRank):
         return ChangedOptions(self.args)
 
     def save_model(
-        self, rollout_id: int, force_sync: bool = False, *, keep_checkpoint: bool = False, for_recovery: bool = False
+        self,
+        rollout_id: int,
+        force_sync: bool = False,
+        *,
+        keep_checkpoint: bool = False,
+        for_recovery: bool = False,
+        may_fail: bool = False,
     ) -> SaveReport:
         """Save a checkpoint with the framework's `save_model`.
 
@@ -99,19 +106,31 @@ class StatefulRank(CellRank):
         Args:
             keep_checkpoint: Skip Megatron's checkpoint, and do only what follows it, such as an export.
             for_recovery: Write only Megatron's checkpoint, without exports or post-save hooks.
+            may_fail: Report a failed write instead of raising, if all ranks of the cell learn of it.
         """
         with self._onloaded("save"):
             fault_point("checkpoint")
             earlier = self._finalize(blocking=True)
             turned_off = [*_AFTER_CHECKPOINT * for_recovery, *["async_save"] * bool(force_sync or earlier.failure)]
             self.keeps_checkpoint = keep_checkpoint
-            if not keep_checkpoint:
-                self._writes = rollout_id
-                if self.role == "actor" and has_moved(self.args, rollout_id):
-                    save_reference(self.args, rollout_id, self.model, self._backups())
-            with _without(self.args, turned_off), _hide_overwrite_warning(for_recovery):
-                super().save_model(rollout_id, force_sync=force_sync)  # type: ignore[misc]
+            self._use_policy()
+            try:
+                if not keep_checkpoint:
+                    self._writes = rollout_id
+                    if self.role == "actor" and has_moved(self.args, rollout_id):
+                        save_reference(self.args, rollout_id, self.model, self._backups())
+                with _without(self.args, turned_off), _hide_overwrite_warning(for_recovery):
+                    super().save_model(rollout_id, force_sync=force_sync)  # type: ignore[misc]
+            except (CheckpointException, OSError, RuntimeError) as error:  # torch reports some writes as RuntimeError.
+                if not (may_fail and (isinstance(error, CheckpointException) or dist.get_world_size() == 1)):
+                    raise
+                return earlier._replace(error=first_line(error))
             return SaveReport(earlier.complete | self._completed(), earlier.failure)
+
+    def _use_policy(self) -> None:
+        """Put the policy's weights into the model, where a start or an aborted attempt may have left the reference's."""
+        if self.role == "actor" and self._active_model_tag != "actor":
+            self._switch_model("actor")
 
     def restore_reference(self) -> None:
         """Give the reference model the updates that it had got at the loaded checkpoint."""
@@ -129,9 +148,7 @@ class StatefulRank(CellRank):
         For quantized weights, only the scales are checked.
         """
         with self._onloaded("save"):
-            # An aborted attempt has left the reference model's weights loaded.
-            if self.role == "actor" and self._active_model_tag != "actor":
-                self._switch_model("actor")
+            self._use_policy()
             weights = [weight for chunk in self.model for weight in replicated_weights(chunk)]
             return all(weight.isfinite().all() for weight in weights if weight.element_size() > 1)
 

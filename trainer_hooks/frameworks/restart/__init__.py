@@ -2,7 +2,7 @@
 
 `launches.py` has all that the launcher calls, and `policy.py` decides. `losses.py` reads the error and `progress.py` the
 event log and the checkpoints. `relaunch.py` replaces the process, and passes on a `frameworks.restart_state.RestartState`.
-`start_clock.py` ends a start that hangs.
+`start_clock.py` ends a start that hangs. Every error and every stop goes through `exit_path.py`, which first saves.
 
 Terms:
     launch: One execution of the training script. A user or a scheduler begins the first, and each restart another.

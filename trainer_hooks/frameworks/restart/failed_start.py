@@ -13,7 +13,6 @@ from trainer_hooks.cells.supervision.health import first_line, node_of_actor
 from trainer_hooks.events.log import LogInUse
 from trainer_hooks.frameworks.driver.run import Run, run_of
 from trainer_hooks.frameworks.restart.losses import StartFailed, is_refusal, names_an_option
-from trainer_hooks.frameworks.restart.start_clock import start_clock
 from trainer_hooks.frameworks.restart_state import RestartState
 
 logger = logging.getLogger(__name__)
@@ -21,7 +20,6 @@ logger = logging.getLogger(__name__)
 
 def note_failed_start(args: Namespace, error: Exception) -> Exception:
     """Return a `StartFailed` if the script has raised `error` in its start, and a restart may help. Otherwise `error`."""
-    start_clock.stop()
     if not ray.is_initialized() or (Run.current is not None and Run.current.has_begun):
         return error
     # The options of a restart have passed the framework's checks before, which an outage of the storage can make fail.

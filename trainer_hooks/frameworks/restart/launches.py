@@ -1,4 +1,4 @@
-"""What the launcher calls for a run with trainer cells: before its script starts, and after that script has failed."""
+"""What the launcher calls for a run with trainer cells: before its script starts, and after that script has ended."""
 
 from __future__ import annotations
 
@@ -9,14 +9,9 @@ import sys
 from argparse import Namespace
 from typing import Any, NoReturn
 
-from trainer_hooks.frameworks.checkpoints.directories import is_full
-from trainer_hooks.frameworks.checkpoints.roles import options_by_role
-from trainer_hooks.frameworks.driver.growth import MoreGpus
+from trainer_hooks.frameworks.restart.exit_path import end_launch
 from trainer_hooks.frameworks.restart.failed_nodes import avoid_failed_nodes
-from trainer_hooks.frameworks.restart.failed_start import note_failed_start
-from trainer_hooks.frameworks.restart.last_save import save_live_state
-from trainer_hooks.frameworks.restart.losses import fatal_loss
-from trainer_hooks.frameworks.restart.relaunch import grow, leave, restart
+from trainer_hooks.frameworks.restart.relaunch import leave
 from trainer_hooks.frameworks.restart.resize import fit_to_cluster
 from trainer_hooks.frameworks.restart.start_clock import start_clock
 from trainer_hooks.frameworks.restart.wandb_outage import outlast_wandb_outages
@@ -61,30 +56,7 @@ def _end_hung_start(error: Exception) -> NoReturn:
     leave(lambda: os._exit(1))
 
 
-def handle_failure(error: Exception) -> None:
-    """Restart the run if that can help after the script's `error`. Return if the caller should report `error` itself.
-
-    Raises:
-        SystemExit: A restart could help, but the run cannot have one. The message says what to do.
-    """
-    if not _cell_runs:
-        return
-    args = _cell_runs[-1]
-    if isinstance(error, MoreGpus):
-        grow()
-    failure = note_failed_start(args, error)
-    save_live_state(failure)
-    if fatal_loss(failure):
-        restart(args, failure)
-    _note_full_disk(args, error)
-    sys.stderr.write(RestartState.current().reminder)
-
-
-def _note_full_disk(args: Namespace, error: Exception) -> None:
-    """Add a note to `error` if the disk of a --save directory is full, because torch reports only a stream error."""
-    directories = [option(role_args, "save") for role_args in (args, *options_by_role(args).values())]
-    if full := next(filter(is_full, dict.fromkeys(filter(None, directories))), None):
-        error.add_note(
-            f"error: The disk of --save {full} is full. Free space there, or pass a --save on another disk. The same "
-            f"command with --output-dir {args.output_dir} then resumes from the last complete checkpoint."
-        )
+def handle_failure(error: BaseException | None, *, is_command: bool = True) -> None:
+    """Call `end_launch`, if this process has a run with trainer cells."""
+    if _cell_runs:
+        end_launch(_cell_runs[-1], error, is_command=is_command)

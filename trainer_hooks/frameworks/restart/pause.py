@@ -1,4 +1,4 @@
-"""The pause before a restart: `python pause.py SECONDS REMINDER COMMAND...` waits, and then executes the command.
+"""The pause before a restart: `python pause.py SECONDS REMINDER REQUEST COMMAND...` waits, and executes the command.
 
 The driver replaces its process with this program, so that the failed launch holds no GPU, port or memory meanwhile. It
 imports only the standard library, so no handler of Ray or of the framework can delay a signal.
@@ -12,12 +12,15 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 
-def before(command: Sequence[str], seconds: float, reminder: str) -> list[str]:
-    """Return a command that pauses and then executes `command`. If a signal ends the pause, it prints `reminder`."""
-    return [sys.executable, "-I", "-S", __file__, str(seconds), reminder.replace("\0", ""), *command]
+def before(command: Sequence[str], seconds: float, reminder: str, request: str) -> list[str]:
+    """Return a command that pauses and then executes `command`. If a signal ends the pause, it prints `reminder`.
+
+    The pause is cut short if `megatron-rollout stop` touches the file `request`, so that the command can obey it.
+    """
+    return [sys.executable, "-I", "-S", __file__, str(seconds), reminder.replace("\0", ""), request, *command]
 
 
-def _pause(seconds: float, reminder: str, command: Sequence[str]) -> NoReturn:
+def _pause(seconds: float, reminder: str, request: str, command: Sequence[str]) -> NoReturn:
     def end(number: int, _: object) -> NoReturn:
         message = f"{signal.Signals(number).name} has ended the run before its restart.\n{reminder}"
         os.write(2, os.fsencode(message))  # The signal may have interrupted a `print`, which is not reentrant.
@@ -29,9 +32,18 @@ def _pause(seconds: float, reminder: str, command: Sequence[str]) -> NoReturn:
     until = time.strftime("%H:%M:%S", time.localtime(time.time() + seconds))
     reason = "in case an outage has made the start fail"
     print(f"The restart waits for {seconds / 60:g} min, until {until}, {reason}.", file=sys.stderr, flush=True)
-    time.sleep(seconds)
+    deadline, touched_at = time.monotonic() + seconds, _touched_at(request)
+    while (left_s := deadline - time.monotonic()) > 0 and _touched_at(request) in (touched_at, None):
+        time.sleep(min(left_s, 1.0))
     os.execv(command[0], list(command))
 
 
+def _touched_at(path: str) -> int | None:
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return None
+
+
 if __name__ == "__main__":
-    _pause(float(sys.argv[1]), sys.argv[2], sys.argv[3:])
+    _pause(float(sys.argv[1]), sys.argv[2], sys.argv[3], sys.argv[4:])

@@ -24,6 +24,8 @@ from trainer_hooks.frameworks.restart.losses import failure_of
 from trainer_hooks.frameworks.restart.policy import decide
 from trainer_hooks.frameworks.restart.progress import progress_of
 from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.stop import REQUEST, STOPPED
+from trainer_hooks.stop.listener import listener
 
 #: The environment at launch. Trackers such as wandb later add the addresses of helpers that do not survive a restart.
 _ENVIRONMENT = dict(os.environ)
@@ -31,8 +33,11 @@ _ENVIRONMENT = dict(os.environ)
 _EXIT_S = 60.0
 
 
-def restart(args: Namespace, error: Exception) -> NoReturn:
+def restart(args: Namespace, error: Exception, log: Callable[[bool], None] = lambda restarts: None) -> NoReturn:
     """Run this process's command again, so that it resumes from the last checkpoint, or starts over before the first.
+
+    Args:
+        log: Called with whether the run restarts, before it does or ends.
 
     Raises:
         SystemExit: The run can do neither, or has used up its restarts. The message says what to do.
@@ -40,12 +45,14 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
     state = replace(RestartState.current(), output_dir=args.output_dir)
     failure = failure_of(error, save_traceback(error, args.output_dir))
     decision = decide(state, failure, progress_of(args), args.max_run_restarts)
+    log(decision.state is not None)
     if decision.state is None:
         raise SystemExit(f"error: {decision.message}")
     print(decision.message, file=sys.stderr)
     command = _command(state)
     if decision.pause_minutes:
-        command = pause.before(command, 60 * decision.pause_minutes, decision.state.reminder)
+        request = os.path.join(args.output_dir, REQUEST)
+        command = pause.before(command, 60 * decision.pause_minutes, decision.state.reminder, request)
     _replace_process(command, decision.state.variables())
 
 
@@ -65,6 +72,8 @@ def _replace_process(command: list[str], variables: dict[str, str]) -> NoReturn:
     """End the cells and the Ray job, and execute `command` in this process with additional environment `variables`."""
 
     def execute() -> NoReturn:
+        if listener.cause:  # A signal has come while the exit handlers ran.
+            os._exit(STOPPED)
         for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2}:
             with contextlib.suppress(OSError):
                 os.set_inheritable(descriptor, False)  # Native libraries leave their sockets inheritable.

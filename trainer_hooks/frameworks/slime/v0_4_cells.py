@@ -32,6 +32,7 @@ from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.batches import Splitter
 from trainer_hooks.frameworks.slime.cells import SlimeCells, install_cells
 from trainer_hooks.frameworks.slime.v0_4 import watch_servers
+from trainer_hooks.stop.listener import listener
 
 _SPLITTER = Splitter(batch_builder, batch_builder.BatchBuilder.split_by_dp)
 
@@ -229,7 +230,8 @@ def _end_cells_first() -> None:
     def close_after_cells(original: Original, startup: object, **options: object) -> None:
         """End the cells before slime 0.4.0 releases their GPUs, which would look like the death of all."""
         try:
-            if isinstance(error := sys.exception(), Exception):  # The launcher sees it only after the cells' end.
+            if (error := sys.exception()) is not None:  # The launcher sees it only after the cells' end.
+                listener.begin_exit()
                 save_live_state(error)
             for group in _Cells.running[::-1]:
                 group._end()

@@ -63,7 +63,7 @@ class _World(World):
         """Do what slime's train.py does. The first driver's cell dies at the first training after a checkpoint."""
         group, _, rollout = self._start(args)
         group.run.log.listeners.append(self._note)
-        while len(self.completed) < _CHECKPOINTS or group.run.advisor.costs is None:
+        while len(self.completed) < _CHECKPOINTS or group.run.save_timer.costs is None:
             self._enter("generate")
             kernel.sleep(GENERATE_S)
             self._enter("train")
@@ -75,7 +75,7 @@ class _World(World):
                 self._enter("save")
                 group.save_model(rollout, force_sync=self.failed_at is None)
             rollout += 1
-        self.costs = group.run.advisor.costs
+        self.costs = group.run.save_timer.costs
         self.finished = True
 
     def _note(self, event):

@@ -1,0 +1,199 @@
+"""What --run-dir makes of a script's command line, which features it turns on, and what the plan says."""
+
+import sys
+from argparse import Namespace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import yaml
+from saving_runs import Script
+from test_lean_steps import options
+
+from megatron_rollout.config.flags import ConfigError
+from trainer_hooks.frameworks.checkpoints import resume
+from trainer_hooks.frameworks.checkpoints.directories import TRACKER
+from trainer_hooks.frameworks.checkpoints.initial_weights import given_directories, initial_load
+from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
+from trainer_hooks.frameworks.launcher import defaults
+from trainer_hooks.frameworks.launcher.plan import Plan
+from trainer_hooks.frameworks.launcher.run_dir import check_save, expand_command_line
+from trainer_hooks.frameworks.launcher.step_gate import UnreadCode
+from trainer_hooks.frameworks.releases.installed import Installed
+from trainer_hooks.frameworks.settings import Settings, describe_optimizer
+
+
+@pytest.fixture
+def expand(tmp_path, monkeypatch):
+    """`old` has a checkpoint, and `sft` a converted model. Return a function that expands a command with `--run-dir run`."""
+    monkeypatch.chdir(tmp_path)
+    for name, latest in (("old", "7"), ("sft", "release")):
+        Path(name).mkdir()
+        Path(name, TRACKER).write_text(latest)
+
+    def expand(command, diff="--run-dir run"):
+        monkeypatch.setattr(sys, "argv", ["train.py", *f"{command} {diff}".split()])
+        passed_over = expand_command_line()
+        expanded = [*sys.argv]
+        assert expand_command_line() is None and sorted(sys.argv) == sorted(expanded), "a second parse changes nothing"
+        return passed_over
+
+    return expand
+
+
+def last(flag):
+    return (given_directories(flag) or [None])[-1]
+
+
+@pytest.mark.parametrize(
+    ("script", "begins_with", "passes_over"),
+    [
+        ("--ref-load base --load old --save old", None, True),
+        ("--megatron-to-hf-mode bridge --load old --save old", None, True),
+        ("--ref-load base --load=new --save=new", None, False),
+        ("--load old --save old", "old", False),
+        ("--ref-load base --load sft --save sft", "sft", False),
+        ("--ref-load base --load sft --save new", "sft", False),
+        ("--ref-load base --load old", "old", False),
+        ("--ref-load base", None, False),
+        ("--ref-load base --load old --save old --save run/checkpoints", "old", False),
+        ("--ref-load base --load old --save old --load run/checkpoints --save run/checkpoints", None, False),
+        ("--ref-load base --load sft --save new --load run/checkpoints --save run/checkpoints", "sft", False),
+        ("--ref-load base --load sft --load=", None, False),
+    ],
+)
+def test_the_run_saves_and_resumes_in_its_directory_and_begins_as_the_script_would(
+    expand, tmp_path, script, begins_with, passes_over
+):
+    assert expand(script) == (Path("old/iter_0000007") if passes_over else None)
+    assert last("--load") == last("--save") == str(tmp_path / "run/checkpoints") and last("--output-dir") == "run"
+    assert initial_load(Namespace()) == begins_with and not Path("run").exists()
+
+
+def test_explicit_options_win_and_the_others_keep_their_order(expand):
+    expand("--lr 1 --eval-prompt-data a b --save x --seed -1 --num-trainer-cells 2 --save-interval 5")
+    assert " ".join(sys.argv).startswith("train.py --lr 1 --eval-prompt-data a b --seed -1 --num-trainer-cells 2")
+    assert (given_directories("--num-trainer-cells"), given_directories("--save-interval")) == (["2"], ["5"])
+    expand("")
+    assert (last("--num-trainer-cells"), last("--save-interval")) == ("1", str(ONLY_AT_THE_END))
+    expand("--use-fault-tolerance --ft-components train rollout")
+    assert last("--num-trainer-cells") is None
+
+
+@pytest.mark.parametrize(
+    ("command", "added"),
+    [
+        ("--load old --save old --output-dir x", []),
+        ("--num-trainer-cells 1 --save x --save-interval 2", []),
+        ("--num-trainer-cells 1 --save x", ["--save-interval", str(ONLY_AT_THE_END)]),
+    ],
+)
+def test_a_command_without_the_option_keeps_its_meaning(expand, command, added):
+    expand(command, diff="")
+    assert sys.argv[1:] == command.split() + added
+
+
+@pytest.mark.parametrize(
+    ("command", "part"),
+    [
+        ("--output-dir other", "leave out --output-dir other"),
+        ("--ref-load base --load old --save old --ckpt-step 3", "--ckpt-step 3 refers to the script's own checkpoints"),
+        ("--megatron-config-path missing.yaml", "no such file"),
+    ],
+)
+def test_a_contradiction_is_refused(expand, command, part):
+    with pytest.raises(ConfigError, match=part):
+        expand(command)
+
+
+def test_a_run_that_has_begun_can_roll_back_beside_the_scripts_old_checkpoints(expand):
+    Path("run").mkdir()
+    Path("run/events.jsonl").touch()
+    assert expand("--ref-load base --load old --save old --ckpt-step 3 --output-dir ./run") is None
+    assert last("--ckpt-step") == "3" and initial_load(Namespace()) is None
+
+
+def test_a_save_from_the_custom_config_is_refused():
+    with pytest.raises(ConfigError, match="cannot replace the `save` in --custom-config-path, which is x"):
+        check_save(Namespace(run_dir="run", scratch_dir=None, save="x"))
+
+
+@pytest.mark.parametrize(("load", "kept"), [("old", None), ("sft", "sft")])
+def test_a_critic_does_not_save_or_resume_where_the_script_says(expand, load, kept):
+    expand(f"--critic-load {load} --critic-save old")
+    assert (last("--critic-load"), last("--critic-save")) == (kept, None)
+    role = {"role": "critic", "overrides": {"load": load, "save": "old", "lr": 1}}
+    Path("roles.yaml").write_text(yaml.safe_dump({"megatron": [role]}))
+    for more in ("--dry-run", ""):
+        expand(f"--megatron-config-path roles.yaml {more}")
+        (copied,) = yaml.safe_load(Path(last("--megatron-config-path")).read_text())["megatron"]
+        assert copied["overrides"] == {"lr": 1} | ({"load": kept} if kept else {})
+        assert Path("run").exists() == (not more)
+
+
+def defaults_of(monkeypatch, framework="slime", unread=((), ()), **given):
+    """Return why lean steps, low-memory logprobs and recovery saves are off."""
+    monkeypatch.setattr(defaults, "unread_code", lambda *_: UnreadCode(*unread))
+    plain = dict(run_dir="run", lean_steps=False, no_lean_steps=False, true_on_policy=False, save="run/checkpoints")
+    plain |= dict(low_memory_logprobs=False, no_low_memory_logprobs=False, recovery_save_interval=None)
+    args, installed = options(**plain | given), Installed(framework, "")
+    reasons = (
+        defaults.choose_lean_steps("slime", installed, args),
+        defaults.choose_low_memory_logprobs(framework, installed, args),
+        defaults.choose_recovery_saves(args),
+    )
+    saves = Settings(args).measures_recovery_interval or args.recovery_save_interval
+    assert [not reason for reason in reasons] == [args.lean_steps, args.low_memory_logprobs, bool(saves)]
+    return reasons
+
+
+@pytest.mark.parametrize(
+    ("given", "parts"),
+    [
+        ({}, ("", "", "")),
+        (dict(run_dir=None), ("neither --run-dir", "neither --run-dir", "neither --run-dir")),
+        (dict(run_dir=None, lean_steps=True, low_memory_logprobs=True, recovery_save_interval=2), ("", "", "")),
+        (dict(no_lean_steps=True, no_low_memory_logprobs=True, recovery_save_interval=0), ("--no-", "--no-", "0")),
+        (dict(framework="miles"), ("", "have not run on a GPU", "")),
+        (dict(unread=(("model.py",), ()), trust_training_step=True), ("not read: model.py", "not read: model.py", "")),
+        (dict(custom_tis_function_path="own.tis"), ("", "--custom-tis-function-path", "")),
+        (dict(rollout_top_p=0.9), ("", "--rollout-top-p 0.9", "")),
+        (dict(qk_clip=True), ("because of --qk-clip", "", "")),
+        (dict(deterministic=True), ("deterministic", "", "")),
+        (dict(rollout_global_dataset=True, data_source_path="own.Source"), ("", "", "--data-source-path")),
+        (dict(num_rollout=0), ("trains nothing",) * 3),
+    ],
+)
+def test_a_feature_is_on_unless_something_speaks_against_it(monkeypatch, given, parts):
+    reasons = defaults_of(monkeypatch, **given)
+    assert [part in reason and bool(part) == bool(reason) for part, reason in zip(parts, reasons, strict=True)] == [
+        True
+    ] * 3, reasons
+
+
+def test_the_plan_of_a_resume_changes_no_file(tmp_path):
+    script = Script(tmp_path, use_critic=True, num_rollout=10, save_hf=f"{tmp_path}/hf")
+    script.run_in_cells(5)
+    before = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
+    args = script.parse()
+    vars(args).update(num_trainer_cells=1, scratch_dir=None, lean_steps=False, true_on_policy=False)
+    plan = Plan("slime", "slime 1", Path("old/iter_0000007"), "it is so", "it is so", "it is so")
+    plan.loads(resume.preview_start(args))
+    lines = plan.describe(args).replace(str(tmp_path), "").splitlines()
+    rows = {title.strip(): text.strip() for title, _, text in (line.partition(":") for line in lines[1:])}
+    assert len(lines) == 13, "the longest plan also has changed options and the metrics of lean steps"
+    assert rows["Run"] == "/output, which resumes" and rows["Trains"] == "rollouts 4 to 9"
+    assert (
+        rows["Loads"] == "the checkpoint /save/iter_0000003; for the critic, the checkpoint /save_critic/iter_0000003"
+    )
+    assert rows["Saves"] == "to /save and /save_critic: every 2 rollouts, after the last rollout, at a stop or an error"
+    assert rows["Does not load"].endswith("add --save /save") and rows["Lean steps"] == "off, because it is so"
+    assert before == {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
+
+
+def test_values_that_the_ranks_derive_are_no_changes():
+    given = dict(lr=1.0, num_rollout=10, rollout_batch_size=4, n_samples_per_prompt=4, global_batch_size=8)
+    given |= dict(critic_lr=1.0, weight_decay_incr_style="constant", start_weight_decay=0.1)
+    described = [describe_optimizer(SimpleNamespace(**given, lr_decay_iters=steps)) for steps in (None, 20, 30)]
+    assert described[0] == described[1] != described[2]
+    assert described[0].keys() == {"--lr", "--num-rollout", "--lr-decay-iters", "--weight-decay-incr-style"}

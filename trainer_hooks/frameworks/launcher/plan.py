@@ -1,0 +1,151 @@
+"""The plan that a launch prints before it starts: what it loads, where and when it saves, and which features it has."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from argparse import Namespace
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from megatron_rollout import __version__
+from trainer_hooks.frameworks.checkpoints.directories import path_of
+from trainer_hooks.frameworks.checkpoints.identity import loaded_rollout
+from trainer_hooks.frameworks.checkpoints.optimizer_options import changed_options
+from trainer_hooks.frameworks.checkpoints.resume import Start
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.checkpoints.save_schedule import ONLY_AT_THE_END
+from trainer_hooks.frameworks.options.args import RUN_DIR, wants_megatron
+from trainer_hooks.frameworks.options.lean_steps import describe, describe_metrics, needs_of
+from trainer_hooks.frameworks.options.rules import ROLLOUTS
+from trainer_hooks.frameworks.settings import Settings, option
+from trainer_hooks.samples.zero_advantages import SKIP
+
+
+@dataclass
+class Plan:
+    """What the launcher has decided, beyond what the options show.
+
+    Attributes:
+        passed_over: The checkpoint from which the script alone would resume, and this run does not.
+        no_recovery_saves, no_lean_steps, no_low_memory: Why that feature is off, if it is.
+    """
+
+    framework: str
+    version: str
+    passed_over: Path | None = None
+    no_recovery_saves: str = ""
+    no_lean_steps: str = ""
+    no_low_memory: str = ""
+
+    def loads(self, start: Start) -> None:
+        """Record what the launch loads. `describe` needs that."""
+        self._start = start
+
+    def describe(self, args: Namespace) -> str:
+        """Return the plan of a launch with these options, in at most 15 lines."""
+        lines = [f"  {f'{title}:':<21}{text}" for title, text in self._rows(args, self._start)]
+        return "\n".join([f"The plan of this launch, with megatron-rollout {__version__} and {self.version}:", *lines])
+
+    def _rows(self, args: Namespace, start: Start) -> Iterator[tuple[str, str]]:
+        has_cells = args.num_trainer_cells is not None and not option(args, "debug_rollout_only")
+        yield "Run", _run(args, start, has_cells)
+        yield "Loads", "; for the critic, ".join(map(_loads, start.roles.values()))
+        if self.passed_over and not args.scratch_dir:
+            remedy = f"To begin the run from it, add --save {args.save}"
+            yield "Does not load", f"{self.passed_over}, which is from an earlier run of the script. {remedy}"
+        if has_cells and (changes := changed_options(start.roles)):
+            yield "Changes", changes
+        yield "Trains", _trains(args, start, has_cells)
+        yield "Saves", _saves(args, start, has_cells)
+        if has_cells:
+            yield "Recovery saves", _feature(self.no_recovery_saves) or _recovery_interval(args)
+        if exports := option(start.roles["actor"], "save_hf"):
+            when = "now, from the loaded checkpoint" if has_cells and start.is_finished else "with the script's saves"
+            yield "Exports", f"to {exports}, {when}"
+        yield from self._lean_steps(args)
+        yield "Low-memory logprobs", _feature(self.no_low_memory) or "on"
+        yield "Engine", _engine(args)
+        if has_cells:
+            directory = shlex.quote(os.path.abspath(args.output_dir))
+            yield "Dashboard", f"megatron-rollout view {directory}"
+            yield "To save and stop", f"megatron-rollout stop {directory}"
+
+    def _lean_steps(self, args: Namespace) -> Iterator[tuple[str, str]]:
+        if not args.lean_steps:
+            yield "Lean steps", _feature(self.no_lean_steps or "the warning above applies")
+            return
+        needs = needs_of(self.framework, options_by_role(args)["actor"])
+        skips = f" {SKIP} omits its samples in every rollout." if args.skip_zero_advantages else ""
+        yield "Lean steps", f"on. {describe(needs)}{skips}"
+        if metrics := describe_metrics(needs):
+            yield "Their metrics", metrics
+
+
+def _feature(why_off: str) -> str:
+    return f"off, because {why_off}" if why_off else ""
+
+
+def _run(args: Namespace, start: Start, has_cells: bool) -> str:
+    if not has_cells:
+        unused = (
+            f", and does not use --output-dir {args.output_dir}" if args.output_dir and not args.scratch_dir else ""
+        )
+        why = "--debug-rollout-only starts no trainer" if args.num_trainer_cells else f"the command has no {RUN_DIR}"
+        return f"without trainer cells, because {why}. It has no event log{unused}"
+    if start.starts_over:
+        return f"{args.output_dir}, which starts over, because it has no checkpoint"
+    return f"{args.output_dir}, which {'resumes' if start.resumes else 'is new'}"
+
+
+def _loads(role: Namespace) -> str:
+    load = option(role, "load") or option(role, "hf_checkpoint")
+    if (rollout := loaded_rollout(role)) is None:
+        return f"the weights in {load}"
+    has_no_optimizer = option(role, "no_load_optim") and not option(role, "lora_rank")
+    return f"the checkpoint {path_of(load, rollout)}{', without its optimizer' if has_no_optimizer else ''}"
+
+
+def _trains(args: Namespace, start: Start, has_cells: bool) -> str:
+    rollouts = option(args, "num_rollout")
+    if option(args, "debug_rollout_only") or rollouts == 0:
+        return "nothing"
+    if start.is_finished:
+        return f"nothing, because it has trained its {rollouts} rollouts. To go on, raise --num-rollout"
+    end = f"to {rollouts - 1}" if rollouts else f"to the end of --num-epoch {option(args, 'num_epoch')}"
+    text = f"rollouts {start.first_rollout} {end}"
+    if has_cells and (nodes := option(args, "actor_num_nodes")):
+        cells, gpus = args.num_trainer_cells, nodes * args.actor_num_gpus_per_node
+        text += f", in {_counted(cells, 'trainer cell')} of {_counted(gpus // cells, 'GPU')}"
+    return text
+
+
+def _saves(args: Namespace, start: Start, has_cells: bool) -> str:
+    directories = [option(role, "save") for role in start.roles.values()]
+    interval = option(args, "save_interval")
+    if not directories[0] or option(args, "debug_rollout_only") or option(args, "num_rollout") == 0:
+        return "nothing" if directories[0] else "nothing, because the run has no --save"
+    occasions = [f"every {_counted(interval, 'rollout')}"] if interval and interval != ONLY_AT_THE_END else []
+    occasions += ["after each epoch" if option(args, "num_epoch") else "after the last rollout"]
+    occasions += ["at a stop or an error"] * has_cells
+    without = ", without the optimizer (--no-save-optim)" if option(args, "no_save_optim") else ""
+    return f"to {' and '.join(filter(None, directories))}: {', '.join(occasions)}{without}"
+
+
+def _recovery_interval(args: Namespace) -> str:
+    if Settings(args).measures_recovery_interval:
+        return "after the first rollout, and then at the interval that loses the least time, by the measured durations"
+    return f"every {_counted(args.recovery_save_interval, 'rollout')}"
+
+
+def _engine(args: Namespace) -> str:
+    if option(args, "debug_train_only"):
+        return "none, because the run only trains"
+    if wants_megatron(args):
+        return "Megatron rollouts" + ", with --true-on-policy" * bool(args.true_on_policy)
+    return f"SGLang, because the command has no {ROLLOUTS}"
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"

@@ -1,0 +1,119 @@
+"""The one way in which a launch with trainer cells ends early: it saves, logs its cause, and restarts if that can help."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import signal
+import sys
+import threading
+from argparse import Namespace
+
+from megatron_rollout.patches import Original, wrapper_of
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.failures import save_traceback
+from trainer_hooks.frameworks.checkpoints.directories import is_full
+from trainer_hooks.frameworks.checkpoints.roles import options_by_role
+from trainer_hooks.frameworks.driver.growth import MoreGpus
+from trainer_hooks.frameworks.driver.live_groups import live_groups
+from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.restart.failed_start import note_failed_start
+from trainer_hooks.frameworks.restart.last_save import save_live_state
+from trainer_hooks.frameworks.restart.losses import fatal_loss
+from trainer_hooks.frameworks.restart.relaunch import grow, restart
+from trainer_hooks.frameworks.restart.start_clock import start_clock
+from trainer_hooks.frameworks.restart_state import RestartState
+from trainer_hooks.frameworks.settings import option
+from trainer_hooks.stop import STOPPED
+from trainer_hooks.stop.ending import Ending, log_ending
+from trainer_hooks.stop.listener import listener
+
+#: The signal handlers stay until the process ends, and the requests until the cells have.
+_signals, _requests = contextlib.ExitStack(), contextlib.ExitStack()
+
+
+def listen_for_stops(args: Namespace) -> None:
+    """Let Ctrl-C, SIGTERM and `megatron-rollout stop` lead to `end_launch`. Call this in the main thread."""
+    _signals.enter_context(listener.handling_signals())
+    _requests.enter_context(listener.accepting_requests(args.output_dir))
+    atexit.register(_requests.close)
+
+    @wrapper_of("ray", "init")
+    def init_and_keep_handler(original: Original, *arguments: object, **options: object) -> object:
+        """Keep our handler of SIGTERM, which Ray replaces with one that exits in the middle of a step."""
+        handler = signal.getsignal(signal.SIGTERM)
+        try:
+            return original(*arguments, **options)
+        finally:
+            if threading.current_thread() is threading.main_thread():
+                signal.signal(signal.SIGTERM, handler)
+
+
+def end_launch(args: Namespace, error: BaseException | None, *, is_command: bool) -> None:
+    """End a launch whose script has raised `error`, or has returned. Return if the caller should go on as it would alone.
+
+    Args:
+        is_command: Whether this process may be ended or run again.
+
+    Raises:
+        SystemExit: The command was stopped. Or a restart could help, but the run cannot have one.
+    """
+    listener.begin_exit()
+    start_clock.stop()
+    if error is None or (isinstance(error, SystemExit) and not error.code):
+        if live_groups and all(group.next_rollout < group.args.num_rollout for group in live_groups.values()):
+            _log(args, Ending("stopped", "its own script"))
+        return
+    failure = error
+    if is_command and isinstance(error, Exception) and not (listener.cause or isinstance(error, MoreGpus)):
+        failure = note_failed_start(args, error)
+    saved, unsaved = save_live_state(failure)
+    if cause := listener.cause_of(error):
+        if isinstance(error, Exception):
+            save_traceback(error, args.output_dir)
+        _log(args, ending := Ending("stopped", cause, saved, unsaved))
+        print(ending.describe(), file=sys.stderr)
+        if is_command:
+            raise SystemExit(STOPPED)
+        return
+    ending = Ending("failed", fatal_loss(failure) or first_line(error), saved, unsaved)
+    if outcome := ending.describe_save():
+        print(outcome, file=sys.stderr)
+    if is_command and isinstance(failure, Exception):
+        _restart_if_it_helps(args, failure, ending)
+    if Run.current is not None or RestartState.current().is_restart:  # A refused command leaves the run as it is.
+        _note_full_disk(args, error)
+        save_traceback(error, args.output_dir)
+        _log(args, ending)
+    sys.stderr.write(RestartState.current().reminder)
+
+
+def _restart_if_it_helps(args: Namespace, failure: Exception, ending: Ending) -> None:
+    def log(restarts: bool) -> None:
+        _log(args, Ending("restarting", ending.cause, ending.saved, ending.unsaved) if restarts else ending)
+        if restarts:
+            _requests.close()  # A later request is for the next launch.
+
+    if isinstance(failure, MoreGpus):
+        log(restarts=True)
+        grow()
+    if fatal_loss(failure):
+        restart(args, failure, log)
+
+
+def _log(args: Namespace, ending: Ending) -> None:
+    if Run.current is not None:
+        Run.current.end_launch(ending)
+    else:  # The cells open the log.
+        log_ending(args.output_dir, ending)
+
+
+def _note_full_disk(args: Namespace, error: BaseException) -> None:
+    """Add a note to `error` if the disk of a --save directory is full, because torch reports only a stream error."""
+    directories = [option(role_args, "save") for role_args in (args, *options_by_role(args).values())]
+    if full := next(filter(is_full, dict.fromkeys(filter(None, directories))), None):
+        elsewhere = "move --run-dir to" if option(args, "run_dir") else "pass a --save on"
+        error.add_note(
+            f"error: The disk of --save {full} is full. Free space there, or {elsewhere} another disk. The same "
+            f"command with --output-dir {args.output_dir} then resumes from the last complete checkpoint."
+        )
