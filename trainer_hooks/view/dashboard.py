@@ -19,6 +19,7 @@ from starlette.routing import Route
 
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
+from megatron_rollout.http.token_holders import has_token
 from trainer_hooks.events.formats import UnsupportedFormat
 from trainer_hooks.events.log import LogCorrupt, iter_events
 from trainer_hooks.events.log_summary import LogSummary
@@ -71,8 +72,7 @@ def routes(run: Path, token: str | None = None, *, open_logs: bool = True) -> li
 
 def require_token(request: Request, token: str | None, message: str) -> None:
     """Respond with 401 and `message` if `token` is set and the request does not carry it."""
-    scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
-    if token and not (scheme.lower() == "bearer" and secrets.compare_digest(credentials.encode(), token.encode())):
+    if token and not has_token(request.scope, [token]):
         raise HTTPException(401, message)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import resource
 import socket
 import threading
@@ -31,7 +30,7 @@ from megatron_rollout.http.limits import MAX_HEADER_BYTES
 from megatron_rollout.http.metrics import Metrics
 from megatron_rollout.http.partial_responses import partial_responses
 from megatron_rollout.http.protocol import JSONReply
-from megatron_rollout.http.token_holders import admit_token_holder
+from megatron_rollout.http.token_holders import admit_token_holder, has_token
 
 #: This is longer than clients keep idle connections (reqwest: 90 s), so they never reuse one that we have just closed.
 KEEP_ALIVE_S = 120
@@ -98,7 +97,7 @@ def _endpoint(
     frontend: Frontend, metrics: Metrics, path: str, handler: control.Handler
 ) -> Callable[[Request], Awaitable[Response]]:
     """Wrap a handler with the token check, error responses and metrics."""
-    accepted = [f"Bearer {token}".encode() for token in _tokens_for(path, frontend.settings)]
+    accepted = _tokens_for(path, frontend.settings)
     refusal = "a valid bearer token is required (Authorization: Bearer ...)"
     if path in ADMIN_ROUTES and frontend.settings.admin_token:
         refusal += "; send the admin token, whose file the launcher of slime or Miles names at its start"
@@ -106,8 +105,7 @@ def _endpoint(
     async def endpoint(request: Request) -> Response:
         started = time.perf_counter()
         try:
-            authorization = request.headers.get("authorization", "").encode("latin-1")
-            if accepted and not any(hmac.compare_digest(authorization, expected) for expected in accepted):
+            if accepted and not has_token(request.scope, accepted):
                 raise RequestError(401, refusal)
             response = await handler(frontend, request)
         except Exception as error:  # Every error becomes a response.

@@ -7,6 +7,7 @@ from frontend_support import FakeEngine, byte_level_tokenizer
 from megatron_rollout.distributed.ports import FrontendSettings, bind_socket
 from megatron_rollout.http.app import build_app, serve
 
+VALID = "Bearer secret", "bearer secret"
 FORM = {"content-type": "application/x-www-form-urlencoded"}
 REQUESTS = [
     ("GET", "/release_memory_occupation", {}, b"", 405),
@@ -27,9 +28,9 @@ def test_forgeable_requests_need_the_token(token):
     try:
         with httpx.Client(base_url=server.url, trust_env=False, timeout=60) as client:
             for method, path, headers, body, rejected in REQUESTS:
-                for given in (None, "Bearer", "Bearer None", "Bearer wrong", "Bearer secret"):
+                for given in (None, "Bearer", "Bearer None", "Bearer wrong", "Bearer SECRET", "Basic secret", *VALID):
                     sent = headers | ({"authorization": given} if given else {})
                     status = client.request(method, path, headers=sent, content=body).status_code
-                    assert status == (200 if token and given == "Bearer secret" else rejected), (path, given)
+                    assert status == (200 if token and given in VALID else rejected), (path, given)
     finally:
         server.stop()
