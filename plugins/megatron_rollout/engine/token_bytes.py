@@ -17,6 +17,7 @@ class TokenBytes:
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
         self.utf8 = functools.cache(self._utf8)
+        self.is_fallback = functools.cache(self._is_fallback)
 
     def decode(self, ids: Sequence[int], skip_special_tokens: bool) -> str:
         """Decode `ids` without the clean-up of spaces, which would make text depend on later tokens."""
@@ -34,12 +35,16 @@ class TokenBytes:
     def _utf8(self, token_id: int, first: bool = False) -> bytes:
         """Return a token's bytes, possibly part of a character. SentencePiece drops a space from the `first` token."""
         alone = self.decode((token_id,), skip_special_tokens=False)
-        if _REPLACEMENT in alone:
-            return _raw_bytes(self.tokenizer.convert_ids_to_tokens(token_id)) or alone.encode()
+        if _REPLACEMENT in alone and (raw := _raw_bytes(self.tokenizer.convert_ids_to_tokens(token_id))):
+            return raw
         if first:
             return alone.encode()
         twice = self.decode((token_id, token_id), skip_special_tokens=False)
         return twice[len(alone) :].encode()
+
+    def _is_fallback(self, token_id: int) -> bool:
+        """Return whether a token is one of SentencePiece's `<0xNN>`, which stand for single bytes."""
+        return len(self.utf8(token_id)) == 1 and self.tokenizer.convert_ids_to_tokens(token_id).startswith("<0x")
 
 
 def _raw_bytes(piece: str) -> bytes | None:

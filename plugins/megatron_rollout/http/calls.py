@@ -24,7 +24,7 @@ from starlette.responses import Response
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.engine.token_bytes import LONG_RESPONSE
 from megatron_rollout.http import protocol, tokenization
-from megatron_rollout.http.encoding import Pacer
+from megatron_rollout.http.encoding import GrowingRows, Pacer
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import ImageLoader
 from megatron_rollout.http.in_flight import EVERYTHING, Abort, Call, InFlight
@@ -67,6 +67,7 @@ class Sample:
         output: The engine's result, once the sample has finished.
         decoder: The incremental detokenizer of a streamed sample.
         offsets: Yields where each further token begins in the text, if the reply has that.
+        repeated: The lists that each event of a stream repeats, by field, or None unless the events are cumulative.
         begun, sent_tokens, sent_characters: Whether a stream has sent an event, and how much it has sent.
         nuclei, nucleus_logprobs: Each token's top-p nucleus as int32 bytes, and its logprob within that nucleus.
         deltas: Streamed tokens that `decode` has not processed yet.
@@ -84,6 +85,8 @@ class Sample:
     output: GenerationOutput | None = None
     decoder: tokenization.TextStream | None = None
     offsets: Iterator[int] | None = None
+    repeated: dict[str, GrowingRows] | None = None
+    reasoning: tokenization.ReasoningCounter = field(default_factory=tokenization.ReasoningCounter)
     begun: bool = False
     sent_tokens: int = 0
     sent_characters: int = 0
@@ -143,14 +146,6 @@ class Sample:
 def choice_seed(seed: int | None, index: int) -> int | None:
     """Derive the seed of a call's `index`-th sample, the same on every cell. The first uses `seed` itself."""
     return seed if seed is None or index == 0 else derive_seed(seed, index)
-
-
-async def in_turns[T](prompts: Iterable[T]) -> AsyncGenerator[T]:
-    """Yield the prompts of a call, and let the event loop run other calls between two prompts."""
-    for position, prompt in enumerate(prompts):
-        if position:
-            await asyncio.sleep(0)
-        yield prompt
 
 
 class Frontend:
@@ -219,7 +214,7 @@ class Frontend:
 
     async def json(self, request: Request) -> dict[str, Any]:
         """Return the request's JSON body, or raise RequestError with status 400, 408 or 413."""
-        body = await protocol.read_json_object(request, self.max_body_bytes, self.body_timeout_s)
+        body = await protocol.read_json_object(request, self.max_body_bytes, self.body_timeout_s, self._pacer)
         if FIELDS_PROBE in (body.get("text"), body.get("model")):
             sampling = body["sampling_params"] if isinstance(body.get("sampling_params"), dict) else ()
             raise RequestError(400, " ".join([FIELDS_PROBE, *body, *sampling]))
@@ -357,6 +352,7 @@ class Frontend:
         """
         for sample in samples:
             sample.decoder = tokenization.TextStream(self.tokens, sample.shown, self.client.architecture.eos_token_ids)
+            sample.repeated = collections.defaultdict(GrowingRows) if cumulative else None
 
         def pause_s() -> float:
             repeated = max(len(sample.ids) for sample in samples) if cumulative else 0

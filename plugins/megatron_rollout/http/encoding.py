@@ -13,7 +13,7 @@ import time
 from array import array
 from collections.abc import AsyncGenerator, Buffer, Callable, Iterable, Iterator
 from itertools import batched, islice
-from typing import Any
+from typing import Any, Self
 
 import orjson
 import pybase64
@@ -44,13 +44,36 @@ class Rows:
 
     def pieces(self) -> Iterator[bytes]:
         yield b"["
-        count, separator = 1, b""
+        yield from self._items()
+        yield b"]"
+
+    def _items(self, separator: bytes = b"") -> Iterator[bytes]:
+        count = 1
         while batch := list(islice(self._rows, count)):
             text, postponed = _with_gaps(batch)
             yield from _filled(separator + text[1:-1], postponed)
             count = max(1, min(16 * count, count * _ROWS_BYTES // len(text)))
             separator = b","
-        yield b"]"
+
+
+class GrowingRows(Rows):
+    """A JSON array that each event of a stream repeats. It keeps its text, so that each item is encoded once."""
+
+    def __init__(self) -> None:
+        super().__init__(())
+        self._length = 0
+        self._text = bytearray()
+
+    def grow(self, length: int, rows_from: Callable[[int], Iterable[Any]]) -> Self:
+        """Extend the array to `length` items for the next event. `rows_from(start)` returns those from `start` on."""
+        self._rows, self._length = iter(rows_from(self._length)), length
+        return self
+
+    def _items(self, separator: bytes = b"") -> Iterator[bytes]:
+        yield from sliced(bytes(self._text))
+        for piece in super()._items(b"," if self._text else b""):
+            self._text += piece
+            yield piece
 
 
 class Base64:

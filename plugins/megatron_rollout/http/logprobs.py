@@ -7,7 +7,7 @@ fields are `Rows` and `Base64`, which are formatted while the reply is sent.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, repeat
 from typing import Annotated, Any, Literal
 
@@ -139,7 +139,7 @@ def logprob_fields(
     fields: dict[str, Any] = {}
     output = sample.output
     sampling = sample.request.sampling
-    logprobs: Iterable[float | None] = sample.logprobs
+    logprobs: Sequence[float | None] = sample.logprobs
     if top_p_ids:
         fields |= lazy_top_p_fields(sample.nuclei)
         logprobs = sample.nucleus_logprobs  # slime's trainer renormalizes over the nucleus too.
@@ -153,16 +153,27 @@ def logprob_fields(
     if not asked.return_logprob:
         return fields
     texts = tokens if asked.return_text_in_logprobs else None
-    fields["output_token_logprobs"] = _long_entries(sample.ids, logprobs, texts)
+    fields |= _per_token(
+        sample, "output_token_logprobs", lambda start: _long_entries(sample.ids[start:], logprobs[start:], texts)
+    )
     fields["output_token_logprobs_length"] = len(sample.ids)
     flat = asked.return_flat_raw_output_top_logprobs or (score_centering and not asked.return_text_in_logprobs)
     if asked.top_logprobs_num and flat:
         fields |= {} if output is None else _packed_top_fields(output, asked)
     elif asked.top_logprobs_num:
-        fields["output_top_logprobs"] = Rows(entries(top, texts) for top in sample.tops)
+        fields |= _per_token(
+            sample, "output_top_logprobs", lambda start: (entries(top, texts) for top in sample.tops[start:])
+        )
     if output is not None:
         fields |= lazy_prompt_fields(output, sampling.prompt_scoring, asked, texts)
     return fields
+
+
+def _per_token(sample: Sample, field: str, rows_from: Callable[[int], Iterable[Any]]) -> dict[str, Rows]:
+    """Return a field with an item for each generated token. `rows_from(start)` returns those from `start` on."""
+    if sample.repeated is None:
+        return {field: Rows(rows_from(0))}
+    return {field: sample.repeated[field].grow(len(sample.ids), rows_from)}
 
 
 def entries(row: Row, texts: TokenText | None) -> list[tuple[float | None, int, str | None]]:
@@ -170,12 +181,12 @@ def entries(row: Row, texts: TokenText | None) -> list[tuple[float | None, int, 
     return [(logprob, token, None if texts is None else texts.text(token)) for token, logprob in row]
 
 
-def _long_entries(ids: Sequence[int], logprobs: Iterable[float | None], texts: TokenText | None) -> Rows:
+def _long_entries(ids: Sequence[int], logprobs: Iterable[float | None], texts: TokenText | None) -> Iterator[Any]:
     """Lazily format a prompt's or a response's tokens as SGLang's `[logprob, token id, text or null]` entries.
 
     Without `texts`, no Python code runs per token.
     """
-    return Rows(zip(logprobs, ids, repeat(None, len(ids)) if texts is None else map(texts.text, ids), strict=True))
+    return zip(logprobs, ids, repeat(None, len(ids)) if texts is None else map(texts.text, ids), strict=True)
 
 
 def top_rows(output: GenerationOutput, top_k: int) -> Iterator[Row]:
@@ -208,7 +219,8 @@ def lazy_prompt_fields(
     fields: dict[str, Any] = {"input_token_logprobs": []}
     if output.prompt_logprobs is not None:
         prompt_logprobs = chain([None], map(json_logprob, output.prompt_logprobs[scoring.start :]))
-        fields["input_token_logprobs"] = _long_entries(output.prompt_ids[scoring.start - 1 :], prompt_logprobs, texts)
+        ids = output.prompt_ids[scoring.start - 1 :]
+        fields["input_token_logprobs"] = Rows(_long_entries(ids, prompt_logprobs, texts))
     if top_k := asked.top_logprobs_num:
         if asked.return_flat_raw_top_logprobs:
             flat = [output.prompt_top_ids], [output.prompt_top_logprobs]

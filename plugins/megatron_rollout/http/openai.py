@@ -12,9 +12,8 @@ from pydantic import AliasChoices, ConfigDict, Field, model_validator
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.http.cache_salts import CacheFields
 from megatron_rollout.http.call_size import CallSize
-from megatron_rollout.http.calls import Frontend, Sample, in_turns
+from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.chat.harmony import message_reader
 from megatron_rollout.http.chat.sglang_rules import with_last_turn_of_user
 from megatron_rollout.http.chat.template import (
@@ -33,6 +32,7 @@ from megatron_rollout.http.images import chat_images
 from megatron_rollout.http.limits import check_chat_size
 from megatron_rollout.http.logprobs import SamplerFields
 from megatron_rollout.http.protocol import (
+    CacheFields,
     JSONReply,
     RequestIds,
     RequestModel,
@@ -48,7 +48,7 @@ from megatron_rollout.http.sglang import (
     sampler_outputs,
 )
 from megatron_rollout.http.structured import Constraint, ResponseFormat, StructuredOutputs
-from megatron_rollout.http.tokenization import Prompt, TokenText, encode, is_token_ids, split_prompts
+from megatron_rollout.http.tokenization import Prompt, TokenText, encode, in_turns, is_token_ids, split_prompts
 from megatron_rollout.reasoning_tags import HARMONY
 from megatron_rollout.types import PromptImage, PromptScoring
 
@@ -171,7 +171,7 @@ async def completions(frontend: Frontend, request: Request) -> Response:
     body = await frontend.body(request, CompletionRequest)
     if body.prompt is None:
         raise bad_field("prompt", "is required")
-    prompts = split_prompts(body.prompt, "prompt")
+    prompts = await split_prompts(body.prompt, "prompt")
     if body.stream and body.echo and body.logprobs is not None:
         raise bad_field("echo", "cannot be streamed together with logprobs")
     if body.best_of not in (None, body.n):

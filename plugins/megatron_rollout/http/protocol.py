@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import math
 from collections.abc import AsyncGenerator, Iterator
@@ -27,10 +28,13 @@ from starlette.responses import Response
 from megatron_rollout.http.encoding import Pacer, TimedStream, json_pieces
 from megatron_rollout.http.errors import RequestError, error_body, short_repr, to_http_error
 from megatron_rollout.http.limits import MAX_FIELDS, MAX_RID_LENGTH, MAX_STOP_LENGTH, MAX_STOP_STRINGS, check_json_size
+from megatron_rollout.http.long_json import parse_in_pieces
 from megatron_rollout.logit_bias import LogitBias
 
 #: How long a client may leave a stream unread.
 SEND_TIMEOUT_S = 120.0
+#: A longer body is parsed in pieces. One of this size takes about 20 ms.
+_LONG_BODY_BYTES = 1 << 20
 #: The most invalid fields that one error describes.
 _FINDINGS = 5
 #: Fields that change the output. Where an endpoint does not implement one, or a `return_*` field, it is rejected.
@@ -59,7 +63,9 @@ class JSONReply(Response):
         return b"".join(json_pieces(content))
 
 
-async def read_json_object(request: Request, limit: int, timeout_s: float) -> dict[str, Any]:
+async def read_json_object(
+    request: Request, limit: int, timeout_s: float, pacer: Pacer | None = None
+) -> dict[str, Any]:
     """Read the body as a JSON object; an empty body counts as {}.
 
     Raises RequestError 413 beyond `limit` bytes, 408 after `timeout_s`, and 400 for too many items or for anything
@@ -79,14 +85,23 @@ async def read_json_object(request: Request, limit: int, timeout_s: float) -> di
         raise RequestError(408, f"the body did not arrive within {timeout_s:g} s ({len(body)} bytes so far)") from None
     check_json_size(body, "the body")
     try:
-        content = orjson.loads(body or b"{}")
-    except orjson.JSONDecodeError as error:
+        content = await _parse_json(body or b"{}", pacer or Pacer())
+    except ValueError as error:
         raise RequestError(400, f"the body is not valid JSON: {error}") from None
     if not isinstance(content, dict):
         raise RequestError(400, f"the body must be a JSON object, got {type(content).__name__}")
     if len(content) > MAX_FIELDS:
         raise RequestError(400, f"the body {_too_many_fields(content)}")
     return content
+
+
+async def _parse_json(text: bytes | bytearray, pacer: Pacer) -> Any:
+    if len(text) <= _LONG_BODY_BYTES:
+        return orjson.loads(text)
+    values: list[Any] = []
+    async for _ in pacer.paced(parse_in_pieces(text, values)):
+        pass
+    return values[0]
 
 
 def _too_many_fields(fields: dict[str, Any]) -> str:
@@ -231,6 +246,30 @@ class SamplingFields(RequestModel):
         It does so on a GPU, unless `min_p` is set, in which case it applies the filters one after the other.
         """
         return self.top_k > 0 and self.top_p < 1 and not self.min_p
+
+
+class CacheFields(RequestModel):
+    """The fields that keep requests from sharing the prefix cache.
+
+    Each has one value for all prompts of a call, or a list with one per prompt.
+    """
+
+    cache_salt: Any = None
+    extra_key: Any = None
+
+    def salts(self, prompts: int) -> list[str]:
+        """Return each prompt's `GenerationRequest.cache_salt`, which is short whatever the client has sent."""
+        salts, keys = (_digests(value, prompts) for value in (self.cache_salt, self.extra_key))
+        return [salt + key for salt, key in zip(salts, keys, strict=True)]
+
+
+def _digests(value: Any, prompts: int) -> list[str]:
+    is_per_prompt = isinstance(value, list) and len(value) == prompts
+    return list(map(_digest, value)) if is_per_prompt else [_digest(value)] * prompts
+
+
+def _digest(value: Any) -> str:
+    return "" if value is None or value == "" else hashlib.blake2b(str(value).encode(), digest_size=16).hexdigest()
 
 
 class EventStream(TimedStream):

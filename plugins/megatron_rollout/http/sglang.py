@@ -11,16 +11,15 @@ from pydantic import ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.http.cache_salts import CacheFields
 from megatron_rollout.http.call_size import CallSize
-from megatron_rollout.http.calls import Frontend, Sample, in_turns
+from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.encoding import Base64, Rows, sliced
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import LogprobFields, SamplerFields, logprob_counts, logprob_fields, prompt_scoring
-from megatron_rollout.http.protocol import RequestIds, RequestModel, SamplingFields, ThinkingBudget, parse
+from megatron_rollout.http.protocol import CacheFields, RequestIds, RequestModel, SamplingFields, ThinkingBudget, parse
 from megatron_rollout.http.structured import Constraint
-from megatron_rollout.http.tokenization import Prompt, split_prompts
+from megatron_rollout.http.tokenization import Prompt, in_turns, split_prompts
 from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput, PromptImage
 
 #: Sampling parameters that a client may have put beside `sampling_params`, and their names in it.
@@ -128,7 +127,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     """Handle `/generate`. The response is a list for a batch or for n > 1, and a single object otherwise."""
     body = await frontend.json(request)
     call = parse(GenerateRequest, body)
-    param, prompts, listed = _prompts(call)
+    param, prompts, listed = await _prompts(call)
     if len(prompts) > (limit := frontend.max_samples_per_call):
         raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
     call_id, names = _request_ids(call.rid, len(prompts))
@@ -241,13 +240,13 @@ def _check_placement(fields: dict[str, Any], params: SGLangSampling) -> None:
             raise bad_field(name, f"belongs in sampling_params, got {short_repr(value)}")
 
 
-def _prompts(body: GenerateRequest) -> tuple[str, list[Prompt], bool]:
+async def _prompts(body: GenerateRequest) -> tuple[str, list[Prompt], bool]:
     """Return the name of the prompt field, its prompts, and whether it was a batch."""
     if (body.text is None) == (body.input_ids is None):
         raise RequestError(400, "exactly one of text and input_ids is required")
     name, kind, known_as = ("text", str, "strings") if body.input_ids is None else ("input_ids", list, "token ids")
     value = getattr(body, name)
-    prompts = split_prompts(value, name)
+    prompts = await split_prompts(value, name)
     if not all(isinstance(prompt, kind) for prompt in prompts):
         raise bad_field(name, f"must hold {known_as} only")
     return name, prompts, prompts[0] is not value
@@ -321,7 +320,7 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
         "finish_reason": None if output is None else _finish_reason(output),
         "prompt_tokens": len(prompt_ids),
         "completion_tokens": len(sample.ids),
-        "reasoning_tokens": frontend.tokens.reasoning_length(sample.ids) if asked.require_reasoning else 0,
+        "reasoning_tokens": sample.reasoning.length(frontend.tokens, sample.ids) if asked.require_reasoning else 0,
         "cached_tokens": cached,
         "cached_tokens_details": {"device": cached, "host": 0} if cached else None,
         "num_retractions": 0 if output is None else output.preemptions,

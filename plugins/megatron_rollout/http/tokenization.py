@@ -6,7 +6,7 @@ import asyncio
 import bisect
 import codecs
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from itertools import accumulate
 from os.path import commonprefix
 from typing import Any
@@ -67,17 +67,6 @@ class TokenText(TokenBytes):
         opened = rf"(?:\A|assistant|\Amodel)\W{{0,16}}{re.escape(self.reasoning.opening)}"
         return ends_in_reasoning(rest, tags=self.reasoning) or re.search(opened, rest) is not None
 
-    def reasoning_length(self, ids: Sequence[int]) -> int:
-        """Return how many leading tokens of a response are reasoning, including the closing tag.
-
-        The response must begin with reasoning. Without a closing tag, all of its tokens count.
-        """
-        pieces = list(map(self.utf8, ids))
-        thought, close, _ = b"".join(pieces).partition(self.reasoning.close.encode())  # It may be several tokens.
-        if not close:
-            return len(ids)
-        return bisect.bisect_left(list(accumulate(map(len, pieces))), len(thought) + len(close)) + 1
-
     def text(self, token_id: int) -> str:
         """Return one token's text, with replacement characters for invalid bytes."""
         return self.utf8(token_id).decode(errors="replace")
@@ -90,10 +79,35 @@ class TokenText(TokenBytes):
             return "bytes:" + "".join(f"\\x{byte:02x}" for byte in self.utf8(token_id))
 
 
+class ReasoningCounter:
+    """Measures the reasoning with which a growing response begins, and reads each token once."""
+
+    def __init__(self) -> None:
+        self._length, self._tail, self._has_closed = 0, b"", False
+
+    def length(self, tokens: TokenText, ids: Sequence[int]) -> int:
+        """Return how many leading tokens of the response so far are reasoning, including the closing tag, if any."""
+        if self._has_closed:
+            return self._length
+        tag = tokens.reasoning.close.encode()  # It may be several tokens.
+        pieces = [self._tail, *map(tokens.utf8, ids[self._length :])]
+        thought, close, _ = b"".join(pieces).partition(tag)
+        if close:
+            self._length += bisect.bisect_left(list(accumulate(map(len, pieces))), len(thought) + len(tag))
+        else:
+            self._length = len(ids)
+        self._tail, self._has_closed = thought[-len(tag) :], bool(close)
+        return self._length
+
+
+def shown_ids(ids: Sequence[int], matched_stop: str | int | None, shown: SamplingFields) -> Sequence[int]:
+    """Return a response's tokens without the stop token that ended it, unless `no_stop_trim` is set."""
+    return ids[:-1] if ids and ids[-1] == matched_stop and not shown.no_stop_trim else ids
+
+
 def response_text(tokens: TokenText, ids: Sequence[int], matched_stop: str | int | None, shown: SamplingFields) -> str:
     """Decode a response, without the stop token or stop string that ended it unless `no_stop_trim` is set."""
-    if isinstance(matched_stop, int) and not shown.no_stop_trim and ids and ids[-1] == matched_stop:
-        ids = ids[:-1]
+    ids = shown_ids(ids, matched_stop, shown)
     text = tokens.decode(ids, shown.skip_special_tokens)
     early = 0
     if shown.stop and shown.min_new_tokens > 1:
@@ -173,7 +187,15 @@ def is_token_ids(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and set(map(type, value)) == {int}
 
 
-def split_prompts(value: Any, param: str) -> list[Prompt]:
+async def in_turns[T](prompts: Iterable[T]) -> AsyncGenerator[T]:
+    """Yield the prompts of a call, and let the event loop run other calls between two prompts."""
+    for position, prompt in enumerate(prompts):
+        if position:
+            await asyncio.sleep(0)
+        yield prompt
+
+
+async def split_prompts(value: Any, param: str) -> list[Prompt]:
     """Normalize a text, a list of ids or a list of those to a list of prompts. Raises RequestError 400."""
     if isinstance(value, str) or is_token_ids(value):
         return [value]
@@ -182,7 +204,7 @@ def split_prompts(value: Any, param: str) -> list[Prompt]:
         raise bad_field(param, f"must be a string, a list of token ids, or a list of those, got {kind}")
     if not value:
         raise bad_field(param, "is empty")
-    for position, item in enumerate(value):
+    async for position, item in in_turns(enumerate(value)):
         if not (isinstance(item, str) or is_token_ids(item)):
             problem = f"must be a string or a non-empty list of token ids, got {short_repr(item)}"
             raise RequestError(400, f"{param}[{position}]: {problem}", param)

@@ -5,11 +5,15 @@ As Python objects, an entry would take about 120 bytes instead of 8.
 
 from __future__ import annotations
 
+import math
+import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from megatron_rollout.http.protocol import json_logprob
 from megatron_rollout.types import GenerationOutput
+
+_MINUS_INFINITY = struct.pack("f", -math.inf)
 
 
 def _columns(row: bytes) -> tuple[memoryview[int], memoryview[float]]:
@@ -25,7 +29,7 @@ class PackedRow:
 
     def __iter__(self) -> Iterator[tuple[int, float | None]]:
         ids, logprobs = _columns(self.data)
-        return zip(ids, map(json_logprob, logprobs), strict=True)
+        return zip(ids, map(json_logprob, logprobs) if _MINUS_INFINITY in self.data else logprobs, strict=True)
 
 
 def with_unpacked_tops(output: GenerationOutput) -> GenerationOutput:

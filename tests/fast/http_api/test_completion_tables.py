@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import random
 
 import httpx
 import pytest
@@ -68,6 +69,35 @@ def test_offsets_leave_out_what_the_text_leaves_out(tokens, fields, text, offset
     with completing(FakeEngine(BYTE_LEVEL, script=BYTE_LEVEL.convert_tokens_to_ids(tokens))) as complete:
         [choice] = choices(complete(logprobs=0, **fields))
     assert (choice["text"], choice["logprobs"]["text_offset"]) == (text, offsets)
+
+
+@pytest.mark.parametrize("tokenizer", [BYTE_LEVEL, SENTENCE_PIECE], ids=["byte-level", "SentencePiece"])
+@pytest.mark.parametrize("mode", ["whole", "stream", "echo"])
+def test_offsets_find_each_letter_among_invalid_bytes(tokenizer, mode):
+    """Parts of characters, spaces, special tokens and spare ids come in any order, between numbered letters."""
+    rng, engine = random.Random(0), FakeEngine(tokenizer)
+    noise = [*tokenizer.encode("é答🙂 1\n\ud7ff", add_special_tokens=False), max(tokenizer.all_special_ids)]
+    noise += [engine.vocab - 1] * (engine.vocab > len(tokenizer))
+    letters = dict(zip(tokenizer.convert_tokens_to_ids(list("qvwxz")), "qvwxz", strict=True))
+    with completing(engine) as complete:
+        for _ in range(100):
+            ids = [token for letter in letters for token in (*rng.choices(noise, k=rng.randrange(6)), letter)]
+            engine.script = ids
+            fields = dict(stream=mode == "stream", echo=mode == "echo", prompt=ids, ignore_eos=True)
+            parts = choices(complete(max_tokens=len(ids), logprobs=0, **fields))
+            text = "".join(part["text"] for part in parts)
+            offsets = [offset for part in parts if part["logprobs"] for offset in part["logprobs"]["text_offset"]]
+            assert offsets == sorted(offsets)
+            located = zip(ids * (1 + (mode == "echo")), offsets, strict=True)
+            found = [offset for token, offset in located if token in letters]
+            assert found == [index for index, character in enumerate(text) if character in "qvwxz"], ids
+
+
+def test_a_stop_token_that_is_a_byte_does_not_garble_the_offsets_before_it():
+    script = pieces("<0xC3>", "<0xA9>", "<0xE4>")
+    with completing(FakeEngine(SENTENCE_PIECE, script=script)) as complete:
+        [choice] = choices(complete(logprobs=0, stop_token_ids=script[-1:]))
+    assert (choice["text"], choice["logprobs"]["text_offset"]) == ("é", [0, 0, 1])
 
 
 @pytest.mark.parametrize("route", ["/v1/completions", "/v1/chat/completions"])

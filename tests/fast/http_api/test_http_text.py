@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from megatron_rollout.http.chat.tools import partial_match_length
 from megatron_rollout.http.protocol import SamplingFields
-from megatron_rollout.http.tokenization import TextStream, TokenText, cut_at_stop, response_text
+from megatron_rollout.http.tokenization import ReasoningCounter, TextStream, TokenText, cut_at_stop, response_text
 
 TOKENIZERS = {"byte-level": byte_level_tokenizer(), "byte-fallback": byte_fallback_tokenizer()}
 BYTE_LEVEL = TOKENIZERS["byte-level"]
@@ -144,12 +144,14 @@ def test_a_long_stop_string_costs_no_more_than_the_text():
 
 
 @pytest.mark.parametrize("name", TOKENIZERS)
-@given(parts=st.lists(TEXTS | st.sampled_from(["</think>", "</th", "ink>"]), max_size=5))
-def test_reasoning_ends_with_the_token_that_completes_its_closing_tag(name, parts):
+@given(parts=st.lists(TEXTS | st.sampled_from(["</think>", "</th", "ink>"]), max_size=5), step=st.integers(1, 4))
+def test_reasoning_ends_with_the_token_that_completes_its_closing_tag(name, parts, step):
     tokenizer = TOKENIZERS[name]
     ids = tokenizer.encode("".join(parts), add_special_tokens=False)
     expected = next((end for end in range(len(ids)) if "</think>" in tokenizer.decode(ids[:end])), len(ids))
-    assert TOKENS[name].reasoning_length(ids) == expected
+    assert ReasoningCounter().length(TOKENS[name], ids) == expected
+    counter, ends = ReasoningCounter(), [*range(0, len(ids), step), len(ids)]
+    assert [counter.length(TOKENS[name], ids[:end]) for end in ends] == [min(end, expected) for end in ends]
 
 
 @pytest.mark.parametrize("name", TOKENIZERS)

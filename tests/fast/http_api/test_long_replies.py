@@ -20,7 +20,7 @@ from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.engine.routed_experts import Int32Bytes, RoutedExperts, _Page
 from megatron_rollout.http import encoding
 from megatron_rollout.http.calls import Frontend
-from megatron_rollout.http.encoding import Base64, Pacer, Rows, json_pieces
+from megatron_rollout.http.encoding import Base64, GrowingRows, Pacer, Rows, json_pieces
 from megatron_rollout.types import GenerationOutput, RolloutSpec
 
 TOKENIZER = byte_level_tokenizer()
@@ -51,6 +51,15 @@ def test_the_pieces_add_up_to_the_plain_json(monkeypatch):
     for seed in range(200):
         content, expected = random_content(random.Random(seed), 3)
         assert json.loads(b"".join(json_pieces(content))) == expected, seed
+
+
+def test_a_growing_array_encodes_each_item_once(monkeypatch):
+    monkeypatch.setattr(encoding, "_BINARY_BYTES", 12)
+    rows, made = GrowingRows(), []
+    for length in (0, 0, 1, 1, 40, 41):
+        rows.grow(length, lambda start, length=length: (made.append(i) or [i] for i in range(start, length)))
+        assert json.loads(b"".join(json_pieces({"a": rows}))) == {"a": [[i] for i in range(length)]}
+    assert made == list(range(41))
 
 
 @pytest.mark.parametrize("preempted", [False, True])
