@@ -1,6 +1,6 @@
 """Measure what each sampling option and route costs the host, beside the plain request.
 
-    python -m benchmarks.server.bench_options [--quick] [--only WORD ...]
+    python -m benchmarks.server.bench_options [--quick] [--part PART] [--only WORD ...]
 
 The scheduler, the step loop, the sampler's preparation, the grammars and the HTTP server are real, around the simulated GPU
 of `bench_host.py`. Kernel launches, draft tokens, images and the scoring of prompts are left out. Times are the CPU time
@@ -9,6 +9,7 @@ of the whole process, so a busy machine matters little.
 | Figure | Meaning | Target |
 | --- | --- | --- |
 | `step_ms`, `step_ratio` | A decode step, and its ratio to that of plain requests on a second server | 2 (256 requests) |
+| `llguidance_ratio` | The part of `step_ratio` in which llguidance computes masks, without the GIL | |
 | `start_ms` | Per request, from the call to the first token | |
 | `reply_ms` | One reply, from its last token on | |
 | `decoding_s`, `health_s` | During one call, the longest gap between two steps, and the slowest `/health` | 0.5 |
@@ -22,10 +23,10 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import math
 import os
 import time
 import traceback
+from bisect import bisect_left
 from collections.abc import Callable
 from concurrent.futures import wait
 from dataclasses import replace
@@ -38,9 +39,8 @@ from benchmarks import RESULTS
 from benchmarks.result_file import Results
 from benchmarks.server import host_workloads as host
 from benchmarks.server.option_cases import CALLS, CONTEXT, OPTIONS, PLAIN, STATUS_CALLS, TEMPLATE, Case
-from benchmarks.server.option_server import STEPS_PER_BATCH, SamplingGpu, Server, clocks
+from benchmarks.server.option_server import STEPS_PER_BATCH, SamplingGpu, Server, clocks, mask_times, rounds_of_streams
 from megatron_rollout.distributed.ports import FrontendSettings
-from megatron_rollout.http import calls as http_calls
 
 COUNTS, LENGTHS = (16, 256), (100, host.ANSWER_TOKENS)
 MAX_STEP_RATIO, MAX_HOLD_S = 2.0, 0.5
@@ -54,27 +54,37 @@ def _is_streamed(case: Case) -> bool:
     return case.route.startswith("/") and bool((case.body or {}).get("stream"))
 
 
-def _stream_seconds(case: Case, count: int, length: int) -> float:
-    """Return a time that covers a whole number of a stream's pauses between events."""
-    repeated = length if case.route == "/generate" else 0
-    per_sample_s = http_calls._PAUSE_PER_STREAM_S + http_calls._PAUSE_PER_REPEATED_TOKEN_S * repeated
-    pause_s = min(count * per_sample_s, http_calls._MAX_PAUSE_S)
-    return (math.ceil(_SHORTEST_STREAM_S / pause_s) + 0.1) * pause_s
-
-
-def _step_ms(server: Server, seconds: float) -> float:
+def _step_ms(server: Server, seconds: float = 0.0) -> float:
     """Return the time of a step in one batch of the sampler or, with `seconds`, over so long at the GPU's pace."""
     server.engine.runner.step_s = host.STEP_S if seconds else 0.0
     server.run_until(
         lambda: len(server.steps) > STEPS_PER_BATCH and server.steps[-1][0] - server.steps[0][0] >= seconds
     )
     server.engine.runner.step_s = 0.0
-    return (server.steps[-1][1] - server.steps[0][1]) / (len(server.steps) - 1) * 1e3
+    return _mean_ms(server.steps)
+
+
+def _streamed_step_ms(server: Server) -> float:
+    """Return the time of a step at the GPU's pace, over whole rounds of a stream: its pause, and an event per sample.
+
+    The first round is left out, because it has to encode the whole answers that the benchmark has set.
+    """
+    server.engine.runner.step_s = host.STEP_S
+    with rounds_of_streams() as ends:
+        server.run_until(lambda: len(ends) > 1 and ends[-1] - ends[0] >= _SHORTEST_STREAM_S)
+        first, last = ends[0], ends[-1]
+    server.engine.runner.step_s = 0.0
+    begin = bisect_left(server.steps, (first,))
+    return _mean_ms(server.steps[begin : bisect_left(server.steps, (last,)) + 1])
+
+
+def _mean_ms(steps: list[tuple[float, float]]) -> float:
+    return (steps[-1][1] - steps[0][1]) / (len(steps) - 1) * 1e3
 
 
 def time_steps(server: Server, plain: Server, case: Case, count: int, length: int) -> dict[str, float]:
     """Time the start and the steps of `count` samples, in turns with as many that run on the server `plain`."""
-    ratios, times = [], []
+    ratios, times, mask_shares = [], [], []
     plain_ms = _step_ms(plain, _SHORTEST_STREAM_S) if _is_streamed(case) else 0.0
     began = time.process_time()
     reply = server.start(case, count)
@@ -83,17 +93,22 @@ def time_steps(server: Server, plain: Server, case: Case, count: int, length: in
     server.run_until(lambda: len(server.steps) >= (_GRAMMAR_STEPS if is_constrained else STEPS_PER_BATCH))
     server.set_length(length)
     if _is_streamed(case):
-        times.append(_step_ms(server, _stream_seconds(case, count, length)))
+        times.append(_streamed_step_ms(server))
     else:
         for _round in range(_ROUNDS):
-            times.append(_step_ms(server, 0.0))
-            ratios.append(times[-1] / _step_ms(plain, 0.0))
+            with mask_times() as masks_s:
+                times.append(_step_ms(server))
+            ratios.append(times[-1] / _step_ms(plain))
+            mask_shares.append(sum(masks_s) * 1e3 / len(server.steps) / times[-1])
     if len(server.engine._samples) != count:
         raise RuntimeError("some requests ended during the measurement")
     server.set_length(1)
     server.end(reply)
     ratio = median(ratios) if ratios else times[0] / mean([plain_ms, _step_ms(plain, _SHORTEST_STREAM_S)])
-    return {"step_ms": round(median(times), 2), "step_ratio": round(ratio, 2), "start_ms": round(start_ms, 2)}
+    figures = {"step_ms": median(times), "step_ratio": ratio, "start_ms": start_ms}
+    if any(mask_shares):
+        figures["llguidance_ratio"] = median(mask_shares) * ratio
+    return {name: round(value, 2) for name, value in figures.items()}
 
 
 def time_reply(server: Server, case: Case, length: int) -> float:
@@ -133,10 +148,14 @@ def call_figures(server: Server, case: Case) -> dict[str, float]:
     return {"decoding_s": round(decoding_s, 2), "health_s": round(health_s, 2)}
 
 
-def measure_options(server: Server, plain: Server, cases: dict[str, Case], *, quick: bool) -> dict[str, Any]:
-    time_reply(server, OPTIONS["return_logprob"], host.ANSWER_TOKENS)  # These two fill the caches of the tokens' text.
+def _fill_caches(server: Server) -> None:
+    """Fill the caches of the tokens' text, as earlier requests would have."""
+    time_reply(server, OPTIONS["return_logprob"], host.ANSWER_TOKENS)
     with server.running(OPTIONS["stop '</answer>'"], COUNTS[-1], LENGTHS[0]):
         server.run_until(lambda: len(server.steps) >= 100)
+
+
+def measure_options(server: Server, plain: Server, cases: dict[str, Case], *, quick: bool) -> dict[str, Any]:
     lengths = LENGTHS[:1] if quick else LENGTHS
     figures = {name: {"reply_ms": {n: time_reply(server, case, n) for n in lengths}} for name, case in cases.items()}
     for count, length in product(COUNTS[-1:] if quick else COUNTS, lengths):
@@ -169,6 +188,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="Time the steps only with 256 answers of 100 tokens.")
     parser.add_argument("--only", nargs="+", metavar="WORD", help="Run the cases with one of these in their names.")
+    parser.add_argument(
+        "--part", choices=("options", "calls"), help="Run only this part, and keep the other's results."
+    )
     parser.add_argument("--output", type=Path, help="By default, a full run writes results/host-options-cpu.json.")
     args = parser.parse_args()
     results = Results(args.output or (None if args.quick or args.only else RESULTS / "host-options-cpu.json"))
@@ -179,10 +201,13 @@ def main() -> None:
         return {name: case for name, case in cases.items() if any(word in name for word in args.only or [""])}
 
     with contextlib.ExitStack() as stack:
-        server, plain = _start_server(stack), _start_server(stack)
-        results.add("options", measure_options(server, plain, chosen(OPTIONS), quick=args.quick))
-        calls = measure_calls(server, chosen(CALLS), 1, LENGTHS[0])
-        results.add("calls", calls | measure_calls(server, chosen(STATUS_CALLS), COUNTS[-1], LENGTHS[-1]))
+        server = _start_server(stack)
+        _fill_caches(server)
+        if args.part != "calls":
+            results.add("options", measure_options(server, _start_server(stack), chosen(OPTIONS), quick=args.quick))
+        if args.part != "options":
+            calls = measure_calls(server, chosen(CALLS), 1, LENGTHS[0])
+            results.add("calls", calls | measure_calls(server, chosen(STATUS_CALLS), COUNTS[-1], LENGTHS[-1]))
 
 
 if __name__ == "__main__":

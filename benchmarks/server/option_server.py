@@ -12,7 +12,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from queue import SimpleQueue
 from typing import Any
+from unittest import mock
 
+import llguidance.numpy
 import numpy as np
 import torch
 
@@ -21,6 +23,8 @@ from benchmarks.server.option_cases import PROMPT, Case
 from megatron_rollout.driver.dispatch import Dispatcher
 from megatron_rollout.driver.routers import Router
 from megatron_rollout.engine.grammar.constraints import Constraints
+from megatron_rollout.http.inbox import Inbox
+from megatron_rollout.http.tokenization import ReasoningCounter
 from megatron_rollout.nemo_rl.batches import batch_of, requests_of
 from megatron_rollout.rank.worker import RolloutWorker
 from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -182,7 +186,10 @@ class Server:
             for stream in streams:
                 stream.ids, stream.logprobs, stream.text, stream.offsets = list(ids), list(logprobs), text, None
                 stream.decoded_tokens = stream.sent_tokens = length
-                stream.sent_characters = len(text)
+                stream.sent_characters, stream.reasoning = len(text), ReasoningCounter()
+                stream.tops = stream.tops[:1] * length
+                if stream.repeated:
+                    stream.repeated.clear()
 
         http = next(thread for thread in threading.enumerate() if getattr(thread, "port", None) == self.port)
         host.wait_until(lambda: http._server.started, poll_s=0.002)
@@ -201,6 +208,35 @@ class Server:
         """Abort all samples, and wait until the client has read their reply."""
         self.loop.abort(None)
         reply.result(_WAIT_S)
+
+
+@contextlib.contextmanager
+def rounds_of_streams() -> Iterator[list[float]]:
+    """Collect the wall times at which a stream has sent a round of events."""
+    ends: list[float] = []
+    take = Inbox.take
+
+    async def noted(inbox: Inbox[Any], pause_s: float = 0.0) -> list[Any]:
+        ends.append(time.perf_counter())
+        return await take(inbox, pause_s)
+
+    with mock.patch.object(Inbox, "take", noted):
+        yield ends
+
+
+@contextlib.contextmanager
+def mask_times() -> Iterator[list[float]]:
+    """Collect the CPU seconds of each call in which llguidance computes a step's masks."""
+    seconds: list[float] = []
+    fill = llguidance.numpy.fill_next_token_bitmask_par
+
+    def timed(*arguments: Any) -> None:
+        began = time.process_time()
+        fill(*arguments)
+        seconds.append(time.process_time() - began)
+
+    with mock.patch.object(llguidance.numpy, "fill_next_token_bitmask_par", timed):
+        yield seconds
 
 
 def clocks() -> tuple[float, float]:
