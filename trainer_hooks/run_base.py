@@ -16,6 +16,7 @@ from trainer_hooks.cells.ranks.collectives import StoreServer
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.events.heartbeat import Heartbeat
 from trainer_hooks.events.ledger import Ledger
 from trainer_hooks.events.log import EventLog
 
@@ -43,6 +44,7 @@ class RunBase[Group: TrainGroup]:
         self.steering: ControlServer | None = None
         self.rollout_id = 0
         log.append("run_started", run=self.run, **started)
+        self._heartbeat = Heartbeat(log.path.parent)
 
     def group_options(self, args: Namespace, can_restart: Callable[[], bool]) -> dict[str, Any]:
         """Return the arguments of `TrainGroup` that are the same for all roles and trainers."""
@@ -66,7 +68,8 @@ class RunBase[Group: TrainGroup]:
         self.steering = ControlServer(args, self.faults, self.groups, self._owner, facts)
 
     def close(self) -> None:
-        """Stop the control API, and write the events that are still in memory because of disk errors."""
+        """Stop the heartbeat and the control API, and write the events that disk errors have left in memory."""
+        self._heartbeat.stop()
         self.log.flush()
         if self.steering is not None:
             self.steering.close()

@@ -114,6 +114,7 @@ def simulated(verbose=False):
         no_exit_hooks = SimpleNamespace(register=lambda hook: None, unregister=lambda hook: None)
         replace(cell_group, atexit=no_exit_hooks, report_memory=lambda *_: None)
         replace(run_base, StoreServer=lambda host: SimpleNamespace(address=""))
+        replace(run_base, Heartbeat=lambda directory: SimpleNamespace(stop=lambda: None))
         replace(launcher.relaunch, _replace_process=_raise_restart, print=print if verbose else lambda *_, **__: None)
         replace(
             manager,
