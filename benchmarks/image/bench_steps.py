@@ -21,12 +21,16 @@ Qwen3.
 | --- | --- | --- | --- |
 | `sglang` | slime alone | | |
 | `ours` | Our engine's defaults, with n-gram drafts | `step_ratio` | `sglang` |
-| `lean` | The same with one cell and --lean-steps | `lean_step_ratio` | `sglang` |
+| `lean-sglang` | SGLang with --run-dir | `lean_sglang_step_ratio` | `sglang` |
+| `lean` | `ours` with --run-dir | `lean_step_ratio` | `sglang` |
 | `sglang-tuned` | slime alone, without the reference model and with --tuning | `sglang_tuned_step_ratio` | `sglang` |
 | `ours-tuned` | `ours` with the same changes | `tuned_step_ratio` | `sglang-tuned` |
 | `lean-tuned` | `lean` with the same changes | `lean_tuned_step_ratio` | `sglang-tuned` |
 | `plain` | `ours` with --no-rollout-drafts | `plain_step_ratio` | `sglang` |
 | `exact` | `ours` with --true-on-policy | `exact_step_ratio` | `sglang` |
+
+--run-dir brings one cell, lean steps and low-memory logprobs. No row's time includes a save, so the lean rows make no
+recovery saves, and their last checkpoint has only the weights and is deleted.
 
 Each row also has a `rollout_ratio`. Speeds are generated tokens per second of slime's own `rollout_time` and `step_time`.
 The first step compiles kernels, so it is left out, and in `stock` it is short. All rows get the same prompts. In the lean
@@ -50,6 +54,7 @@ import hashlib
 import json
 import os
 import random
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -69,16 +74,18 @@ from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 
 _STOCK_MODEL, _STOCK_PROMPTS = "Qwen/Qwen3-4B", "zhuzilin/dapo-math-17k"
 _OURS = "--rollout-backend megatron"
+_RUN_DIR = "--run-dir run --recovery-save-interval 0 --no-save-optim"  # The path is within the job's directory.
 _ENGINES = {
     "sglang": "",
     "ours": _OURS,
-    "lean": f"{_OURS} --num-trainer-cells 1 --lean-steps",
+    "lean-sglang": _RUN_DIR,
+    "lean": f"{_OURS} {_RUN_DIR}",
     "plain": f"{_OURS} --no-rollout-drafts",
     "exact": f"{_OURS} --true-on-policy",
 }
 _ROWS = [*_ENGINES, *(engine + TUNED for engine in ("sglang", "ours", "lean"))]
 _DEFAULT_ROWS = {
-    "stock": ["sglang", "ours", "lean", "sglang-tuned", "lean-tuned"],
+    "stock": ["sglang", "lean-sglang", "lean", "ours", "sglang-tuned", "lean-tuned"],
     "short": ["sglang", "ours", "plain", "exact"],
 }
 _COMMON = "--colocate --apply-chat-template --custom-rollout-log-function-path benchmarks.image.sample_log.log_samples"
@@ -186,8 +193,8 @@ def job_of(row: str, args: argparse.Namespace, common: list[str]) -> Job:
     """Return the job of one row."""
     engine, output = row.removesuffix(TUNED), args.output.resolve()
     options = _ENGINES[engine]
-    if engine == "sglang" and args.workload == "short":
-        options = "--sglang-cuda-graph-max-bs-decode 256"
+    if _OURS not in options and args.workload == "short":
+        options += " --sglang-cuda-graph-max-bs-decode 256"
     if row.endswith(TUNED):
         options += f" {args.tuning}"
     elif args.workload == "stock":
@@ -241,6 +248,7 @@ def main() -> int:
             raise SystemExit(f"error: {error}") from None
         for row in args.engines:
             run = image.run(job_of(row, args, common))
+            shutil.rmtree(run.directory / "run/checkpoints", ignore_errors=True)
             if failure := run.failure or (row.startswith("lean") and _lean_failure(run, args.steps)):
                 failures.append(row)
                 print(f"error: {failure}\nIts logs are in {run.directory}.", file=sys.stderr)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import checks
 import lean_checks
 import qwen3_5
+import stopped_runs
 import tiny_jobs
 from results import Outcome
 
@@ -72,19 +73,21 @@ class CaseRuns:
         if case.model == "qwen3_5":  # Only this case fails in an image whose transformers lacks the family.
             qwen3_5.write_model(self._inputs / case.model, self._hidden)
         job = self._cells_job(case)
-        in_cells = self._image.run(job)
+        in_cells = stopped_runs.stop_and_resume(self._image, job) if case.stopped else self._image.run(job)
         outcome.figures |= {"gpus": job.gpus, "shared_gpu": self._image.shares_a_gpu(job), "seconds": in_cells.seconds}
         if in_cells.failure:
             outcome.problems.append(in_cells.failure)
             return
         events = read_events(job.directory / "run/events.jsonl")
-        if case.cells == 1:
+        if case.stopped:
+            stopped_runs.check_stop(outcome, events)
+        elif case.cells == 1:
             checks.check_restart(outcome, events)
         else:
             checks.check_heals(outcome, case, events)
         if case.servers:
             checks.check_logprobs(outcome, case, in_cells)
-        if case.offloads:
+        if case.watches_offloads:
             checks.check_memory_saver(outcome, in_cells, is_real=self._image.gpus > 0)
         alone = self._image.run(self._alone_job(case, job.directory if case.servers else self._recording(case)))
         if alone.failure:
@@ -102,16 +105,7 @@ class CaseRuns:
 
     def _cells_job(self, case):
         directory, gpus = self._directory / "jobs" / case.name, case.cells * case.cell_gpus
-        # A run of four small steps would end before a replacement that it does not wait for.
-        plugin_options = f"--num-trainer-cells {case.cells} --output-dir {{run}}/run --on-cell-failure wait"
-        plugin_options += " --enable-fault-injection" + " --lean-steps" * case.lean
-        plugin_options += "".join(f" --inject-fault {kill}" for kill in case.kills)
-        if case.offloads or case.planted:
-            hook = "omit_moments" if case.planted else "watch_memory_saver"
-            plugin_options += f" --custom-megatron-init-path actor_hooks.{hook}"
-        plugin_options += (
-            " --trust-training-step"  # The comparison with the framework alone checks what it vouches for.
-        )
+        plugin_options = "--run-dir {run}/run" if case.stopped else _options_with_kills(case)
         if case.server_gpus:
             plugin_options += f" --rollout-num-gpus {case.server_gpus}"
         options = self._options(case, directory, gpus, f"{plugin_options} {case.servers}")
@@ -138,6 +132,17 @@ class CaseRuns:
             options += ["--load", str(model)]
         words = f"{_TRAINING} {case.options} {plugin_options}".split()
         return options + [word.format(run=directory) for word in words]
+
+
+def _options_with_kills(case):
+    # A run of four small steps would end before a replacement that it does not wait for.
+    options = f"--num-trainer-cells {case.cells} --output-dir {{run}}/run --on-cell-failure wait"
+    options += " --enable-fault-injection" + "".join(f" --inject-fault {kill}" for kill in case.kills)
+    options += " --lean-steps" * case.lean + " --low-memory-logprobs" * case.low_memory
+    if case.watches_offloads or case.planted:
+        hook = "omit_moments" if case.planted else "watch_memory_saver"
+        options += f" --custom-megatron-init-path actor_hooks.{hook}"
+    return f"{options} --trust-training-step"  # The comparison with the framework alone checks what it vouches for.
 
 
 def _replaying(recording):

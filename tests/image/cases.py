@@ -7,6 +7,8 @@ _TP2 = "--tensor-model-parallel-size 2 --sequence-parallel"
 _FP8 = "--fp8-format e4m3 --fp8-recipe blockwise"
 _OFFLOADED = "--optimizer-cpu-offload --overlap-cpu-optimizer-d2h-h2d --use-precision-aware-optimizer"
 _OURS = "--rollout-backend megatron --rollout-kv-cache-gb 0.5 --rollout-max-requests 16"
+_CRITIC = "--advantage-estimator ppo --load="  # slime cannot load a critic from a Hugging Face folder.
+_REFERENCE = "--use-kl-loss --kl-loss-coef 0"
 _TWO_GPUS = "--rollout-num-gpus-per-engine 2"
 #: The limit in tokens, not the fraction, decides SGLang's memory, so that other jobs fit beside it.
 _SGLANG = """--sglang-max-total-tokens 8192 --sglang-mem-fraction-static 0.9 --sglang-cuda-graph-max-bs-decode 16
@@ -15,12 +17,14 @@ _SGLANG = """--sglang-max-total-tokens 8192 --sglang-mem-fraction-static 0.9 --s
 
 @dataclass(frozen=True)
 class Case:
-    """A run in cells with a kill, whose samples the framework then trains alone. `{run}` is the run's directory.
+    """A run in cells with a kill or a stop, whose samples the framework then trains alone. `{run}` is the run's directory.
 
     Attributes:
         options: For both runs.
         servers: The options of the run in cells that make it generate. Without them, it trains recorded samples.
         lean: Give the run in cells --lean-steps, and a recording in which every second group has equal rewards.
+        low_memory: Give the run in cells --low-memory-logprobs.
+        stopped: Give the run in cells only --run-dir, stop it after its first step, and launch it again.
         server_gpus: The GPUs of the servers, if they are not colocated.
         planted: Make heals omit the optimizer's moments. The case passes if the checks notice.
     """
@@ -36,6 +40,8 @@ class Case:
     frameworks: tuple[str, ...] = ("slime",)
     planted: bool = False
     lean: bool = False
+    low_memory: bool = False
+    stopped: bool = False
 
     @property
     def roles(self):
@@ -50,13 +56,20 @@ class Case:
         return "--fp8-format" in self.options
 
     @property
-    def offloads(self):
-        """Whether the trainers use torch_memory_saver. A critic takes turns with the actor on the same GPUs."""
-        return "--colocate" in self.servers or "critic" in self.roles
+    def watches_offloads(self):
+        """Whether a hook measures the trainers' torch_memory_saver. A critic takes turns with the actor on the same GPUs.
+
+        The hook would make --run-dir keep every pass.
+        """
+        return ("--colocate" in self.servers or "critic" in self.roles) and not self.stopped
 
 
 CASES = (
-    Case("recorded-lean-steps", "--use-kl-loss --kl-loss-coef 0", frameworks=_BOTH, lean=True),
+    Case("stopped-sglang", _REFERENCE, f"{_SGLANG} --colocate", cells=1, frameworks=_BOTH, stopped=True),
+    Case("stopped-ours", _REFERENCE, f"{_OURS} --colocate", cells=1, frameworks=_BOTH, stopped=True),
+    Case("stopped-critic", _CRITIC, f"{_OURS} --colocate", cells=1, stopped=True),
+    Case("recorded-lean-steps", _REFERENCE, frameworks=_BOTH, lean=True),
+    Case("recorded-low-memory-logprobs", frameworks=_BOTH, low_memory=True),
     Case("recorded-fp8-parameters", f"{_FP8} --fp8-param-gather", frameworks=_BOTH),
     Case("live-sglang", servers=f"{_SGLANG} --colocate", frameworks=_BOTH),
     Case(
@@ -67,7 +80,7 @@ CASES = (
     ),
     Case(
         "recorded-critic",
-        "--advantage-estimator ppo --load=",  # slime cannot load a critic from a Hugging Face folder.
+        _CRITIC,
         kills=("before_vote:SIGKILL:critic:0@1", "after_step:SIGKILL:trainer:1@1"),
         frameworks=_BOTH,
     ),

@@ -1,4 +1,4 @@
-"""Every case of `cases.py` survives its kill, and trains the gradients of the framework alone."""
+"""Every case of `cases.py` survives its kill or stop, and trains the gradients of the framework alone."""
 
 import pytest
 

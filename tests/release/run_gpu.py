@@ -135,14 +135,24 @@ _RECURRENT_MODELS = (
     _benchmark("drafts-qwen3.5-4b", f"{_SPEED} math worst --shape qwen3.5-4b", 480),
 )
 _REAL_IMAGE = (
-    # The target for `lean_step_ratio` is 1.5. This downloads Qwen3-4B and its prompts, and takes three rows of long answers.
-    Step("stock-steps", f"{_BENCH_STEPS} --output {{out}}/steps-stock-h200.json --engines sglang ours lean", 2400, ""),
+    # slime alone, and --run-dir with SGLang and with our engine. The target for `lean_step_ratio` is 1.5. This downloads
+    # Qwen3-4B and its prompts.
+    Step(
+        "stock-steps",
+        f"{_BENCH_STEPS} --output {{out}}/steps-stock-h200.json --engines sglang lean-sglang lean",
+        2400,
+        "",
+    ),
+    # A colocated run with --run-dir is stopped, saves from its offloaded trainer, and resumes with a recovery save.
+    _image_tests("slime", "stopped"),
     _image_tests("slime", "recorded"),
     # One case trains Qwen3.5 with --true-on-policy, TP 2 and the real fla.
     _image_tests("slime", "live"),
     # The README's figures are these. Both steps write one file, so the second has ratios over the first one's SGLang.
     Step("whole-steps", f"{_WHOLE_STEPS} sglang ours", 600, ""),
     Step("whole-steps-exact", f"{_WHOLE_STEPS} plain exact", 600, ""),
+    _image_tests("miles", "stopped"),
+    # --run-dir leaves low-memory logprobs off in Miles until their case has passed here.
     _image_tests("miles", "recorded"),
     _image_tests("miles", "live"),
 )

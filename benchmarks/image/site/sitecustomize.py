@@ -24,7 +24,7 @@ def exec_module(loader, module, execute=importlib.machinery.SourceFileLoader.exe
     elif module.__name__.endswith(".backends.megatron_utils.actor") and "IMAGE_REHEARSAL" in os.environ:
         importlib.import_module("benchmarks.image.rehearsal").prepare_actors(module)
     elif module.__name__ == "trainer_hooks.frameworks.options.lean_steps" and "BENCH_COMPLETE_EVERY" in os.environ:
-        module.COMPLETE_EVERY = int(os.environ["BENCH_COMPLETE_EVERY"])
+        module.COMPLETE_EVERY = module.WARM_UP_ROLLOUTS = int(os.environ["BENCH_COMPLETE_EVERY"])
 
 
 importlib.machinery.SourceFileLoader.exec_module = exec_module

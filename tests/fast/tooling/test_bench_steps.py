@@ -27,7 +27,7 @@ def commands(tmp_path, *argv):
     return {row: shlex.join(bench_steps.job_of(row, args, common).options) for row in args.engines}
 
 
-def test_by_default_it_runs_the_scripts_model_and_prompts_in_five_rows(model, tmp_path, monkeypatch):
+def test_by_default_it_runs_the_scripts_model_and_prompts_in_six_rows(model, tmp_path, monkeypatch):
     asked = []
     monkeypatch.setattr("huggingface_hub.snapshot_download", lambda name, **_: asked.append(name) or model)
     monkeypatch.setattr("huggingface_hub.hf_hub_download", lambda *file, repo_type: asked.append(file) or "/prompts")
@@ -39,9 +39,10 @@ def test_by_default_it_runs_the_scripts_model_and_prompts_in_five_rows(model, tm
     def having(option):
         return [name for name, row in rows.items() if option in row]
 
-    assert having("--use-kl-loss") == ["sglang", "ours", "lean"]
+    assert having("--use-kl-loss") == ["sglang", "lean-sglang", "lean", "ours"]
     assert having("--no-offload-train") == having("--recompute-num-layers 0") == ["sglang-tuned", "lean-tuned"]
-    assert having("--num-trainer-cells 1 --lean-steps") == ["lean", "lean-tuned"]
+    assert having("--run-dir") == ["lean-sglang", "lean", "lean-tuned"]
+    assert having("--rollout-backend megatron") == ["lean", "ours", "lean-tuned"]
 
 
 def test_local_files_and_the_short_workload_download_nothing(model, tmp_path, monkeypatch):
@@ -64,11 +65,13 @@ def run_of(*seconds):
 
 def test_a_complete_step_weighs_a_tenth_and_each_row_has_the_baseline_with_its_tuning():
     runs = {"sglang": run_of(10, 20, 30), "ours": run_of(10, 10, 20), "lean": run_of(4, 8, 56)}
+    runs["lean-sglang"] = run_of(8, 16, 57)
     figures = headline(runs | {"sglang-tuned": run_of(10, 10, 10), "lean-tuned": run_of(4, 4, 14)})
     ratios = {name: ratio for name, ratio in figures.items() if name.endswith("step_ratio")}
     assert ratios == {
         "step_ratio": 1.5,
         "lean_step_ratio": 1.5,
+        "lean_sglang_step_ratio": 1,
         "sglang_tuned_step_ratio": 2,
         "lean_tuned_step_ratio": 2,
     }
@@ -92,7 +95,7 @@ def test_the_share_without_an_advantage_counts_the_trainers_tokens(tmp_path, cap
     )
 
 
-@pytest.mark.parametrize(("with_reference", "skipped", "problems"), [([0], 1, 0), (range(4), 1, 1), ([0], 0, 1)])
+@pytest.mark.parametrize(("with_reference", "skipped", "problems"), [([0, 3], 1, 0), (range(4), 1, 1), ([0, 3], 0, 1)])
 def test_the_image_case_fails_if_nothing_is_omitted(tmp_path, monkeypatch, with_reference, skipped, problems):
     monkeypatch.syspath_prepend(ROOT / "tests/image")
 
@@ -101,7 +104,9 @@ def test_the_image_case_fails_if_nothing_is_omitted(tmp_path, monkeypatch, with_
         (tmp_path / name / "workers.log").write_text("".join(f"step {at}: {{'train/kl_loss': 0.0}}\n" for at in steps))
         return Run(tmp_path / name, 0, 1)
 
-    events = [Event(at, 0.0, "committed", {"samples": ["a"], "skipped": ["b"] * skipped * (at > 0)}) for at in range(4)]
+    events = [
+        Event(at, 0.0, "committed", {"samples": ["a"], "skipped": ["b"] * skipped * (0 < at < 3)}) for at in range(4)
+    ]
     outcome = SimpleNamespace(figures={}, problems=[])
     check = importlib.import_module("lean_checks").check_omissions
     check(outcome, run("cells", with_reference), run("alone", range(4)), events)

@@ -13,7 +13,7 @@ from benchmarks import RESULTS, ROOT
 from benchmarks.image import bench_steps
 from benchmarks.image.jobs import Run
 from benchmarks.image.sample_log import log_samples
-from trainer_hooks.events.log import EventLog, read_events
+from trainer_hooks.events.log import Event, EventLog, read_events
 
 
 @pytest.fixture
@@ -97,6 +97,17 @@ def test_a_run_with_one_cell_must_restart_once_from_a_checkpoint(image, restored
         kind = "restored"
 
     image.checks.check_restart(image.outcome, [Restored(checkpoint=checkpoint) for checkpoint in restored])
+    assert (image.outcome.problems == []) == passes
+
+
+@pytest.mark.parametrize(
+    ("saved", "trained", "passes"),
+    [(1, [0, 1, 2, 3], True), (None, [0, 1, 2, 3], False), (2, [0, 1, 2, 3], False), (0, [0, 1, 1, 2, 3], False)],
+)
+def test_a_stop_must_save_all_its_training_with_two_rollouts_to_go(image, saved, trained, passes):
+    events = [Event(0, 0.0, "committed", {"role": "actor", "rollout_id": rollout}) for rollout in trained]
+    events.append(Event(0, 0.0, "launch_ended", {"outcome": "stopped", "saved": saved}))
+    importlib.import_module("stopped_runs").check_stop(image.outcome, events)
     assert (image.outcome.problems == []) == passes
 
 
