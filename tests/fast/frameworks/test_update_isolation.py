@@ -32,7 +32,7 @@ class Hosts(Sender):
         self.cells = MagicMock(version=1, live=[Cell(index, state=State.READY) for index in range(len(cells))])
         self.cells.timeouts = CellTimeouts()
         self.cells.can_restart = lambda: can_restart
-        self.pool = MagicMock(engines=self.engines, drop=self.drop)
+        self.pool = MagicMock(engines=self.engines, drop=self.drop, nodes_of=servers.__getitem__)
         for name in ("call", "command", "await_death", "has_lost_a_server"):
             getattr(self.pool, name).return_value = None
         args = Namespace(colocate=False, rollout_external=False, cross_cell_timeout=120, check_weights=False)
@@ -194,3 +194,28 @@ def test_a_cell_keeps_sending_once_the_server_that_broke_its_group_is_stopped():
     hosts.failed_attempts = 0
     hosts.update.send(1)
     assert hosts.failed_attempts == 0
+
+
+@pytest.mark.parametrize("servers", ["CCCCDDDD", "CCCDDDDD", "CDDDDDDD", "CDCDCDCC"])
+def test_a_cut_between_two_nodes_of_servers_costs_the_smaller_one_and_two_attempts(servers):
+    hosts = Hosts(cells="A", servers=servers, cuts="CD", is_independent=False)
+    hosts.update.send(0)
+    assert len({servers[number] for number in hosts.dropped}) == 1
+    assert (len(hosts.dropped), hosts.failed_attempts) == (min(map(servers.count, "CD")), 2)
+
+
+@pytest.mark.parametrize("isolated", "CDEFGH")
+def test_a_node_that_is_cut_from_any_others_costs_at_most_one_of_them(isolated):
+    others = "CDEFGH".replace(isolated, "")
+    for peers in itertools.chain(*(itertools.combinations(others, count) for count in (1, 2, 3, 5))):
+        hosts = Hosts("A", "CCDDEEFFGGHH", " ".join(isolated + peer for peer in peers), is_independent=False)
+        hosts.update.send(0)
+        assert len(hosts.dropped) <= 4 and hosts.failed_attempts <= 9, peers
+
+
+@pytest.mark.parametrize("servers", ["CCC", "CCCDD", "DDDDCCC"])
+def test_two_servers_that_clash_on_one_node_cost_only_one_of_them(servers):
+    hosts = Hosts(cells="A", servers=servers, cuts="xy", is_independent=False)
+    hosts.server_hosts = servers.replace("CC", "xy")
+    hosts.update.send(0)
+    assert hosts.dropped == [hosts.server_hosts.index("y")]

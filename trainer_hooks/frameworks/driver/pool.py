@@ -8,7 +8,7 @@ import logging
 import threading
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from typing import Any
 
 import ray
@@ -181,6 +181,10 @@ class ServerPool:
     def suspect(self, numbers: Collection[int]) -> None:
         """Log that the nodes of these servers may have caused a failure."""
         self._relocation.suspect(slot.node for number in self._last.keys() & numbers for slot in self._last[number][0])
+
+    def nodes_of(self, number: int) -> Hashable:
+        """Return the nodes of a server. If they are unknown, the result differs from that of any other server."""
+        return frozenset(slot.node for slot in self._last[number][0]) if number in self._last else number
 
     def _span_to_move(self, number: int) -> range:
         """Return the indices of the slots that move when a server moves.

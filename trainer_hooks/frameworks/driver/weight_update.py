@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import logging
 from argparse import Namespace
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -27,6 +26,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks.driver.pairing import Pairing
 from trainer_hooks.frameworks.driver.pool import ServerPool
 from trainer_hooks.frameworks.driver.run import Run
+from trainer_hooks.frameworks.driver.update_probes import find_misfits, try_alone
 from trainer_hooks.frameworks.options.args import wants_megatron
 from trainer_hooks.frameworks.rank.engine_guard import EngineLost
 from trainer_hooks.frameworks.server_losses import NoLiveEngines, UpdateKeepsFailing
@@ -141,6 +141,7 @@ class WeightUpdate:
         self._recovery = RecoveryDeadline(cells.timeouts, "the weight update", len(cells.cells), cells.can_restart)
         #: How often each server has been stopped in the current update.
         self._drops: Counter[int] = Counter()
+        self._misfit_searches = 0
         #: The cells that have failed to send the current update.
         self._failed_senders: set[Cell] = set()
         self._has_lost_a_sender = False
@@ -188,6 +189,7 @@ class WeightUpdate:
         self._done.clear()
         self._updated.clear()
         self._drops.clear()
+        self._misfit_searches = 0
         self._failed_senders.clear()
         self._recovery.reset()
         try:
@@ -407,8 +409,8 @@ class WeightUpdate:
     def _regroup(self, error: Exception) -> None:
         """Handle an update that fails although each server accepts the weights alone.
 
-        Prefer the cells whose sending has worked. If there are none left to prefer, stop a server that fails only in a
-        group.
+        Prefer the cells whose sending has worked. If there are none left to prefer, stop the servers that fail only in
+        a group.
         """
         proven = set(self._updated.values())
         if not all(map(self._is_avoided, proven)):
@@ -416,18 +418,18 @@ class WeightUpdate:
             return
         for cell, group in self._failing.items():
             if len(group) > 1:
-                self._drop_first_misfit(cell, sorted(group, key=lambda server: server.has_failed), error)
+                self._drop_misfits(cell, group, error)
 
-    def _drop_first_misfit(self, cell: Cell, group: Sequence[RolloutServer], error: Exception) -> None:
-        """Binary-search `group` for the first server whose addition makes the update fail, and stop that server."""
+    def _drop_misfits(self, cell: Cell, group: Sequence[RolloutServer], error: Exception) -> None:
+        def fails(servers: Sequence[RolloutServer]) -> bool:
+            return self._has_lost_a_party() or self._probe(cell, servers) is not None
 
-        def fails(last: int) -> bool:
-            return self._has_lost_a_party() or self._probe(cell, group[: last + 1]) is not None
-
-        misfit = bisect_left(range(len(group) - 1), True, key=fails)
+        misfits = find_misfits(group, self._pool.nodes_of, fails, backward=self._misfit_searches % 2 == 1)
+        self._misfit_searches += 1
         if not self._has_lost_a_party():
-            self._drop(group[misfit].number, error)
-            self._avoided_until.pop(cell, None)  # The server takes the blame, and this cell reaches the others.
+            for server in misfits:
+                self._drop(server.number, error)
+            self._avoided_until.pop(cell, None)  # The servers take the blame, and this cell reaches the others.
 
     def _find_a_sender(self, error: Exception) -> bool:
         """Before the run restarts, give each remaining cell one attempt. Return whether the next attempt may succeed.
@@ -467,17 +469,11 @@ class WeightUpdate:
         return not all(cell.alive for cell in self._senders) or self._pool.has_lost_a_server()
 
     def _try_alone(self, senders: Sequence[Cell], servers: Sequence[RolloutServer]) -> dict[int, Exception]:
-        """Send to one server at a time, and return the errors of the servers that none of the `senders` can update.
-
-        The search stops when a cell or server dies.
-        """
-        refusals: dict[int, Exception] = {}
-        for server in servers:
-            for sender in dict.fromkeys(senders):
-                if self._has_lost_a_party() or (failure := self._probe(sender, [server])) is None:
-                    refusals.pop(server.number, None)
-                    break
-                refusals[server.number] = failure
+        """Run `try_alone` until a cell or server dies, and return the errors of the servers that cannot be updated."""
+        refusals, outdone = try_alone(
+            senders, servers, lambda *pair: None if self._has_lost_a_party() else self._probe(*pair)
+        )
+        self._avoid(() if self._has_lost_a_party() else outdone)
         return refusals
 
     def _probe(self, sender: Cell, receivers: Sequence[RolloutServer]) -> Exception | None:
