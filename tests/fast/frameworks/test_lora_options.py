@@ -36,6 +36,8 @@ def save(args, rollout):
     checkpoint = directories.path_of(args.save, rollout)
     (checkpoint / "adapter").mkdir(parents=True)
     (checkpoint / "adapter/adapter_megatron_rank0.pt").write_text("weights")
+    (state := adapters.state_file(checkpoint, 0)).parent.mkdir()
+    state.write_text("moments")
     adapters.write_manifest(checkpoint, args, ["digest"])
     directories.track(args.save, rollout)
     return checkpoint
