@@ -254,7 +254,7 @@ class MaskedEngine(FakeEngine):
         mask = np.full(self.grammars.mask_bytes, 0xFF, np.uint8)
         if response.matcher:
             mask[:] = np.frombuffer(response.matcher.compute_bitmask(), np.uint8)
-        response.complete(mask)
+        response.complete(mask.data)
         allowed = np.flatnonzero(np.unpackbits(mask, bitorder="little")[: self.vocab]).tolist()
         if not allowed:
             raise AssertionError(f"{response.error} after {self.tokenizer.decode(run.ids)!r}")

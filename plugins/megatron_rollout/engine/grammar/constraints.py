@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import functools
 import os
-from typing import TYPE_CHECKING
+from bisect import bisect_left
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import torch
@@ -20,7 +21,7 @@ from megatron_rollout.engine.grammar.compiler import Grammars
 from megatron_rollout.engine.grammar.response import ConstrainedResponse
 from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.sample import Sample
-from megatron_rollout.runtime.device import device, to_device, to_host
+from megatron_rollout.runtime.device import device, on_gpu, to_device, to_host
 
 if TYPE_CHECKING:
     from llguidance import LLExecutor
@@ -72,16 +73,20 @@ class Constraints:
         """
         if not self._running:
             return None
-        self._running = {key: self._running[key] for key in step.ids if key in self._running}
-        previous, self._previous = self._previous, step if self._running else None
-        if not self._running:
+        running = self._running
+        places = [place for place, key in enumerate(step.ids) if key in running]
+        if len(places) < len(running):
+            self._running = {key: running[key] for key in step.ids if key in running}
+        previous, self._previous = self._previous, step if places else None
+        if not places:
             return None
-        batch = step.batch
-        widths = {i: batch.width if i < batch.decoding else 1 for i, key in enumerate(step.ids) if key in self._running}
-        shape = sum(widths.values()), self.grammars.mask_bytes
+        decoding = bisect_left(places, step.batch.decoding)
+        shape = decoding * step.batch.width + len(places) - decoding, self.grammars.mask_bytes
         if self._is_leader:
             self._follow(previous)
-            masks = to_device(torch.from_numpy(self._compute(step, widths, shape)), device())
+            masks = torch.empty(shape, dtype=torch.uint8, pin_memory=on_gpu())
+            self._compute(step, places, decoding, masks.numpy())
+            masks = to_device(masks, device())
         else:
             masks = torch.empty(shape, dtype=torch.uint8, device=device())
         tp, pp = self._groups.tp, self._groups.pp
@@ -96,41 +101,56 @@ class Constraints:
         if step is None or step.draws is None:
             return
         step.done.synchronize()
-        tokens = step.draws.tokens.tolist()
+        tokens, running = step.draws.tokens.tolist(), self._running
         for row, _, key in step.rows():
-            if constraint := self._running.get(key):
-                constraint.advance(tokens[row])
+            if (response := running.get(key)) is not None:
+                response.advance(tokens[row])
 
-    def _compute(self, step: Launched, widths: dict[int, int], shape: tuple[int, int]) -> np.ndarray:
-        """Compute the token masks on the host: first every sample's first row, then the rows after one draft token, etc."""
-        from llguidance.numpy import fill_next_token_bitmask_par
+    def _compute(self, step: Launched, places: list[int], decoding: int, masks: np.ndarray) -> None:
+        """Fill `masks` for the step's samples at `places`, of which the first `decoding` have a row for each draft too.
 
-        drafts: list[list[int]] = []
-        if max(widths.values()) > 1:
+        It fills every sample's first row, then the rows after one draft token, and so on.
+        """
+        responses = cast("list[ConstrainedResponse]", [self._running[step.ids[place]] for place in places])
+        width = step.batch.width
+        first_rows = [*range(0, decoding * width, width), *range(decoding * width, len(masks))]
+        _fill(masks, responses, first_rows)
+        if decoding and width > 1:
             assert self._drafts is not None
             self._drafts[1].synchronize()
-            drafts = self._drafts[0].tolist()
-        masks = np.full(shape, 0xFF, np.uint8)
-        live: list[tuple[ConstrainedResponse, int, list[int]]] = []  # The row to fill next, and the remaining drafts.
-        row = 0
-        for i, width in widths.items():
-            constraint = self._running[step.ids[i]]
-            assert constraint is not None
-            live.append((constraint, row, drafts[i] if width > 1 else []))
-            row += width
-        before = [(constraint, constraint.position) for constraint, _, _ in live]
-        while live:
-            if matchers := [(response.matcher, row) for response, row, _ in live if response.matcher]:
-                fill_next_token_bitmask_par(_executor(), matchers, masks.view(np.int32))
-            following = []
-            for constraint, row, rest in live:
-                constraint.complete(masks[row])
-                # The rows after a draft that the mask forbids are never used.
-                if rest and masks[row, rest[0] >> 3] >> (rest[0] & 7) & 1:
-                    constraint.advance(rest[0])
-                    following.append((constraint, row + 1, rest[1:]))
-            live = following
-        for i, (constraint, position) in zip(widths, before, strict=True):
-            step.samples[i].grammar_error = constraint.error
-            constraint.go_back(position)
-        return masks
+            _fill_after_drafts(masks, responses[:decoding], self._drafts[0].numpy()[places[:decoding]])
+        for place, response in zip(places, responses, strict=True):
+            if response.error:
+                step.samples[place].grammar_error = response.error
+
+
+def _fill(masks: np.ndarray, responses: list[ConstrainedResponse], rows: list[int]) -> None:
+    """Write the mask of each response's next token into its row of `masks`."""
+    from llguidance.numpy import fill_next_token_bitmask_par
+
+    pairs = list(zip(responses, rows, strict=True))
+    if matchers := [(response.matcher, row) for response, row in pairs if response.matcher is not None]:
+        fill_next_token_bitmask_par(_executor(), matchers, masks.view(np.int32))
+    if len(matchers) < len(rows):
+        masks[[row for response, row in pairs if response.matcher is None]] = 0xFF
+    data, size = masks.reshape(-1).data, masks.shape[1]
+    for response, row in pairs:
+        response.complete(data[row * size : (row + 1) * size])
+
+
+def _fill_after_drafts(masks: np.ndarray, responses: list[ConstrainedResponse], drafts: np.ndarray) -> None:
+    """Write the masks that follow the draft tokens [responses, drafts], and leave the responses as they were."""
+    width = drafts.shape[1] + 1
+    before = [response.position for response in responses]
+    live = np.arange(len(responses))
+    for depth in range(1, width):
+        tokens, rows = drafts[live, depth - 1], live * width + depth
+        is_allowed = masks[rows - 1, tokens >> 3] >> (tokens & 7) & 1 == 1
+        masks[(rows[~is_allowed, None] + np.arange(width - depth)).ravel()] = 0xFF  # These rows are never used.
+        live = live[is_allowed]
+        following = [responses[index] for index in live.tolist()]
+        for response, token in zip(following, tokens[is_allowed].tolist(), strict=True):
+            response.advance(token)
+        _fill(masks, following, rows[is_allowed].tolist())
+    for response, position in zip(responses, before, strict=True):
+        response.go_back(position)

@@ -11,8 +11,6 @@ import enum
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-import numpy as np
-
 from megatron_rollout.engine.grammar.compiler import Grammars
 from megatron_rollout.types import SamplingParams
 
@@ -31,26 +29,29 @@ _FIRST_PHASE = {"none": _Phase.ANSWERING, "optional": _Phase.MAY_THINK, "open": 
 
 
 class Position(NamedTuple):
-    """The state of a constrained response: its phase, its grammar's state and its length of reasoning.
+    """A snapshot of a constrained response: its phase, its grammar's state and its length of reasoning.
 
     Attributes:
-        matcher: The grammar's state. It is None without a grammar, and where only a thought can follow.
+        state: The grammar's state. It is None without a grammar, and where only a thought can follow.
         matched: The tokens that a matcher has consumed in place, which can be taken back.
         tail: The text that may be the start of the next tag.
         thought: The tokens of reasoning so far.
     """
 
     phase: _Phase
-    matcher: LLMatcher | None
+    state: LLMatcher | None
     matched: int = 0
     tail: bytes = b""
     thought: int = 0
 
 
 class ConstrainedResponse:
-    """The grammar and reasoning state of one running sample. Its masks are uint8 rows, one bit per token, lowest first.
+    """The grammar and reasoning state of one running sample. Its masks have one bit per token, lowest first.
+
+    `advance` and `complete` run for every token of every constrained sample, so their common cases allocate nothing.
 
     Attributes:
+        matcher: The matcher that gives the initial mask of the next token, or None if no grammar applies to that token.
         error: Why the grammar has failed, if it has.
     """
 
@@ -65,35 +66,47 @@ class ConstrainedResponse:
             self.error = str(error)
             compiled = None
         self._vocabulary = grammars.vocabulary()
+        self._close = self._vocabulary.tags.close.encode()
         self._start = compiled and compiled.deep_copy()
         #: Whether the grammar applies only to the answer.
         self._waits = compiled is not None and not grammars.covers_thought(params)
-        self.position = Position(_FIRST_PHASE[params.reasoning_state], self._start)
+        self._matched, self._tail, self._thought = 0, b"", 0
+        self._enter(_FIRST_PHASE[params.reasoning_state], self._start)
+
+    def _enter(self, phase: _Phase, state: LLMatcher | None) -> None:
+        self._phase, self._state = phase, state
+        self._may_think, self._is_thinking = phase is _Phase.MAY_THINK, phase is _Phase.THINKING
+        self._is_answering = phase is _Phase.ANSWERING
+        self.matcher = None if phase is _Phase.ENDED or (self._is_thinking and self._waits) else state
 
     @property
-    def matcher(self) -> LLMatcher | None:
-        """The grammar matcher that gives the initial mask of the next token, or None if no grammar applies to that token."""
-        phase = self.position.phase
-        return None if phase is _Phase.ENDED or (phase is _Phase.THINKING and self._waits) else self.position.matcher
+    def position(self) -> Position:
+        return Position(self._phase, self._state, self._matched, self._tail, self._thought)
 
     def advance(self, token: int) -> None:
         """Append a token to the response."""
         if token in self._stop_ids:
-            self.position = self.position._replace(phase=_Phase.ENDED)
+            self._enter(_Phase.ENDED, self._state)
             return
-        if self.matcher and (self.position.phase is _Phase.ANSWERING or not self._waits):
+        if self.matcher is not None and (self._is_answering or not self._waits):
             self.matcher.consume_token(token)
-            self.position = self.position._replace(matched=self.position.matched + 1)
-        text = self.position.tail + self._vocabulary.tokens[token]
-        if self.position.phase is _Phase.MAY_THINK:
-            self._lead(text, [token])
-        elif self.position.phase is _Phase.THINKING:
-            closing = self._vocabulary.closing
-            tail = next(closing[:end] for end in reversed(range(len(closing))) if text.endswith(closing[:end]))
-            self.position = self.position._replace(tail=tail, thought=self.position.thought + 1)
-            if closing in text:
-                rest = text.partition(closing)[2]
-                self._lead(rest, self._vocabulary(rest))
+            self._matched += 1
+        if self._is_thinking:
+            self._think(self._tail + self._vocabulary.tokens[token])
+        elif self._may_think:
+            self._lead(self._tail + self._vocabulary.tokens[token], [token])
+
+    def _think(self, text: bytes) -> None:
+        """Count a token of reasoning, and look for the closing tag in `text`, which ends with that token."""
+        closing = self._vocabulary.closing
+        self._thought += 1
+        if closing[0] not in text:
+            self._tail = b""
+        elif closing in text:
+            rest = text.partition(closing)[2]
+            self._lead(rest, self._vocabulary(rest))
+        else:
+            self._tail = next(closing[:end] for end in reversed(range(len(closing))) if text.endswith(closing[:end]))
 
     def _lead(self, text: bytes, tokens: list[int]) -> None:
         """Update the grammar state for text outside of reasoning, which may open a reasoning block or begin the answer.
@@ -102,57 +115,69 @@ class ConstrainedResponse:
         """
         opening = self._vocabulary.opening
         if text.lstrip().startswith(opening):
-            self.position = self.position._replace(phase=_Phase.THINKING, matcher=self._start, tail=b"")
+            self._tail = b""
+            self._enter(_Phase.THINKING, self._start)
             return
-        matcher = self.position.matcher
-        if matcher and self._waits:  # The text may yet open a thought, so the earlier state must remain.
-            matcher = matcher.deep_copy()
-            if tokens and matcher.try_consume_tokens(tokens) < len(tokens):
-                matcher = None
-        phase = _Phase.MAY_THINK if opening.startswith(text.lstrip()) else _Phase.ANSWERING
-        self.position = self.position._replace(phase=phase, matcher=matcher, tail=text)
+        state = self._state
+        if state and self._waits:  # The text may yet open a thought, so the earlier state must remain.
+            state = state.deep_copy()
+            if tokens and state.try_consume_tokens(tokens) < len(tokens):
+                state = None
+        self._tail = text
+        self._enter(_Phase.MAY_THINK if opening.startswith(text.lstrip()) else _Phase.ANSWERING, state)
 
     def go_back(self, position: Position) -> None:
         """Roll the state back to an earlier `position`, which undoes the draft tokens since then."""
-        if position.matcher and position.matcher is self.position.matcher and self.position.matched > position.matched:
-            position.matcher.rollback(self.position.matched - position.matched)
-        self.position = position
+        phase, state, matched, self._tail, self._thought = position
+        if state and state is self._state and self._matched > matched:
+            state.rollback(self._matched - matched)
+        self._matched = matched
+        self._enter(phase, state)
 
-    def complete(self, mask: np.ndarray) -> None:
-        """Apply the rules of reasoning and the thinking budget to the next token's `mask`, in place.
+    def complete(self, mask: memoryview) -> None:
+        """Apply the rules of reasoning and the thinking budget to the bytes of the next token's `mask`, in place.
 
         `mask` comes from the `matcher`, or else allows every token. If the grammar has failed, it is set to allow
         nothing.
         """
-        phase, matcher, _, tail, thought = self.position
-        if self._waits and matcher is None and phase is _Phase.ANSWERING:
+        state = self._state
+        if state is None and self._waits and self._is_answering:
             self.error = "the response so far does not match"
-        elif matcher and matcher.is_stopped() and not matcher.is_accepting():
-            self.error = " ".join(matcher.get_error().replace("<non-verbose/>", "").split()) or "dead end"
+        elif state is not None and state.is_stopped() and not state.is_accepting():
+            self.error = " ".join(state.get_error().replace("<non-verbose/>", "").split()) or "dead end"
         if self.error:
-            mask[:] = 0
-        elif phase is _Phase.THINKING:
-            self._complete_thought(mask, tail, spent=self._budget is not None and thought >= self._budget)
-        elif phase is _Phase.MAY_THINK and self._waits:
-            if matcher is None:
-                mask[:] = 0
-            if not thought:
-                _set(mask, self._vocabulary.toward_thought(tail), allowed=True)
+            _forbid_all(mask)
+        elif self._is_thinking:
+            self._complete_thought(mask)
+        elif self._may_think and self._waits:
+            if state is None:
+                _forbid_all(mask)
+            if not self._thought:
+                _allow(mask, self._vocabulary.toward_thought(self._tail))
 
-    def _complete_thought(self, mask: np.ndarray, tail: bytes, spent: bool) -> None:
-        vocabulary = self._vocabulary
-        if spent or tail.startswith(vocabulary.tags.close.encode()):
+    def _complete_thought(self, mask: memoryview) -> None:
+        vocabulary, tail = self._vocabulary, self._tail
+        if (self._budget is not None and self._thought >= self._budget) or tail.startswith(self._close):
             token = vocabulary.longest(vocabulary.closing[len(tail) :])
             if mask[token >> 3] >> (token & 7) & 1:  # A grammar that covers the thought may demand other text first.
-                mask[:] = 0
-                _set(mask, [token], allowed=True)
-        elif self._start and self._waits:  # The response must get to its answer.
-            check = self._start.validate_tokens
-            wrong = [token for token, rest in vocabulary.overshooting(tail) if check(rest) < len(rest)]
-            _set(mask, (*wrong, *self._eos_token_ids), allowed=False)
+                _forbid_all(mask)
+                _allow(mask, [token])
+        elif self._waits and self._start is not None:  # The response must get to its answer.
+            for token in self._eos_token_ids:
+                _forbid(mask, token)
+            for token, rest in vocabulary.overshooting(tail):
+                if self._start.validate_tokens(rest) < len(rest):
+                    _forbid(mask, token)
 
 
-def _set(mask: np.ndarray, tokens: Iterable[int], *, allowed: bool) -> None:
+def _allow(mask: memoryview, tokens: Iterable[int]) -> None:
     for token in tokens:
-        bit = 1 << (token & 7)
-        mask[token >> 3] = mask[token >> 3] | bit if allowed else mask[token >> 3] & (0xFF ^ bit)
+        mask[token >> 3] |= 1 << (token & 7)
+
+
+def _forbid(mask: memoryview, token: int) -> None:
+    mask[token >> 3] &= ~(1 << (token & 7))
+
+
+def _forbid_all(mask: memoryview) -> None:
+    mask[:] = bytes(len(mask))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from array import array
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -38,28 +39,29 @@ class Draws:
     wide_top: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)
 
     @functools.cached_property
-    def _top_arrays(self) -> tuple[np.ndarray, np.ndarray]:
+    def _top_bytes(self) -> tuple[bytes, bytes, int]:
+        """The ids and logprobs of `top`, and the size of a row. Bytes are sliced far faster than arrays."""
         assert self.top is not None
-        return self.top[0].numpy().astype(np.int32), self.top[1].numpy()
+        return *_top_as_bytes(*self.top), 4 * self.top[0].shape[1]
 
-    def _top(self, row: int, count: int) -> tuple[np.ndarray, np.ndarray]:
-        """Return the int32 ids and the logprobs of a row's `count` most likely tokens."""
+    def _top(self, row: int, count: int) -> tuple[bytes, bytes]:
+        """Return the int32 ids and the float32 logprobs of a row's `count` most likely tokens."""
         if row in self.wide_top:
-            ids, logprobs = (part.numpy()[:count] for part in self.wide_top[row])
-            return ids.astype(np.int32), logprobs
-        ids, logprobs = self._top_arrays
-        index = row if self.top_rows is None else self.top_rows[row]
-        return ids[index, :count], logprobs[index, :count]
+            return _top_as_bytes(*(part[:count] for part in self.wide_top[row]))
+        ids, logprobs, size = self._top_bytes
+        start = size * (row if self.top_rows is None else self.top_rows[row])
+        span = slice(start, start + min(4 * count, size))
+        return ids[span], logprobs[span]
 
     def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
         """Return (token id, logprob) for the `count` most likely tokens of a row."""
         ids, logprobs = self._top(row, count)
-        return tuple(zip(ids.tolist(), logprobs.tolist(), strict=True))
+        return tuple(zip(array("i", ids), array("f", logprobs), strict=True))
 
     def packed_top_logprobs(self, row: int, count: int) -> bytes:
         """Return a row's `count` most likely tokens as bytes: their int32 ids, followed by their float32 logprobs."""
         ids, logprobs = self._top(row, count)
-        return ids.tobytes() + logprobs.tobytes()
+        return ids + logprobs
 
     @property
     def nuclei(self) -> dict[int, tuple[bytes, float]]:
@@ -96,6 +98,10 @@ class Draws:
         """Copy the nuclei (the tokens that top-k and top-p have kept) to the host now, and free their device memory."""
         if self.nuclei:
             self.kept = self.kept_logprobs = None
+
+
+def _top_as_bytes(ids: Tensor, logprobs: Tensor) -> tuple[bytes, bytes]:
+    return ids.numpy().astype(np.int32).tobytes(), logprobs.numpy().tobytes()
 
 
 def _split(values: np.ndarray, bounds: np.ndarray) -> list[bytes]:
