@@ -25,6 +25,7 @@ from megatron_rollout.driver.routers import Router
 from megatron_rollout.engine.grammar.constraints import Constraints
 from megatron_rollout.http.inbox import Inbox
 from megatron_rollout.http.tokenization import ReasoningCounter
+from megatron_rollout.http.top_logprobs import PackedRow
 from megatron_rollout.nemo_rl.batches import batch_of, requests_of
 from megatron_rollout.rank.worker import RolloutWorker
 from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -183,11 +184,12 @@ class Server:
             """Do the same to the HTTP server's records, on its event loop, which may be sending events."""
             streams = [stream for _, post in self.loop._samples.values() for stream in getattr(post, "args", ())]
             text = self.engine.tokenizer.decode(ids) if streams else ""
+            tops = [PackedRow(row) for row in next(iter(self.engine._samples.values())).packed_top_logprobs[:1]]
             for stream in streams:
                 stream.ids, stream.logprobs, stream.text, stream.offsets = list(ids), list(logprobs), text, None
                 stream.decoded_tokens = stream.sent_tokens = length
                 stream.sent_characters, stream.reasoning = len(text), ReasoningCounter()
-                stream.tops = stream.tops[:1] * length
+                stream.tops = tops * length
                 if stream.repeated:
                     stream.repeated.clear()
 
