@@ -318,19 +318,24 @@ class LogReader:
 
     def read(self) -> Generator[Event, None, None]:
         """Yield the events that no earlier call has yielded. See `iter_events` for the errors."""
+        for body in self.read_bodies():
+            yield self.decode(body)
+
+    def read_bodies(self) -> Generator[bytes, None, None]:
+        """Yield the same events verified, but not yet decoded, which takes longer."""
         with open(self.path, "rb", buffering=1 << 20) as file:
             if self.offset:  # A pipe cannot seek.
                 file.seek(self.offset)
             for line in file:
                 if not line.endswith(b"\n"):
                     return
-                yield self._parse(line)
+                yield self._verify(line)
 
     @property
     def _where(self) -> str:
         return f"{self.path}, line {self.count + 1}"
 
-    def _parse(self, line: bytes) -> Event:
+    def _verify(self, line: bytes) -> bytes:
         match = _LINE_START.match(line)
         if match is None:
             raise LogCorrupt(f"{self._where}: does not begin with a checksum")
@@ -340,14 +345,20 @@ class LogReader:
                 f"{self._where}: checksum {written} does not follow from this line and the one before (expected "
                 f"{expected}): edited, moved, repeated, or lines before it are missing"
             )
+        if b'"run_started"' in body and (fields := json.loads(b"{" + body))["kind"] == "run_started":
+            self._format = fields.get("format", 1)
+            check_format(self._format, EVENT_LOG_FORMAT, self._where)
+        self.count, self.offset, self.checksum = self.count + 1, self.offset + len(line), written
+        return body
+
+    def decode(self, body: bytes) -> Event:
+        """Return the event of the last body from `read_bodies`, or of an earlier one whose kind needs no migration."""
         fields = json.loads("{" + body.decode())
         kind = fields.pop("kind")
         if kind == "run_started":
-            self._format = fields.pop("format", 1)
-            check_format(self._format, EVENT_LOG_FORMAT, self._where)
+            fields.pop("format", None)
         if self._format == 1:
             fields = migrate_event(kind, fields)
-        self.count, self.offset, self.checksum = self.count + 1, self.offset + len(line), written
         return Event(fields.pop("seq"), fields.pop("time"), kind, fields)
 
 
