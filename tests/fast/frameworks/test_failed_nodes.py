@@ -76,6 +76,10 @@ def test_the_ledgers_entries_count_too(outcome, expected):
     assert ranking(first=[("place", dict(CELL, outcome=outcome, places=[["a", 0], ["a", 1]]))]) == expected
 
 
+def test_the_end_of_a_failed_launch_names_no_node():
+    assert ranking("a", first=[("launch_ended", dict(outcome="failed", cause="KeyError: 'label'"))]) == "a"
+
+
 def test_a_start_over_remembers_the_failures_in_the_logs_that_it_has_set_aside(tmp_path):
     for name, node in (("events.jsonl.1", "a"), ("events.jsonl.2", "b"), ("events.jsonl", "c")):
         with EventLog(tmp_path / name) as log:

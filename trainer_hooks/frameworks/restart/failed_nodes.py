@@ -70,7 +70,7 @@ def failed_nodes(events: Iterable[Event], now: float) -> list[str]:
 
 
 def _suspects_in(event: Event) -> list[str]:
-    if event.get("outcome") in ("failed", "cut_off", "unreachable"):
+    if event.kind == "place" and event["outcome"] in ("failed", "cut_off", "unreachable"):
         return list(dict.fromkeys(node for node, _ in event["places"]))
     return list(event["nodes"]) if event.kind == "nodes_suspected" else []
 
@@ -149,19 +149,14 @@ def suspects_of(args: Namespace) -> list[str]:
     return failed_nodes(readable_events([*earlier_logs(log), log]), time.time())
 
 
-def avoid_failed_nodes(framework: str, args: Namespace, on_request: Callable[[Any], None]) -> None:
-    """Make the framework reserve its GPUs on other nodes than those on which the run in --output-dir has failed.
-
-    Args:
-        on_request: Receives the framework's placement group, which Ray may not have placed yet.
-    """
-    suspects = suspects_of(args)
+def avoid_failed_nodes(framework: str, args: Namespace) -> None:
+    """If the run in --output-dir has had failures, make the framework reserve its GPUs on other nodes."""
+    if not (suspects := suspects_of(args)):
+        return
 
     @wrapper_of(f"{framework}.ray.placement_group", "placement_group")
     def placement_group(original: Original, bundles: Sequence[Mapping[str, float]], **options: object) -> Any:
-        """Restart on other nodes than those that have failed, and time the start."""
+        """Restart on other nodes than those that have failed."""
         ray.get_runtime_context()  # This connects to Ray, as the original would.
         needed = math.ceil(sum(bundle.get("GPU", 0) for bundle in bundles))
-        group = place_beside(suspects, needed, lambda: original(bundles, **options))
-        on_request(group)
-        return group
+        return place_beside(suspects, needed, lambda: original(bundles, **options))
