@@ -1,9 +1,9 @@
 """Run the same simulated schedules on this checkout and on an earlier release, and compare the rollouts that they train.
 
 The schedules have users' times: steps and rollouts from seconds to 90 minutes, waves of preemptions, outages, faults in an
-operator's start, and faults of a node that nobody repairs. Each runs for an hour and eight rollouts' time. A run that ends
-stays ended, and only its checkpointed rollouts count. That end is needless, unless the storage has failed or too few nodes
-are free of faults.
+operator's start, NaN rewards, damaged checkpoints, and faults of a node that nobody repairs. Each runs for an hour and
+eight rollouts' time. A run that ends stays ended, and only its checkpointed rollouts count. That end is needless, unless
+the storage has failed, the data is bad for good, or too few nodes are free of faults.
 
 The command fails if, in any schedule, this checkout:
 
@@ -55,6 +55,7 @@ CAUSES = {
     " twice, so it does not start over": "two failures in one rollout before the first checkpoint",
     "no step was taken": "failure before the first step",
     "has no checkpoint of this run yet": "no checkpoint yet",
+    "is cut short": "a damaged checkpoint",
     "error: The run failed": "another failure that allows no restart",
     "": "an error that also ends a run without cells",
 }

@@ -96,7 +96,7 @@ def test_the_servers_of_a_node_that_loses_nccl_move_to_a_spare():
 
 def test_a_search_for_one_bad_server_after_another_ends_without_a_restart(monkeypatch):
     """A partition cuts off two servers, and each is back before the other has been found."""
-    for name in ("_ONE_CELL", "_BAD_START", "_DEATH_IN_OUTAGE"):
+    for name in ("_ONE_CELL", "_BAD_START", "_DEATH_IN_OUTAGE", "_OTHER_CAUSE"):
         monkeypatch.setattr(f"simulation.user_plans.{name}", 0.0)
     assert_outlives(play(0, draw_user_plan(140_000_103)))
 

@@ -1,7 +1,7 @@
 """A colocated run of the framework's own script with one cell, on nodes of one GPU that can break for good.
 
 On a broken node, the trainer and the server raise a CUDA error, as a real GPU does until it is reset. Ray's workers import
-this module for `fail_on_a_broken_node`.
+this module for `fail_on_a_broken_node`. While the file `hang` exists, a new server adds a line to it, and never listens.
 """
 
 import importlib
@@ -47,6 +47,7 @@ class RunOnBrokenGpus:
         python.write_text(
             f"#!/bin/sh\nif [ -e {error} ]; then cat {error} >&2; exit 1; fi\n"
             f'if [ -n "$RAY_RAYLET_PID" ] && rm {self._broken}/port 2>/dev/null; then echo "{PORT}" >&2; exit 1; fi\n'
+            f'if [ -n "$RAY_RAYLET_PID" ] && [ -e {directory}/hang ]; then echo >> {directory}/hang; exec sleep 600; fi\n'
             f'exec {PYTHON} "$@"\n'
         )
         python.chmod(0o755)

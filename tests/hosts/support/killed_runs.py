@@ -30,7 +30,10 @@ ITEM_S = 0.01
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):
-    """Fail unless the prompts are this rollout's, obey the files `hold-N` and `raise-N`, and return synthetic samples."""
+    """Fail unless the prompts are this rollout's, and return synthetic samples.
+
+    The files `hold-N` and `raise-N` delay or fail rollout N. Each file `nan-N-*` makes a reward NaN in one generation.
+    """
     assert data_source.get_samples(PROMPTS)[0][0].index == rollout_id * PROMPTS * ANSWERS
     Path(args.output_dir, "manager").write_text(str(os.getpid()))
     time.sleep(GENERATE_S)
@@ -40,6 +43,9 @@ def generate_rollout(args, rollout_id, data_source, evaluation=False):
         raise KeyError("the error of a reward function")
     sample = importlib.import_module(f"{FRAMEWORK}.utils.types").Sample
     saved = torch.load(Path(args.hf_checkpoint).with_name(f"{rollout_id}.pt"), weights_only=False)["samples"]
+    if once := next(Path(args.output_dir).glob(f"nan-{rollout_id}-*"), None):
+        once.unlink()
+        saved[5]["reward"] = float("nan")
     return [list(map(sample.from_dict, saved[first : first + ANSWERS])) for first in range(0, len(saved), ANSWERS)]
 
 

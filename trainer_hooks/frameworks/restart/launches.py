@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import atexit
 import copy
 import os
 import sys
 from argparse import Namespace
 from typing import Any, NoReturn
 
+from megatron_rollout.patches import Original, wrapper_of
 from trainer_hooks.frameworks.restart.exit_path import end_launch
 from trainer_hooks.frameworks.restart.failed_nodes import avoid_failed_nodes
 from trainer_hooks.frameworks.restart.relaunch import leave
@@ -38,13 +38,18 @@ def choose_gpus(framework: str, args: Namespace, *, resumes: bool, is_command: b
     """
     if is_command and (resumes or RestartState.current().is_restart):
         fit_to_cluster(args)
+    avoid_failed_nodes(framework, args)
+    if is_command:
+        _time_start(framework, args.cell_start_timeout)
 
-    def time_start(group: Any) -> None:
-        if is_command:
-            atexit.register(start_clock.stop)
-            start_clock.watch(group, args.cell_start_timeout, _end_hung_start)
 
-    avoid_failed_nodes(framework, args, time_start)
+def _time_start(framework: str, timeout_s: float) -> None:
+    @wrapper_of(f"{framework}.ray.placement_group", "placement_group")
+    def placement_group(original: Original, *given: object, **named: object) -> Any:
+        """Time the start of a launch from the moment that it has its GPUs."""
+        group = original(*given, **named)
+        start_clock.watch(group, timeout_s, _end_hung_start)
+        return group
 
 
 def _end_hung_start(error: Exception) -> NoReturn:

@@ -91,11 +91,8 @@ class StartClock:
 
 def _stacks() -> str:
     """Return the stacks of this process's threads, and those of the job's actors and servers that offer them."""
-    names = {thread.ident: thread.name for thread in threading.enumerate()}
-    own = [
-        f"driver, {names.get(ident, ident)}:\n{''.join(traceback.format_stack(frame))}"
-        for ident, frame in sys._current_frames().items()
-    ]
+    threads, frames = threading.enumerate(), sys._current_frames()  # The main thread is the first.
+    own = [f"driver, {one.name}:\n{''.join(traceback.format_stack(frames.get(one.ident or 0)))}" for one in threads]
     actors = require("ray._private.state", "actors", reason="Only Ray's tables list the actors of a start that hangs.")
     job = ray.get_runtime_context().get_job_id()
     live = [info for info in actors(actor_state_name="ALIVE").values() if info["JobID"] == job]

@@ -1,5 +1,7 @@
 """Inject one fault of a plan into a running world."""
 
+import math
+
 from ray.exceptions import OutOfMemoryError
 
 from simulation import causes, kernel
@@ -12,8 +14,8 @@ def inject(world, fault):
         world.storage.fail(fault.kind, fault.duration_s)
     elif fault.kind == "driver_killed":
         world.kill_driver()
-    elif fault.kind == "port_in_use":
-        world.has_busy_port = True
+    elif fault.kind in _ON_THE_RUN:
+        _ON_THE_RUN[fault.kind](world, fault)
     elif fault.kind in causes.INJECT:
         causes.INJECT[fault.kind](world, fault)
     elif fault.kind in CUT_PAIRS:
@@ -264,6 +266,31 @@ def _router_loses_changes(servers, fault):
     servers.router.loses_changes_until = kernel.now() + min(fault.duration_s, 30.0)
 
 
+def _nan_reward(world, fault):
+    """The next generation has a NaN reward. If the fault lasts, so has each later one."""
+    world.nan_rewards += 1 if fault.duration_s < math.inf else math.inf
+
+
+def _checkpoint_damaged(world, fault):
+    """The job moves to another cluster, and the copy of its last checkpoint is interrupted."""
+    if world.storage.newest is not None:
+        world.storage.damage(world.storage.newest)
+    world.kill_driver()
+
+
+def _lock_lost(world, fault):
+    """The driver is cut off from the event log's NFS server for so long that it loses its lock."""
+    world.storage.fail("log_full", fault.duration_s)
+    kernel.current.later(fault.duration_s, world.storage.lose_locks)
+
+
+_ON_THE_RUN = {
+    "port_in_use": lambda world, fault: setattr(world, "has_busy_port", True),
+    "first_server_hangs": lambda world, fault: setattr(world, "has_hanging_start", True),
+    "nan_reward": _nan_reward,
+    "checkpoint_damaged": _checkpoint_damaged,
+    "lock_lost": _lock_lost,
+}
 _ON_SERVERS = {
     "server_killed": _server_killed,
     "all_servers_killed": _all_servers_killed,

@@ -1,6 +1,7 @@
 """Put the simulation in place of the product's clock, threads, Ray and I/O."""
 
 import contextlib
+import inspect
 import logging
 import queue
 import sys
@@ -23,6 +24,7 @@ from trainer_hooks.cells.supervision import exits, health, remote_exits, save_wa
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.events import log
 from trainer_hooks.frameworks import actor_start
+from trainer_hooks.frameworks.checkpoints import directories
 from trainer_hooks.frameworks.driver import cell_group, pool
 from trainer_hooks.frameworks.rank import engine_guard
 from trainer_hooks.frameworks.servers import manager, supervisor
@@ -88,7 +90,7 @@ def simulated(verbose=False):
                     replace(module, **{name: kernel.MODULES[name]})
             if vars(module).get("Threads") is Threads:
                 replace(module, Threads=kernel.Threads)
-        stack.enter_context(mock.patch.dict(Fleet.__init__.__kwdefaults__, clock=kernel.now))
+        stack.enter_context(mock.patch.dict(inspect.unwrap(Fleet.__init__).__kwdefaults__, clock=kernel.now))
         replace(ray, get=cluster.get, wait=cluster.wait, put=cluster.put, get_gpu_ids=cluster.get_gpu_ids)
         replace(ray, is_initialized=lambda: True, **{name: _of_cluster(name) for name in ("kill", "nodes", "remote")})
         # A simulated actor's ID is that of its node, or the end of it.
@@ -108,6 +110,7 @@ def simulated(verbose=False):
         replace(rank, synchronize=lambda: None, fault_point=lambda name: None, _PROBE_ELEMENTS=1)
         for module in launcher.ENVIRONMENT_READERS:
             replace(module, os=SimpleNamespace(environ=_Current("environment")))
+        replace(directories, is_full=lambda directory: world.storage.has("save_full"))
         replace(log, os=_Current("storage"))
         replace(actor_start, _thread=kernel.Local())
         replace(actor_start.RayWithThreads, limit_s=None)
@@ -132,6 +135,8 @@ def simulated(verbose=False):
         replace(engine_guard, _POLL_S=2.0, abort_group=lambda group: None)
         replace(pool, _POLL_S=5.0)
         replace(supervisor, _COPY_S=100.0)
+        if not launcher.IS_LAST_RELEASE:
+            replace(launcher.start_clock, _POLL_S=10.0, _stacks=lambda: "")
         for module in (Fleet.__module__, service_module.__name__, pool.__name__):
             replace(logging.getLogger(module), exception=_watcher_failed)
         stack.callback(launcher.forget_process)

@@ -1,6 +1,7 @@
 """A framework's trainer for the simulation: real `CellRank`s and `FrameworkCells` around a model that is one number."""
 
 import contextlib
+import errno
 import math
 from collections import Counter, defaultdict
 
@@ -144,7 +145,7 @@ class Rank(CellRank):
         if self._gpu_fault == "cuda_error":
             raise RuntimeError(_ECC if self.world.plan.proves_gpu_faults else _BUSY)
         if world.storage.has("outage") or world.storage.has("absent"):
-            raise InjectedError("the model directory cannot be read")
+            raise InjectedError(errno.EIO, "the model directory cannot be read")
         world.rules.check_gpu_is_free(self.worker)
         neighbors = self.worker.node.workers.values()
         if any(one.dead and one.gpu == self.worker.gpu and one.stuck_until > kernel.now() for one in neighbors):
@@ -163,9 +164,11 @@ class Rank(CellRank):
             self.weights = INITIAL_WEIGHTS
             return 0
         if world.storage.has("absent"):
-            raise InjectedError("--load cannot be read")
+            raise InjectedError(errno.EIO, "--load cannot be read")
         assert (world.storage.save_dir / TRACKER).read_text(), "the run loads an empty tracker"
         rollout = loaded_rollout(args)
+        if world.storage.is_damaged(rollout):
+            raise RuntimeError("PytorchStreamReader failed reading zip archive: failed finding central directory")
         self.weights = world.storage.read_checkpoint(rollout, world.plan.cell_size)
         assert self.weights == world.plan.weights_after(rollout), f"the run loads the damaged checkpoint {rollout}"
         return rollout + 1
@@ -265,7 +268,7 @@ class Rank(CellRank):
                 self._all_reduce([[0]])
         own = rows[self.rank :: plan.dp] if self.rank < plan.dp else ()
         gradient = [self.in_cell(number, gradient_of(position[0], own))]
-        self._nonfinite = self._gpu_fault == "nan" or world.bad_row in own
+        self._nonfinite = self._gpu_fault == "nan" or world.bad_row in own or world.nan_row in own
         if self.happens("nan_once"):
             world.rules.harm(self.cell_state)
             self._nonfinite = True
@@ -373,7 +376,7 @@ class Rank(CellRank):
     def _is_compiling(self):
         return False
 
-    def save_model(self, rollout_id, force_sync, keep_checkpoint=False, for_recovery=False):
+    def save_model(self, rollout_id, force_sync, keep_checkpoint=False, for_recovery=False, may_fail=False):
         storage = self.world.storage
         weights = self.weights
         self.worker.stuck_until = self.world.writers_stuck_until

@@ -37,6 +37,7 @@ class _Stall:
     #: Whether a save of the current driver has hung.
     has_hung_save: bool = False
     has_failed_start: bool = False
+    hung_starts: int = 0
     #: The drivers that have waited for a server to come back until they restarted the run.
     waits_for_a_server: int = 0
     #: How much longer than usual the last attempt takes, because fewer cells share its samples.
@@ -82,6 +83,10 @@ class StallRules:
         """A replacement cell or server has not come up."""
         self._stall.has_failed_start = True
 
+    def note_hung_start(self):
+        """The start of a launch has logged nothing for a little longer than --cell-start-timeout."""
+        self._stall.hung_starts += 1
+
     def note_wait_for_a_server(self):
         """Servers that keep moving get twice --cell-start-timeout, before the run restarts."""
         self._stall.waits_for_a_server += 1
@@ -125,6 +130,7 @@ class StallRules:
         return {
             "recovery": stall.drivers * max(STALL_S, ATTEMPTS * stall.hung_attempt_s),
             "starts of replacements": (stall.drivers * awaits_start + stall.waits_for_a_server) * start_s,
+            "hung starts": stall.hung_starts * 1.1 * start_s,
             "a step on fewer cells": stall.fewer_cells_s,
             "hung saves": stall.hung_saves_s,
             "passing faults": sum(fault.duration_s for fault in plan.faults if fault.duration_s < math.inf),

@@ -30,6 +30,8 @@ class Storage:
         #: The newest rollout whose checkpoint was ever complete.
         self.newest = None
         self._descriptors = set()
+        #: The descriptors whose lock NFS has taken. They fail until they are closed.
+        self._revoked = set()
 
     def has(self, fault):
         return self.until[fault] > kernel.now()
@@ -46,6 +48,19 @@ class Storage:
             kernel.current.later(seconds - 1e-3, lambda: self._hidden_dir.rename(self.save_dir))
         self.until[fault] = max(self.until[fault], kernel.now() + seconds)
 
+    def lose_locks(self):
+        self._revoked = set(self._descriptors)
+
+    def damage(self, rollout):
+        """Leave only the first bytes of one of a checkpoint's files, as an interrupted copy does."""
+        self._archive(rollout).write_bytes(b"PK\x03\x04")
+
+    def is_damaged(self, rollout):
+        return rollout is not None and self._archive(rollout).exists()
+
+    def _archive(self, rollout):
+        return self.checkpoint_dir / f"iter_{rollout:07d}/common.pt"
+
     @property
     def checkpoint_dir(self):
         """Where the checkpoints are, whether or not the run can see them."""
@@ -60,11 +75,14 @@ class Storage:
 
     def close(self, descriptor):
         self._descriptors.remove(descriptor)
+        self._revoked.discard(descriptor)
         os.close(descriptor)
 
     def write(self, descriptor, data):
         if kernel.current.stopped:
             raise kernel.Stopped
+        if descriptor in self._revoked:
+            raise OSError(errno.EIO, "Input/output error")
         if self.has("log_full"):
             os.write(descriptor, data[: len(data) // 2])
             raise OSError(errno.ENOSPC, "No space left on device")

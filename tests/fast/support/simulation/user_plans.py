@@ -21,6 +21,8 @@ _ONE_CELL = 0.35
 #: The fractions of the schedules with a fault in an operator's start, and in which all cells die in a storage outage.
 _BAD_START = 0.2
 _DEATH_IN_OUTAGE = 0.06
+#: The fraction of the schedules with a fault that is easily taken for broken hardware or a wrong command.
+_OTHER_CAUSE = 0.3
 #: With these, a silent cell is found after the default 60 s.
 _HEARTBEATS = dict(heartbeat_interval=30.0, heartbeat_misses=2)
 
@@ -72,7 +74,8 @@ def _one_cell(rng):
 def draw_user_plan(seed):
     """Return a seed's layout, times and one or two kinds of trouble, each of which begins in the first three rollouts.
 
-    Some seeds also have a fault in an operator's start, or lose all cells in a storage outage, at any rollout.
+    Some seeds also have a fault in an operator's start, lose all cells in a storage outage at any rollout, or have one of
+    `OTHER_CAUSES`.
     """
     rng = random.Random(f"user {seed}")
     (cells,) = rng.choices((2, 3, 4, 8, 16), (50, 22, 22, 5, 1))
@@ -121,6 +124,9 @@ def draw_user_plan(seed):
         faults += _bad_start(later, times)
     if later.random() < _DEATH_IN_OUTAGE:
         faults += _death_in_outage(later, cells, train_s, watched_s)
+    other = random.Random(f"causes {seed}")
+    if other.random() < _OTHER_CAUSE:
+        faults += other.choices(list(OTHER_CAUSES), list(OTHER_CAUSES.values()))[0](other, cells, times)
     return user_plan(*faults, hours=watched_s / HOUR, **layout, **times)
 
 
@@ -146,6 +152,50 @@ def _death_in_outage(rng, cells, train_s, watched_s):
     duration_s = _log_uniform(rng, 2 * MINUTE, min(OUTAGES["storage_down"], watched_s / 2))
     outage = Fault("outage", "train", rng.randrange(ROLLOUTS), rng.uniform(0, train_s), duration_s, 0.0)
     return [outage, *(replace(outage, kind="kill", target=(index + 0.5) / cells) for index in range(cells))]
+
+
+def _in_a_generation(kind, rng, times, duration_s=0.0):
+    return Fault(kind, "generate", rng.randrange(ROLLOUTS), rng.uniform(0, times["generate_s"]), duration_s, 0.0)
+
+
+def _nan_reward(rng, cells, times):
+    """A judge fails once, or a reward function is broken from some rollout on."""
+    return [_in_a_generation("nan_reward", rng, times, math.inf if rng.random() < 0.15 else 0.0)]
+
+
+def _damaged_checkpoint(rng, cells, times):
+    return [_in_a_generation("checkpoint_damaged", rng, times)]
+
+
+def _early_preemptions(rng, cells, times):
+    """All trainer nodes are preempted in each of the first two launches, before the first step."""
+    moments = rng.choice(
+        ((("start", 0), ("start", 1)), (("start", 0), ("generate", 0)), (("generate", 0), ("generate", 1)))
+    )
+    back_s = _log_uniform(rng, 2 * MINUTE, 10 * MINUTE)
+    return [
+        Fault("node_lost", phase, occurrence, times[f"{phase}_s"] / 2, back_s, (index + 0.5) / cells)
+        for phase, occurrence in moments
+        for index in range(cells)
+    ]
+
+
+def _hanging_start(rng, cells, times):
+    """The first server never listens, in the first launch or after a scheduler has requeued the job."""
+    if rng.random() < 0.5:
+        return [Fault("first_server_hangs", "launch", 0, 0.0, 0.0, 0.0)]
+    hang = _in_a_generation("first_server_hangs", rng, times)
+    return [hang, replace(hang, kind="driver_killed")]
+
+
+def _lost_lock(rng, cells, times):
+    """The event log's storage is away for minutes, and two rollouts later a scheduler requeues the job."""
+    outage = _in_a_generation("lock_lost", rng, times, _log_uniform(rng, 2 * MINUTE, 10 * MINUTE))
+    later = dict(occurrence=outage.occurrence + 2, delay_s=outage.delay_s + outage.duration_s)
+    return [outage, replace(outage, kind="driver_killed", **later)]
+
+
+OTHER_CAUSES = {_nan_reward: 3, _damaged_checkpoint: 1, _early_preemptions: 3, _hanging_start: 2, _lost_lock: 2}
 
 
 # Each kind of trouble yields (kind of fault, delay, duration, target).

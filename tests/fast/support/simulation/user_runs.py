@@ -113,6 +113,8 @@ class UserWorld(World):
 
     def _excuses_end(self):
         """Return whether too few nodes are free of faults. A fault that all nodes share follows the run to any GPUs."""
+        if self.nan_rewards or self.storage.is_damaged(self.storage.newest):
+            return True
         return any(map(self.storage.has, self.storage.until)) or not self.has_enough_sound_nodes()
 
 

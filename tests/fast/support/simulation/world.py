@@ -1,14 +1,15 @@
 """Run one schedule: a training script with its launcher and its operator."""
 
+import contextlib
 import hashlib
 import math
 import os
 import random
-import re
 import tempfile
 import traceback
 from collections import Counter
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
@@ -16,16 +17,16 @@ from ray.exceptions import RayActorError, RayError
 
 from megatron_rollout.config.flags import ConfigError
 from simulation import cluster, faults, kernel, launcher, patching, ranks, servers
+from simulation.endings import may_end_with
 from simulation.launcher import MoreGpus, fatal_loss, note_failed_start, relaunch, save_live_state
 from simulation.patching import Restart
 from simulation.plan import BROKEN_GPU, LASTING, draw
 from simulation.recovery_rules import RecoveryRules
 from simulation.rules import Rules
 from simulation.stall_rules import StallRules, is_last_resort
-from simulation.storage import InjectedError, Storage
+from simulation.storage import Storage
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.supervision.health import CellTimeouts
-from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.events import log
 from trainer_hooks.frameworks import timeouts
 from trainer_hooks.frameworks.checkpoints import resume
@@ -100,6 +101,11 @@ class World:
         self.writers_stuck_until = 0.0
         #: Whether the next start of the framework fails, because a port is in use.
         self.has_busy_port = any((fault.kind, fault.phase) == ("port_in_use", "launch") for fault in plan.faults)
+        #: Whether it waits forever, because its first server never listens.
+        self.has_hanging_start = any((one.kind, one.phase) == ("first_server_hangs", "launch") for one in plan.faults)
+        #: How many of the next generations have a NaN reward, and its row in the batch that is being trained.
+        self.nan_rewards = 0
+        self.nan_row = None
         self.counts = Counter()
         self.calm_at = 0.0
         self.finished = False
@@ -161,7 +167,7 @@ class World:
         self.stalls.note_driver()
         launcher.forget_process()
         self._phase = "launch"
-        try:
+        with self._until_the_process_ends():
             args = self.plan.args(self.storage)
             resumes = resume.prepare_resume(args)  # Ray is not running yet, so an error here gets no restart.
             self.recovery.note_driver(resumes)
@@ -173,6 +179,18 @@ class World:
                 relaunch.grow()
             except _OF_FAULTS as error:
                 self._handle_failure(args, error)
+
+    def _end_hung_start(self, args, error):
+        """This runs on the thread of the start's clock."""
+        self.counts["hung starts"] += 1
+        self.stalls.note_hung_start()
+        with self._until_the_process_ends():
+            self._handle_failure(args, error)
+
+    @contextlib.contextmanager
+    def _until_the_process_ends(self):
+        try:
+            yield
         except Restart as restart:
             (pause_s,) = restart.args
             self.counts["restarts"] += 1
@@ -221,34 +239,7 @@ class World:
             save_live_state(error)
             self.stalls.check_last_resort(error)
 
-    def _may_end_with(self, error):
-        """Return whether the error may end the run.
-
-        Training ends only for bad samples, with its restarts used up, or while its storage hides what it has achieved. A
-        failed write ends the run as it would without cells.
-        """
-        storage = self.storage
-        if isinstance(error, SystemExit) and "--max-run-restarts" in str(error):
-            self.counts["runs that used up their restarts"] += 1
-            return self.recovery.run_restarts >= self.plan.args(storage).max_run_restarts and self._repair()
-        if isinstance(error, SystemExit) and "has never trained" in str(error):
-            self.counts["runs that failed twice before their first step"] += 1
-            return self.recovery.has_failed_twice_untrained() and self._repair()
-        if isinstance(error, SystemExit) and "the same exception" in str(error):
-            self.counts["runs that repeated an exception"] += 1
-            return self.recovery.has_repeated_an_exception() and self._repair()
-        if isinstance(error, ConfigError | SystemExit):
-            self.counts["runs that the launcher has ended"] += isinstance(error, SystemExit)
-            has_no_log = storage.newest is None and (storage.has("log_full") or storage.has("log_unsynced"))
-            return storage.has("absent") or self._log_was_behind or has_no_log
-        if isinstance(error, OSError) and self._phase == "launch":  # The log cannot be opened.
-            return storage.has("log_unsynced")
-        if isinstance(error, StepFailed):
-            named = re.findall(r"\d+\.(\d+)", str(error).partition("follows the samples")[2])
-            return not {self.bad_row, self.bad_input}.isdisjoint(map(int, named)) and self._repair()
-        if "did not accept" in str(error):
-            return self.rules.explains_rejection() and self._repair()
-        return isinstance(error, InjectedError)
+    _may_end_with = may_end_with
 
     def _repair(self):
         """Do what an operator does after a run has ended."""
@@ -276,7 +267,7 @@ class World:
             is_calm = not self._unfired and kernel.now() > self.calm_at
             self._enter("train")
             began = kernel.now()
-            group.async_train(rollout, self.batch(rollout))
+            group.async_train(rollout, self._generated(rollout))
             self.rules.check_training(rollout, kernel.now() - began)
             self.recovery.note_training(kernel.now() - began)
             has_recovered = is_calm and rollout + 1 >= plan.rollouts and self.rules.is_at_full_size()
@@ -325,14 +316,16 @@ class World:
         plan = self.plan
         drivers = self.counts["drivers"]
         choice = random.Random(f"placement {self._seed} {drivers}") if drivers > 1 else None  # At first, all are alike.
-        placement = launcher.reserve_gpus(
-            args, plan.gpus, lambda: self.cluster.reserve_for_framework(plan.gpus, choice)
-        )
+        create = partial(self.cluster.reserve_for_framework, plan.gpus, choice)
+        placement = launcher.reserve_gpus(args, plan.gpus, create, partial(self._end_hung_start, args))
         while len(placement.places) < plan.gpus:
             kernel.sleep(10.0)
         if self.has_busy_port:
             self.has_busy_port = False
             raise RayActorError(None, "OSError: [Errno 98] Address already in use", actor_init_failed=True)
+        if self.has_hanging_start:
+            self.has_hanging_start = False
+            kernel.sleep(None)
         manager = None
         handle = None
         if plan.servers:
@@ -382,6 +375,14 @@ class World:
                 STORED: StoredSamples([], [], [], cluster.put(None)),
             }
         return self._batches[rollout]
+
+    def _generated(self, rollout):
+        """Return the batch of a rollout, with the rewards of this generation."""
+        batch = self.batch(rollout)
+        self.nan_row = 0 if self.nan_rewards else None
+        self.nan_rewards -= bool(self.nan_rewards)
+        rewards = [math.nan if row == self.nan_row else 1.0 for row in range(len(batch["tokens"]))]
+        return launcher.stored(batch | {"rewards": rewards})
 
     def _enter(self, phase):
         """Begin a phase of the script, and schedule the faults that belong to it."""
