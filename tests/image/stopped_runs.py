@@ -1,7 +1,7 @@
 """Stop a run with --run-dir as a user would, launch it again, and check that the stop has lost no training."""
 
 import shutil
-import time
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -15,22 +15,28 @@ from trainer_hooks.stop.cli import stop
 def stop_and_resume(image, job):
     """Run a job whose --run-dir is its folder `run` twice. Return a `Run` with the workers' logs of both launches."""
     shutil.rmtree(job.directory, ignore_errors=True)
-    run_dir = job.directory / "run"
+    has_ended = threading.Event()
+    # The launch stays in this thread, because the processes that a thread starts end with it.
     with ThreadPoolExecutor(1) as pool:
-        launch = pool.submit(image.run, replace(job, directory=job.directory / f"{job.directory.name}-first"))
-        while not launch.done() and not _has_begun_a_step(run_dir / "events.jsonl"):
-            time.sleep(0.1)
-        if not launch.done():
-            stop(run_dir, image.limit_s)
-    if (first := launch.result()).status != STOPPED:
+        stopping = pool.submit(_stop_in_the_first_step, job.directory / "run", has_ended, image.limit_s)
+        try:
+            first = image.run(replace(job, directory=job.directory / f"{job.directory.name}-first"))
+        finally:
+            has_ended.set()
+    stopping.result()
+    if first.status != STOPPED:
         return first
     second = image.run(replace(job, directory=job.directory / f"{job.directory.name}-second"))
     (second.directory / "workers.log").write_text(first.text("workers.log") + second.text("workers.log"))
     return replace(second, seconds=first.seconds + second.seconds)
 
 
-def _has_begun_a_step(log):
-    return log.exists() and any(event.kind == "attempt" for event in read_events(log))
+def _stop_in_the_first_step(run_dir, has_ended, timeout_s):
+    log = run_dir / "events.jsonl"
+    while not has_ended.wait(0.1):
+        if log.exists() and any(event.kind == "attempt" for event in read_events(log)):
+            stop(run_dir, timeout_s)
+            return
 
 
 def check_stop(outcome, events):
