@@ -44,13 +44,15 @@ from trainer_hooks.trainer.step.driver import SKIPPED
 from trainer_hooks.trainer.waiting import waiting_for
 
 
-def run(job: Job) -> int:
-    """Run the job and return the exit status."""
+def run(job: Job, keeps_ray: bool = False) -> int:
+    """Run the job and return the exit status. Unless `keeps_ray`, Ray is shut down."""
     args = job.args
     report = Report(args.output_dir, args.num_rollout)
     with job.open, report.bar:
         report.note(f"{args.num_trainer_cells} trainer cells, {args.num_rollout_cells} rollout servers; starting")
         with ExitStack() as started:
+            if not keeps_ray:
+                started.callback(ray.shutdown)
             ending = _launch(job, report, started)
         if ending is not None:
             log_ending(args.output_dir, ending)

@@ -13,8 +13,6 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-import ray
-
 from megatron_rollout.config.rollout import rollout_spec
 from megatron_rollout.driver.external import external_engine
 from megatron_rollout.generation import Generation
@@ -88,7 +86,7 @@ def _report_exclusions_at_end(log: EventLog, started: ExitStack) -> None:
 
 
 class Runtime(RunBase[ModelGroup]):
-    """Starts all parts of a run, and registers their shutdown on the exit stack `started`."""
+    """Starts all parts of a run, and registers their shutdown, except for Ray's, on the exit stack `started`."""
 
     def __init__(self, args: argparse.Namespace, started: ExitStack) -> None:
         self.args = args
@@ -100,7 +98,6 @@ class Runtime(RunBase[ModelGroup]):
             start_ray(address=args.ray_address)
         else:
             start_ray(num_cpus=processes(args), object_store_memory=_OBJECT_STORE_BYTES)
-        started.callback(ray.shutdown)
         log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl", outlast_failures=True))
         _report_exclusions_at_end(log, started)
         super().__init__(

@@ -9,6 +9,7 @@ import os
 import runpy
 import sys
 
+from megatron_rollout.runtime.driver_exit import exit_if_driver
 from megatron_rollout.runtime.placement import start_ray
 
 
@@ -25,3 +26,4 @@ def main(gpus: str, program: str, *arguments: str) -> None:
 
 if __name__ == "__main__":
     main(*sys.argv[1:])
+    exit_if_driver()

@@ -17,6 +17,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from megatron_rollout.runtime.driver_exit import exit_if_driver
 from tests.chaos.testbed import on_ray
 from tests.chaos.testbed.job import make_job, options
 from tests.chaos.testbed.no_gpu import FRAMEWORK
@@ -99,3 +100,4 @@ def outside() -> dict[str, str]:
 
 if __name__ == "__main__":
     main()
+    exit_if_driver()  # The launcher does this only where it is the command.

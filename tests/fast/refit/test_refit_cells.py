@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import ray
 
 DEADLINE_S = 30.0
 RECOVERY_S = 400.0
@@ -67,6 +68,7 @@ def runtime(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("trainer_hooks.trainer.runtime.Generation", generation)
         with prepare(args).open as started:
+            started.callback(ray.shutdown)
             run = Runtime(args, started)
             run.sync.options = {"window_bytes": 50_000}
             assert all(result.ok for result in run.refit())

@@ -236,7 +236,7 @@ from trainer_hooks.trainer import loop, options, setup
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.rewards import RewardProcess
 
-def run(job):
+def run(job, keeps_ray):
     args = argparse.Namespace(rm_timeout=600, custom_rm_path="reward_functions.interrupts", reward_key=None)
     with closing(RewardProcess(args)) as process:
         process.reward([Sample()])

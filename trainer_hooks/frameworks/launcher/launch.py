@@ -30,6 +30,7 @@ from typing import Any
 from megatron_rollout import __version__
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.patches import Original, PatchError, wrapper_of
+from megatron_rollout.runtime.driver_exit import exit_if_driver
 from megatron_rollout.runtime.ray_utils import ray
 from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.failures import needed_directory, reject, reject_usage
@@ -194,6 +195,8 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
             raise SystemExit(error.returncode if error.returncode > 0 else 128 - error.returncode) from None
         raise
     handle_failure(None)
+    if _is_command(framework):
+        exit_if_driver()
 
 
 def _is_command(framework: Framework) -> bool:
