@@ -15,6 +15,7 @@ def run_script(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", [])
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.miles"])
+    monkeypatch.setattr("trainer_hooks.frameworks.launcher.launch.exit_if_driver", lambda: None)  # It would end pytest.
 
     def run(text, returned):
         def exec_command(command):

@@ -3,6 +3,7 @@
 import argparse
 import sys
 import types
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,6 +19,7 @@ def launch(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(sys, "argv", [])
     monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.fake"])
+    monkeypatch.setattr(launcher, "exit_if_driver", Mock())  # It would end pytest if an earlier test has started Ray.
     monkeypatch.setattr(launcher, "trainer_cell_problems", lambda args: [])
     monkeypatch.setattr("trainer_hooks.frameworks.restart.launches._cell_runs", [])
     monkeypatch.setattr("trainer_hooks.frameworks.driver.run.Run.current", None)
@@ -57,6 +59,14 @@ def test_a_program_that_calls_the_launcher_gets_the_exception(launch, monkeypatc
     monkeypatch.setattr(sys, "orig_argv", ["python", "program.py"])
     with pytest.raises(ConfigError, match="does not know --nothing-like-it"):
         launch("--nothing-like-it")
+
+
+@pytest.mark.parametrize(("command", "exits"), [("-m trainer_hooks.fake", 1), ("program.py", 0)])
+def test_only_the_command_ends_its_process_after_the_script(launch, tmp_path, monkeypatch, command, exits):
+    monkeypatch.setattr(sys, "orig_argv", ["python", *command.split()])
+    (tmp_path / "train.py").write_text("")
+    launch("")
+    assert launcher.exit_if_driver.call_count == exits
 
 
 def test_help_shows_eight_options_and_says_where_the_rest_are(launch, capsys):
