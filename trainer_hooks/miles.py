@@ -11,6 +11,11 @@ import sys
 from argparse import Namespace
 from typing import Any
 
+from trainer_hooks.frameworks.launcher.usage import answer
+
+if __name__ == "__main__" and answer("miles", sys.argv[1:]):  # The imports below take seconds.
+    sys.exit()
+
 from megatron_rollout.patches import Original, patched, wrapper_of
 from trainer_hooks.frameworks.launcher.launch import Framework, launch, submit_by_shell
 from trainer_hooks.frameworks.miles.lora_options import warn_about_per_token_loss

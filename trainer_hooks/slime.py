@@ -13,6 +13,11 @@ import importlib.util
 import sys
 from collections.abc import Iterable
 
+from trainer_hooks.frameworks.launcher.usage import answer
+
+if __name__ == "__main__" and answer("slime", sys.argv[1:]):  # The imports below take seconds.
+    sys.exit()
+
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.launcher.launch import Framework, derive_actor, launch, submit_by_shell
 from trainer_hooks.frameworks.options.args import common_problems, group_problems

@@ -1,6 +1,7 @@
 """The launcher's command ends a mistake with one line and status 2, as the built-in trainer does."""
 
 import argparse
+import subprocess
 import sys
 import types
 from unittest.mock import Mock
@@ -78,3 +79,10 @@ def test_help_shows_eight_options_and_says_where_the_rest_are(launch, capsys):
     with pytest.raises(SystemExit):
         launch("--help-all")
     assert "--max-run-restarts" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("framework", ["slime", "miles"])
+def test_help_imports_neither_torch_nor_ray(framework):
+    command = [sys.executable, "-X", "importtime", "-m", f"trainer_hooks.{framework}", "--help"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+    assert "--run-dir" in done.stdout and not {"torch", "ray"} & set(done.stderr.split())

@@ -27,7 +27,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from megatron_rollout import __version__
 from megatron_rollout.config.flags import ConfigError
 from megatron_rollout.patches import Original, PatchError, wrapper_of
 from megatron_rollout.runtime.driver_exit import exit_if_driver
@@ -64,7 +63,7 @@ from trainer_hooks.frameworks.launcher.scratch import parse_into_scratch
 from trainer_hooks.frameworks.launcher.start_check import StartCheck
 from trainer_hooks.frameworks.launcher.step_gate import gate_omissions, refuse_unread_code
 from trainer_hooks.frameworks.launcher.unread_options import refuse_unknown, used_parsers
-from trainer_hooks.frameworks.launcher.usage import HELP_ALL, short_help
+from trainer_hooks.frameworks.launcher.usage import HELP_ALL, answer, is_launch_script, short_help
 from trainer_hooks.frameworks.options.args import (
     RUN_DIR,
     add_launcher_arguments,
@@ -153,11 +152,7 @@ class Framework:
 
 def launch(framework: Framework, argv: Sequence[str]) -> None:
     """Run the script `argv[0]` with the remaining arguments. Raises SystemExit if it is missing or unsupported."""
-    if list(argv) == ["--version"]:
-        print(f"megatron-rollout {__version__}")
-        return
-    if list(argv) in (["--help"], ["-h"]):
-        print(short_help(framework.name), end="")
+    if answer(framework.name, argv):
         return
     if not argv or not argv[0].endswith(".py"):
         raise SystemExit(short_help(framework.name).partition("\n")[0])
@@ -167,7 +162,7 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
     sys.path.insert(0, os.path.dirname(os.path.abspath(argv[0])))
     source = Path(argv[0]).read_text()
     try:
-        if "execute_train" in source:
+        if is_launch_script(argv[0]):
             end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
             with _explained(framework):
                 framework.submit(shlex.join(sys.argv[end + 1 :]))
@@ -176,8 +171,6 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
         elif "--" in argv or (_SUBMIT in source and framework.arguments not in source):
             hint = f"where it starts train.py, write -m trainer_hooks.{framework.name} train.py and our options"
             raise SystemExit(f"{Path(argv[0]).name} does not call execute_train; {hint}")
-        elif {"--help", "-h"} & set(argv):
-            return print(short_help(framework.name), end="")
         else:
             sys.argv = ["--help" if word == HELP_ALL else word for word in argv]
             with _explained(framework):

@@ -1,9 +1,13 @@
-"""The launcher's --help, which shows only the options that most runs need."""
+"""The launcher's --version, and its --help with only the options that most runs need. Neither imports torch or Ray."""
 
 from __future__ import annotations
 
 import argparse
+import os
+from collections.abc import Sequence
+from pathlib import Path
 
+from megatron_rollout import __version__
 from trainer_hooks.frameworks.options.args import RUN_DIR, add_launcher_arguments
 
 HELP_ALL = "--help-all"
@@ -11,10 +15,28 @@ _SHOWN = f"""{RUN_DIR} --dry-run --num-trainer-cells --no-lean-steps --recovery-
     --rollout-python --true-on-policy"""
 
 
+def is_launch_script(path: str) -> bool:
+    """Return whether a script submits the training script as a job. Its options are then its own."""
+    return "execute_train" in Path(path).read_text()
+
+
+def answer(framework: str, argv: Sequence[str]) -> bool:
+    """If the command only asks for the version or for help, print that and return True."""
+    asks_for_help = {"--help", "-h"} & set(argv) and not (os.path.isfile(argv[0]) and is_launch_script(argv[0]))
+    if asks_for_help:
+        print(short_help(framework), end="")
+    elif list(argv) == ["--version"]:
+        print(f"megatron-rollout {__version__}")
+    else:
+        return False
+    return True
+
+
 def short_help(framework: str) -> str:
     """Return the text of --help."""
     command = f"python -m trainer_hooks.{framework}"
     parser = argparse.ArgumentParser(
+        prog=command,
         usage=f"{command} TRAIN_SCRIPT.py {RUN_DIR} DIR [options of {framework}]",
         description=f"Run an unchanged training script of {framework} with megatron-rollout.",
         epilog=f"The other options are in docs/reference/options.md. `{command} TRAIN_SCRIPT.py {HELP_ALL}` prints them "
