@@ -98,6 +98,7 @@ def test_a_stop_and_a_resume_give_the_weights_of_an_uninterrupted_run(experiment
     layout = f"{SYNTHETIC} {COLOCATED}" if "colocated" in case else TRAIN_ONLY
     run = experiment(layout, estimator, "--lr-decay-style cosine --num-rollout 6")
     old = f"--num-trainer-cells 1 --lean-steps --output-dir {run.run} --load {run.saves} --save {run.saves}"
+    old += " --low-memory-logprobs" * (FRAMEWORK == "slime")  # They are the default here, and round differently.
     with run.held_in(3) as wait, run.launched("", STOPPED, diff=old if "old" in case else None):
         if "training" in case:  # The critic trains first.
             run.until(lambda: any(event["rollout_id"] == 2 for event in run.events("accepted")))
