@@ -18,7 +18,7 @@ def launch(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("from fake_host import parse_args\nparse_args()\n")
     monkeypatch.setattr(sys, "path", [*sys.path])
-    monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.setattr(sys, "argv", ["launcher"])
     monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.fake"])
     monkeypatch.setattr(launcher, "exit_if_driver", Mock())  # It would end pytest if an earlier test has started Ray.
     monkeypatch.setattr(launcher, "trainer_cell_problems", lambda args: [])
