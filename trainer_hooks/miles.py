@@ -1,4 +1,4 @@
-"""Run a Miles training script with Megatron rollouts, trainer cells or both. See docs/miles.md.
+"""Run a Miles training script with Megatron rollouts, trainer cells or both. See docs/run.md.
 
 python -m trainer_hooks.miles train.py --rollout-backend megatron …
 """

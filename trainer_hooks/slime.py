@@ -3,7 +3,7 @@
     python -m trainer_hooks.slime train.py --rollout-backend megatron …
 
 slime ignores unknown options, so without this launcher it would silently run SGLang. The launcher is tested against
-slime v0.3.1 and the later commit `TESTED`; see docs/slime.md.
+slime v0.3.1 and the later commit `TESTED`; see docs/run.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     python -m benchmarks.goodput.bench_goodput --host-root ../slime --host-python host/bin/python --output goodput-cpu.json
 
 Goodput is a run's committed samples per second, divided by those of the same run without kills. The work is paced by a
-delay per token (see goodput/paced_job.py). Kills, starts, heals and weight updates are real. docs/performance.md describes
+delay per token (see goodput/paced_job.py). Kills, starts, heals and weight updates are real. benchmarks/README.md describes
 the runs. Each needs about 8 GB of memory. The goodput of "restart" is not comparable with the others if a restart
 outlasts the time between kills, so use bench_failure_cost.py for that.
 

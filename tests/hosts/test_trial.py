@@ -122,9 +122,9 @@ def test_the_live_run_keeps_its_logprobs_and_shows_its_generation(trial):
     output, rows = trial.step(5), rollout_rows(trial.scratch / "live")
     mismatch, suffix = "train/train_rollout_logprob_abs_diff", OF_TRAINED * (FRAMEWORK == "slime")
     assert len(rows) == 12 and max(row[mismatch + suffix * row[HAS_OMITTED]] for row in rows) < 1e-5
-    assert [row["rollout_id"] for row in rows if "train/kl_loss" in row] == [0, 10]
+    assert [row["rollout_id"] for row in rows if "train/kl_loss" in row] == [0, 3, 10]
     assert all(0 < row[SHARE] < 1 for row in rows)
-    assert [SAVED_RATIO in row for row in rows] == [False] * 10 + [True] * 2 and "--lean-steps has saved" in output
+    assert [SAVED_RATIO in row for row in rows] == [False] * 4 + [True] * 8 and "--lean-steps has saved" in output
     events = [event for event in read_events(trial.scratch / "live/events.jsonl") if not event.get("evaluation")]
     kinds = ("generation_began", "generation_ended", "accepted")
     assert [event.kind for event in events if event.kind in kinds] == [*kinds] * 12
@@ -243,32 +243,29 @@ def test_the_report_shows_a_wrong_gradient_a_dirty_audit_and_a_missing_step(tria
 
 #: The README's first step, which needs no second environment, and the options that it offers next.
 README_OPTIONS = {
-    "one cell on SGLang": "--num-trainer-cells 1 --lean-steps",
-    "two cells on the engine": "--num-trainer-cells 2 --lean-steps --rollout-backend megatron "
-    "--rollout-python $ROLLOUT_PYTHON",
+    "one cell on SGLang": "",
+    "two cells on the engine": "--num-trainer-cells 2 --rollout-backend megatron --rollout-python $ROLLOUT_PYTHON",
 }
 
 
 @pytest.mark.parametrize("case", README_OPTIONS)
-def test_a_correct_run_with_the_readmes_options_prints_only_advice(trial, tmp_path, case):
-    """The run has --output-dir where the trial has --scratch-dir. Each warning names an option to change."""
-    launch, scripts = LAUNCH_MILES.replace("--scratch-dir", "--output-dir"), trial.scripts
+def test_a_correct_run_with_the_readmes_options_prints_no_warning(trial, tmp_path, case):
+    """The run has --run-dir where the trial has --scratch-dir."""
+    launch, scripts = LAUNCH_MILES.replace("--scratch-dir", "--run-dir"), trial.scripts
     if FRAMEWORK == "slime":
         script = scripts[0].with_name("readme.sh")
-        script.write_text(scripts[0].read_text().replace("--scratch-dir", "--output-dir"))
+        script.write_text(scripts[0].read_text().replace("--scratch-dir", "--run-dir"))
         launch, scripts = LAUNCH_SLIME.replace("trial.sh", script.name), [script, *scripts]
     run, log = tmp_path / "run", tmp_path / "output.log"
-    options = f"{README_OPTIONS[case]} --load {run}/checkpoints --save {run}/checkpoints --num-rollout 5"
+    options = f"{README_OPTIONS[case]} --num-rollout 5"
     with trial.terminal.run(f"{launch}launch {run} {options}", scripts, log) as process:
         status = process.wait()
     output = log.read_text()
     assert status == 0, f"{log} ends with:\n{output[-3000:]}"
-    warnings = our_warnings(output)
-    advice = "--recovery-save-interval"
-    assert warnings and [line for line in warnings if not re.search(advice, line)] == []
+    assert our_warnings(output) == []
     assert output.count("--lean-steps omits the reference pass") == 1
     assert output.count("Speculative decoding with n-gram drafts is on") == ("engine" in case)
     summary = run_page(run)
     assert f"- Versions: megatron-rollout {__version__}, {FRAMEWORK}" in summary
-    assert "| Audit | clean |" in summary and "4 of 5 rollouts were lean" in summary
+    assert "| Audit | clean |" in summary and "3 of 5 rollouts were lean" in summary
     assert output.count(f"megatron-rollout view {run}\n") == 1

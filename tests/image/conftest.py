@@ -1,4 +1,4 @@
-"""Tests of the plugin in the framework's own image, without the testbed's patches. docs/gpu_tests.md has the command.
+"""Tests of the plugin in the framework's own image, without the testbed's patches. See docs/compatibility.md.
 
 The selected cases start at once in a pool of threads, in their order, and each test waits for its own.
 """

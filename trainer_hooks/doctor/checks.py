@@ -59,8 +59,8 @@ def check_server(facts: Facts) -> Iterator[Finding]:
         yield _outcome("engine", facts["engine"], "the engine and the HTTP server can be imported", _INSTALL)
     yield _check_driver("server GPUs", facts, _REINSTALL)
     if "model" in facts:
-        remedy = "Check the files, --rollout-num-gpus-per-engine, and the supported models in docs/models.md."
-        served = "the engine serves it, and can open its weights; docs/models.md says which frameworks can train it"
+        remedy = "Check the files, --rollout-num-gpus-per-engine, and the supported models in docs/engine.md."
+        served = "the engine serves it, and can open its weights; docs/engine.md says which frameworks can train it"
         yield _outcome("model", facts["model"], served, remedy)
 
 
@@ -96,7 +96,7 @@ def _check_features(facts: Facts) -> Iterator[Finding]:
         text = (
             f"no work is omitted and several cells are refused, as the training step is unknown in {', '.join(files)}"
         )
-        yield Finding(WARNING, "lean steps", text, "See --trust-training-step in docs/custom_code.md.")
+        yield Finding(WARNING, "lean steps", text, "See --trust-training-step in docs/run.md.")
     else:
         known = f"it has a training step in which {Feature.LEAN_STEPS} omits work"
         yield _outcome("lean steps", obstacles[Feature.LEAN_STEPS], known, _VERSIONS, WARNING)

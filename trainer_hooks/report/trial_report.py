@@ -372,7 +372,7 @@ def page(trial: Path) -> str:
     lines = ["# Trial of megatron-rollout", "", *_setup(trial), ""]
     lines += markdown_table([("Check", "Result", "Finding", "Next step"), *rows])
     if all(result.status in (PASSED, NOT_APPLICABLE) for result in results.values()):
-        lines += ["", "All checks have passed. Next, change your real script as docs/slime.md or docs/miles.md says."]
+        lines += ["", "All checks have passed. Next, change your real script as docs/run.md says."]
     for title, result in results.items():
         if len(result.table) > 1:
             lines += ["", f'## Figures for "{title}"', "", *markdown_table(result.table)]

@@ -2,7 +2,7 @@
 
 Policy p is the weights after p trained rollouts. Under it, rollouts p to p + K are open. Rollout p runs to its end and is
 trained, and each sample of a later rollout gets a quota of tokens. With a filter, all open groups are candidates for rollout
-p, and those that it does not use are carried into the next. See docs/rollouts_ahead.md.
+p, and those that it does not use are carried into the next. See docs/reference/rollouts_ahead.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Replace attributes of other packages, and fail if the target is missing or has changed.
 
 A plain assignment still succeeds after upstream renames its target, and the patch then silently has no effect.
-docs/reference/patches.md is generated from the calls to these functions, so write each `reason` as a string literal.
+docs/reference/patches.md is generated from the calls to these functions.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ def _sglang_flags() -> list[str]:
         return ["--model-path", *flags] if flags and not flags[0].startswith("-") else flags
     raise RuntimeError(
         "this program starts SGLang from Python, and only `python -m sglang.launch_server` and `sglang serve` can be "
-        "replaced; unset the variable, and see docs/install.md#without-a-launcher"
+        "replaced; unset the variable, and see docs/reference/installation.md#the-sglang-plugin"
     )
 
 

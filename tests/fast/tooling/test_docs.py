@@ -7,7 +7,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "benchmarks/README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 CHANGELOG = ROOT / "CHANGELOG.md"
-WORDS_PER_PAGE = 3000
+USER_PAGES = [ROOT / "README.md", CHANGELOG, *sorted(ROOT.glob("docs/*.md"))]
+#: The limits by `wc -w`. The second is the size that the reference and the design pages had before 0.7.0.
+USER_WORDS, REFERENCE_WORDS = 10_000, 39_597
 
 
 def prose(page):
@@ -24,15 +26,24 @@ def test_generated_pages_are_up_to_date():
     assert [path.name for path, text in pages.items() if path.read_text() != text] == [], "run python docs/generate.py"
 
 
-def words_outside_tables(page):
-    return sum(len(line.split()) for line in page.read_text().splitlines() if not line.startswith("|"))
+def words(pages):
+    return sum(len(page.read_text().split()) for page in pages)
 
 
-def test_each_page_stays_within_the_word_limit():
-    """Tables are for look-up, so they do not count."""
-    lengths = {page.name: words_outside_tables(page) for page in PAGES}
-    too_long = {name: words for name, words in lengths.items() if words > WORDS_PER_PAGE}
-    assert too_long == {}, "shorten or split the page, or move its details into the code's docstrings"
+def test_the_user_pages_stay_within_their_word_limit():
+    assert words(USER_PAGES) <= USER_WORDS, "move rules to the reference, and figures to benchmarks/README.md"
+
+
+def test_the_reference_and_the_design_pages_do_not_grow():
+    pages = [*ROOT.glob("docs/reference/*.md"), *ROOT.glob("docs/design/*.md")]
+    assert words(pages) <= REFERENCE_WORDS, "delete what is replaced or stands twice"
+
+
+def test_user_pages_name_no_commit_but_those_of_the_tested_frameworks():
+    hashes = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])[0-9a-f]{7,40}\b")
+    named = {commit for page in USER_PAGES for commit in hashes.findall(page.read_text())}
+    launchers = "".join((ROOT / f"trainer_hooks/{name}.py").read_text() for name in ("slime", "miles"))
+    assert named and [commit for commit in named if commit not in launchers] == []
 
 
 def test_troubleshoot_explains_every_cause_of_death():
@@ -117,31 +128,7 @@ def test_source_files_named_in_docstrings_and_comments_exist():
 
 
 def test_tests_and_benchmarks_named_in_the_manual_exist():
-    # The upgrade notes name files that have moved, and the script tables name the frameworks' files.
-    text = "".join(page.read_text() for page in PAGES if not page.name.startswith(("upgrading", "scripts_")))
+    # The script tables name the frameworks' files.
+    text = "".join(page.read_text() for page in PAGES if not page.name.startswith("scripts_"))
     paths = re.findall(r"(?<![\w/.-])(?:tests|benchmarks)/[\w./-]*\w", text)
     assert paths and [path for path in paths if not (ROOT / path).exists()] == []
-
-
-def written_words(page):
-    """Count a page's words without the glossary and the generated text."""
-    text = page.read_text().partition("<!-- Everything below is generated")[0]
-    return len(re.sub(r"(?ms)^## Terms\n.*?(?=^## )", "", text).split())
-
-
-def test_the_written_manual_and_its_ordered_pages_stay_within_their_word_limits():
-    generated = (
-        "options",
-        "rejected_options",
-        "patches",
-        "metrics",
-        "sglang_differences",
-        "scripts_slime",
-        "scripts_miles",
-    )
-    written = [page for page in PAGES if page.stem not in generated and page.parent.name != "benchmarks"]
-    rows = re.findall(r"(?m)^\| \d+\. [^|]*", (ROOT / "README.md").read_text())
-    ordered = [ROOT / "README.md", *(ROOT / path for path in re.findall(r"\((docs/\w+\.md)\)", "".join(rows)))]
-    words = {page: written_words(page) for page in written}
-    assert len(ordered) > 8 and sum(words[page] for page in ordered) <= 7500
-    assert sum(words.values()) <= 37_500, "delete what is replaced or stands twice"

@@ -83,8 +83,8 @@ def test_the_readmes_kill_and_its_dashboard(clone):
     print(shell(f"python3 -m pip install -q uv && {command('README.md', '--inject-fault')}", clone))
     check_learning(clone / "runs/kill")
     assert [event.kind for event in read_events(clone / "runs/kill/events.jsonl")].count("cell_dead") == 1
-    assert "run_finished" in shell(command("docs/troubleshooting.md", "grep").replace("OUTPUT_DIR", "runs/kill"), clone)
-    with in_background(command("README.md", " view "), clone) as view:
+    assert "run_finished" in shell(command("docs/troubleshooting.md", "grep").replace("DIR", "runs/kill"), clone)
+    with in_background(command("README.md", " view runs/"), clone) as view:
         assert "<title>" in httpx.get(view.stdout.readline().split()[0], trust_env=False, timeout=60).text
 
 

@@ -40,10 +40,9 @@ def with_script(name, words):
 
 
 def manual_block(language):
-    """Return the block of code in that language from the manual's sections on LoRA."""
-    pages = [(ROOT / f"docs/{name}.md").read_text() for name in ("miles", "reference/frameworks")]
-    sections = "".join(page.partition("\n## LoRA")[2].partition("\n## ")[0] for page in pages)
-    (block,) = re.findall(rf"(?s)```{language}\n(.*?)```", sections)
+    """Return the block of code in that language from the manual's section on LoRA."""
+    section = (ROOT / "docs/reference/frameworks.md").read_text().partition("\n## LoRA")[2].partition("\n## ")[0]
+    (block,) = re.findall(rf"(?s)```{language}\n(.*?)```", section)
     return block
 
 

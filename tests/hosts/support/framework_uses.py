@@ -89,7 +89,7 @@ def uses(version: str) -> Uses:
     for path in adapters(version):
         found.paths |= set(_imported_paths(path, framework))
         literals = {node.value for node in _nodes(path) if isinstance(node, ast.Constant)}
-        for target, _, _ in _inventory()[path]:
+        for target in _inventory()[path]:
             first, _, rest = target.partition(".")
             name = target.rpartition(".")[2]
             if first in (framework, "framework") and "|" not in target:
@@ -133,5 +133,5 @@ def _nodes(path: Path) -> list[ast.AST]:
 
 
 @functools.cache
-def _inventory() -> dict[Path, list[tuple[str, str, str]]]:
+def _inventory() -> dict[Path, list[str]]:
     return runpy.run_path(str(ROOT / "docs/generate.py"))["inventory"]()

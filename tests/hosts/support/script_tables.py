@@ -27,11 +27,6 @@ RUN = {
     "Miles": """experimental/multi_agent/ experimental/openenv/ experimental/search-r1/ experimental/tau-bench/
         experimental/verifiers/ geo3k_vlm/multi_turn/ on_policy_distillation/run-qwen3-8B-opd.sh retool_v2/""",
 }
-CHECKED = """\
-"Functions ran" means that `tests/hosts/test_examples.py` runs the example's rollout and reward functions on a CPU server
-behind the real router, with a scripted model and stand-ins for external services. Of `coding_agent_rl` and `verifiers`, only
-the clients of the server run. The other scripts only parse.
-"""
 
 
 @dataclass(frozen=True)
@@ -126,36 +121,35 @@ def render(examples, framework, commit):
 
 With `--rollout-backend megatron` added, the options of **{len(accepted)} of {len(examples)}** scripts are accepted.
 Of the {len(serving)} that start rollout servers, the estimate below fits {fitting},
-and **{sum(not one.inexact for one in accepted if one.memory)}** accept [`--true-on-policy`](../true_on_policy.md).
+and **{sum(not one.inexact for one in accepted if one.memory)}** accept [`--true-on-policy`](true_on_policy.md).
 
 `tests/hosts/support/scripts.py` generates this page for commit `{commit[:12]}`. It passes each script's options through the
 launcher and the framework's parser, with a `config.json` reconstructed from those options. Nothing is trained.
 
-{CHECKED}
+`tests/hosts/test_examples.py` also runs the rollout and reward functions of these examples on a CPU server, with a scripted
+model and stubs of external services: {", ".join(f"`{path}`" for path in RUN[framework].split())}.
+Of `coding_agent_rl` and `verifiers`, only the clients of the server run.
+
 ## Accepted
 
-Memory is what the server's own option code calculates, and is not measured. A server fits if the script's
-`--sglang-mem-fraction-static` holds the weights and the KV cache of at least one full-length response.
-The KV cache capacity per server is in parentheses; a small one limits the
-batch size. With [attention DP](../layouts.md#attention-dp), it is the number of groups × the capacity of each. Activations,
-the trainer's memory and per-group settings in `--sglang-config` are not included.
+The KV cache's tokens are calculated, without activations, the trainer or `--sglang-config`. With
+[attention DP](servers.md#attention-dp), they are given as groups × tokens. Where the weights and one full-length response
+do not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
 
-[INT4 checkpoints](../models.md) run in bfloat16, so they need more memory than in SGLang.
-If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
-
-**{drafts["ngram"]}** scripts get [speculative decoding](../servers.md#speculative-decoding) with n-grams, and
+**{drafts["ngram"]}** scripts get [speculative decoding](servers.md#speculative-decoding) with n-grams, and
 **{drafts["mtp"]}** ask for the MTP head of their checkpoint.
 **{drafts["late groups"]}** get none, because they drop the groups that finish late.
 
 "Most cells" is the largest `--num-trainer-cells` that the script's GPUs, parallel sizes and options allow.
 [Memory](../fault_tolerance.md#choosing-the-number-of-trainer-cells) can lower it. **{single}** scripts allow only one cell,
-and so [return to a checkpoint](../checkpoints.md#a-run-with-one-cell) when a trainer GPU fails.
-**{sum(_skip_column(one) == "yes" for one in accepted)}** accept [`--skip-zero-advantages`](../zero_advantages.md),
+and so [return to a checkpoint](../fault_tolerance.md#a-run-with-one-cell) when a trainer GPU fails.
+**{sum(_skip_column(one) == "yes" for one in accepted)}** accept
+[`--skip-zero-advantages`](training_step.md#skip-those-samples-in-every-rollout),
 but a model that a bridge builds, as with LoRA, is checked again when it has loaded, and may then be rejected.
-**{sum(not one.needs_logits for one in accepted)}** accept [`--low-memory-logprobs`](../long_samples.md).
+**{sum(not one.needs_logits for one in accepted)}** accept [`--low-memory-logprobs`](training_step.md#low-memory-logprobs).
 
-[`--lean-steps`](../zero_advantages.md) omits the reference pass in **{lean[Work.REFERENCE]}** scripts,
-and the old-logprob pass in **{lean[Work.OLD_LOGPROBS]}**, not counting those in which the framework already does.
+[`--lean-steps`](training_step.md#lean-steps) omits the reference pass in **{lean[Work.REFERENCE]}** scripts,
+and the old-logprob pass ("old") in **{lean[Work.OLD_LOGPROBS]}**, not counting those in which the framework already does.
 With cells, it omits the samples whose advantage is zero ("zeros") in **{lean[Work.ZEROS]}**.
 Its column also names the options for which it keeps a pass. The next column has the usual reasons for keeping the zeros.
 
@@ -165,30 +159,32 @@ Its column also names the options for which it keeps a pass. The next column has
         "Model type",
         "Most cells",
         "GPUs per server",
-        "Weights per GPU",
-        *(f"Fits {gpu}" for gpu in GPUS),
+        "GB of weights per GPU",
+        *(f"Tokens on {gpu}" for gpu in GPUS),
         "Speculative decoding",
     ]
     rows = [
         [
             *(one.script, one.model_type, _cells_column(one.cells), *_memory_columns(one.memory)),
             *(_exact_column(one), _lean_column(one.needs), _skip_column(one), _verdict(one.needs_logits)),
-            checked(one.script, framework),
         ]
         for one in accepted
     ]
     options = "`--true-on-policy`", "`--lean-steps` omits", "`--skip-zero-advantages`", "`--low-memory-logprobs`"
-    text += _table([*header, *options, "Checked"], rows)
+    text += _table([*header, *options], rows)
     if slower := [(one.script, *one.memory.slowdowns) for one in accepted if one.memory and one.memory.slowdowns[0]]:
         text += f"""
 ## Probably slower than with SGLang
 
 The server warns at its start about these **{len(slower)}** scripts. The reasons follow from the
-[design](../layouts.md) and are not measured. The suggested layouts fit an H200.
+[design](servers.md#choosing-a-layout) and are not measured. The suggested layouts fit an H200.
 
 """
-        rows = [[script, "; ".join(why), "; ".join(map(_quoted, instead))] for script, why, instead in slower]
-        text += _table(["Script", "Why", "Use instead"], rows)
+        by_advice = {}
+        for script, why, instead in slower:
+            by_advice.setdefault(("; ".join(why), "; ".join(map(_quoted, instead))), []).append(script)
+        rows = [[", ".join(scripts), *advice] for advice, scripts in by_advice.items()]
+        text += _table(["Scripts", "Why", "Use instead"], rows)
     if rows := [[one.script, one.model_type, _reason(one.problems)] for one in examples if one.problems]:
         text += "\n## Unsupported\n\n" + _table(["Script", "Model type", "Reason"], rows)
     if unread := [f"- {one.script}\n" for one in examples if one.failure]:
@@ -199,11 +195,6 @@ The options of these scripts could not be parsed here, so try them with the laun
 
 {"".join(unread)}"""
     return text
-
-
-def checked(script, framework):
-    has_run = script.startswith(tuple(f"examples/{path}" for path in RUN[framework].split()))
-    return "functions ran" if has_run else "only parses"
 
 
 def _reason(problems):
@@ -233,7 +224,7 @@ def _exact_column(example):
 
 
 def _lean_column(needs):
-    names = {Work.REFERENCE: "reference", Work.OLD_LOGPROBS: "old logprobs", Work.ZEROS: "zeros"}
+    names = {Work.REFERENCE: "reference", Work.OLD_LOGPROBS: "old", Work.ZEROS: "zeros"}
     kept = [f"keeps {names[work]}: {', '.join(why)}" for work, why in needs.items() if why and work is not Work.ZEROS]
     return "; ".join([", ".join(map(names.get, omitted(needs))) or "nothing", *kept])
 
@@ -256,7 +247,7 @@ def _memory_columns(memory):
         return ["no rollouts", "", *[""] * len(GPUS), ""]
     fits = [_capacity(cache, memory.asked_groups) for cache in memory.caches]
     drafts = {"ngram": "n-grams", "mtp": "MTP", None: "none"}.get(memory.drafts, f"none: {memory.drafts}")
-    return [str(memory.gpus), f"{memory.weights / 1e9:.1f} GB", *fits, drafts]
+    return [str(memory.gpus), f"{memory.weights / 1e9:.1f}", *fits, drafts]
 
 
 def _capacity(cache, asked_groups):
@@ -264,7 +255,7 @@ def _capacity(cache, asked_groups):
         return "**no**"
     groups, tokens = cache
     each = f"{groups} × " * (groups > 1)
-    return f"yes ({each}{tokens // 1000:,}k tokens{', without attention DP' * (groups < asked_groups)})"
+    return f"{each}{tokens // 1000:,}k{', without attention DP' * (groups < asked_groups)}"
 
 
 def _table(header, rows):

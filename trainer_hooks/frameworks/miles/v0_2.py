@@ -57,7 +57,7 @@ def _refuse_fault_tolerance(args: Namespace) -> None:
     components = set(args.ft_components or ["rollout"]) if args.use_fault_tolerance else set()
     problems = []
     if args.num_trainer_cells is not None:
-        problems.append("--num-trainer-cells: trainer cells do not support this version; see docs/miles.md")
+        problems.append("--num-trainer-cells: trainer cells do not support this version; see docs/compatibility.md")
     if wants_megatron(args) and components - {"train"}:
         problems.append(
             "--use-fault-tolerance: it replaces only engines that take weights by p2p, which rollout cells do not; "
