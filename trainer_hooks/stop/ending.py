@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import re
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from trainer_hooks.events.log import Event, EventLog, iter_events
+from trainer_hooks.events.log import Event, EventLog, LogReader
 from trainer_hooks.failures import optional_file
 
 #: Why nothing is saved if the user does not wait.
 CANCELLED = "a second Ctrl-C has cancelled the save"
+_TURN = re.compile(rb'"seq":\d+,"time":[^,]+,"kind":"(run_started|launch_ended|run_finished)"')
 
 
 @dataclass(frozen=True)
@@ -38,13 +41,13 @@ class Ending:
         return "" if self.saved is None else f"Its training up to rollout {self.saved} is saved."
 
 
-def last_turn(directory: str | Path) -> Event | None:
-    """Return the last event with which a launch has begun or ended, as far as the run's log can be read."""
-    last = None
+def last_turn(directory: str | Path, log_bytes: float = math.inf) -> Event | None:
+    """Return the last event with which a launch has begun or ended, as far as the log's first `log_bytes` can be read."""
+    reader, last = LogReader(Path(directory, "events.jsonl")), None
     with contextlib.suppress(OSError, ValueError):
-        for event in iter_events(Path(directory, "events.jsonl")):
-            if event.kind in ("run_started", "launch_ended", "run_finished"):
-                last = event
+        for body in reader.read_bodies():
+            if reader.offset <= log_bytes and _TURN.match(body):
+                last = reader.decode(body)
     return last
 
 
