@@ -29,9 +29,12 @@ REQUESTS, PROMPT_TOKENS, ANSWER_TOKENS, TURNS = 256, 200, 200, 15
 
 def serve() -> None:
     """Print the port of a server, and then the process's CPU time for each line of the standard input."""
+    import torch
+
     from benchmarks.server import host_workloads as host  # This is the one of the checkout on the path.
 
-    host.start_world()
+    host.parallel.init_world(torch.distributed.HashStore(), rank=0, world_size=1)
+    host.parallel.init_megatron()
     rank = host.build_rank(2**20, tokenizer=True)
     rank.engine.runner.step_s = host.STEP_S
     with host.serving(rank) as (_, port):

@@ -144,6 +144,7 @@ CALLS: dict[str, Callable[[], Case]] = {
     "1,024 samples, json_schema": lambda: generate(n=1024, json_schema=_SCHEMA),
     "256 samples of 32,000 tokens": lambda: generate(_prompt(32_000), n=256),
     "1,024 samples of 64,000 tokens (1 GiB)": lambda: generate(_prompt(64_000), n=1024),
+    "512 samples of 128,000 tokens (1 GiB)": lambda: generate(_prompt(128_000), n=512),
     "64 prompts of 8,000 tokens": lambda: generate(_prompts(64, 8_000)),
     "a body of 64 MiB": lambda: generate(_prompts(80, 128_000), max_new_tokens=0),
     "a body of 64 MiB in lists of 64 ids": lambda: generate({"unused": [random_ids(64)] * 160_000}),
