@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -55,6 +55,8 @@ logger = logging.getLogger(__name__)
 _QUICK = ("ping", "partial_responses")
 #: Each sample of an HTTP call is a command. Taking only so many at a time keeps a large call from stalling the others.
 _COMMANDS_PER_STEP = 32
+#: No further command is taken once their prompts have this many tokens, whose hashing takes about 0.1 s.
+_PROMPT_TOKENS_PER_STEP = 1 << 19
 
 
 @dataclass
@@ -177,8 +179,7 @@ class StepLoop(threading.Thread):
                     self._activity = Activity.IDLE
                     self._note_idle()
                 if self.is_leader:  # An idle leader blocks until a command arrives.
-                    wait_s = 0.0 if self._has_step() else HEARTBEAT_S
-                    self._taken.extend(take_all(self._commands, wait_s, _COMMANDS_PER_STEP))
+                    self._taken.extend(_take_for_a_step(self._commands, 0.0 if self._has_step() else HEARTBEAT_S))
                 if self._alone:
                     self._set_clock(time.monotonic_ns())
                 else:
@@ -395,6 +396,18 @@ class StepLoop(threading.Thread):
                 self.store.wait(["engine-error"], timedelta(seconds=1))
                 cause = f"{self.store.get('engine-error').decode()} (the leader saw {cause})"
         self._resolve_all(EngineFailed(cause))
+
+
+def _take_for_a_step(commands: SimpleQueue[_Command], wait_s: float) -> list[_Command]:
+    """Dequeue as many commands as may run between two steps. Wait up to `wait_s` for the first."""
+    taken: list[_Command] = []
+    tokens = 0
+    with contextlib.suppress(Empty):
+        while len(taken) < _COMMANDS_PER_STEP and tokens < _PROMPT_TOKENS_PER_STEP:
+            taken.append(command := commands.get(timeout=0.0 if taken else wait_s))
+            if command.name == "add":
+                tokens += sum(len(request.prompt_ids) for request in command.arguments["requests"])
+    return taken
 
 
 def _seeded(request: GenerationRequest) -> GenerationRequest:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import threading
 import time
 from collections.abc import Callable
@@ -12,12 +11,12 @@ from queue import Empty, SimpleQueue
 from types import TracebackType
 
 
-def take_all[T](queue: SimpleQueue[T], max_wait_s: float, most: float = math.inf) -> list[T]:
-    """Drain a queue, or take its first `most` items, waiting up to `max_wait_s` seconds for the first item."""
+def take_all[T](queue: SimpleQueue[T], max_wait_s: float) -> list[T]:
+    """Drain a queue, waiting up to `max_wait_s` seconds for the first item."""
     items: list[T] = []
     with contextlib.suppress(Empty):
         items.append(queue.get(timeout=max_wait_s))
-        while len(items) < most:
+        while True:
             items.append(queue.get_nowait())
     return items
 

@@ -1,5 +1,6 @@
 """Grammars, biases and min-p: the distribution that is sampled, and results that do not depend on the schedule."""
 
+import copy
 import json
 from unittest import mock
 
@@ -130,6 +131,16 @@ def test_a_bad_grammar_is_refused_in_one_line_and_harms_no_process(monkeypatch, 
 def test_a_schema_of_hundreds_of_optional_properties_compiles():
     schema = {"properties": {f"p{i}": {"type": "string"} for i in range(300)}}
     assert compiler.Grammars(chat_tokenizer(), VOCAB, [EOS]).check(SamplingParams(json_schema=json.dumps(schema)))
+
+
+def test_a_tokenizer_that_pads_and_truncates_gives_the_same_masks():
+    plain, padding = chat_tokenizer(), copy.deepcopy(chat_tokenizer())
+    padding.backend_tokenizer.enable_padding(length=64)
+    padding.backend_tokenizer.enable_truncation(1)
+    first, second = (
+        compiler.Grammars(one, VOCAB, [EOS]).check(SamplingParams(regex="ab+")) for one in (plain, padding)
+    )
+    assert first.compute_bitmask() == second.compute_bitmask() and any(first.compute_bitmask())
 
 
 def test_a_tiktoken_tokenizer_gives_masks():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
 
@@ -179,3 +180,13 @@ def test_commands_that_cannot_reach_the_followers_fail_with_the_cause(monkeypatc
     for answer in answers:
         with pytest.raises(EngineFailed, match="a follower is gone"):
             answer.result(WAIT_S)
+
+
+@pytest.mark.parametrize(("prompt_tokens", "counts"), [(8, [32, 8, 0]), (2**17, [4] * 10 + [0]), (2**20, [1] * 40)])
+def test_a_step_takes_fewer_samples_if_their_prompts_are_long(prompt_tokens: int, counts: list[int]) -> None:
+    from megatron_rollout.rank.step_loop import _Command, _take_for_a_step
+
+    commands: SimpleQueue[_Command] = SimpleQueue()
+    for _ in range(40):
+        commands.put(_Command("add", {"requests": [SimpleNamespace(prompt_ids=range(prompt_tokens))]}))
+    assert [len(_take_for_a_step(commands, 0.0)) for _ in counts] == counts

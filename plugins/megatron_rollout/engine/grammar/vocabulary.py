@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,8 @@ if TYPE_CHECKING:
 
 #: The most whitespace that a grammar allows before a thought, and before JSON or a call.
 MAX_SPACES = 4
+#: Each stage of building a vocabulary holds the GIL for up to 0.4 s. This pause between two lets the engine take steps.
+_PAUSE_S = 0.03
 
 
 class Vocabulary:
@@ -36,6 +39,7 @@ class Vocabulary:
         self.tags = reasoning_tags(self.added)
         self.eos_token_id = eos_token_ids[0]
         original = _convert(tokenizer, size, list(eos_token_ids))
+        time.sleep(_PAUSE_S)
         self.tokens = [original.decode_bytes([token]) for token in range(size)]
         special = {token for token in range(size) if original.is_special_token(token)}
         shown = () if self.tags.answer else (self.tags.open, self.tags.close)
@@ -45,7 +49,9 @@ class Vocabulary:
                 special.discard(token)
         self.special_token_ids = sorted({*special, *eos_token_ids})
         self._ids = {text: token for token, text in enumerate(self.tokens) if token not in eos_token_ids}
+        time.sleep(_PAUSE_S)
         self.converted = LLTokenizer(TokenizerWrapper(self), eos_token=list(eos_token_ids))
+        time.sleep(_PAUSE_S)
         self.opening = self.tags.opening.encode()
         self.closing = (self.tags.close + self.tags.after).encode()
         #: A tag that has a token of its own is offered only as that.
@@ -83,10 +89,14 @@ class Vocabulary:
 
 
 def _convert(tokenizer: Any, size: int, eos_token_ids: list[int]) -> LLTokenizer:
-    from llguidance.hf import from_tokenizer
+    from llguidance import LLTokenizer
     from llguidance.tiktoken import lltokenizer_from_encoding
     from tiktoken import Encoding
 
     if isinstance(encoding := getattr(tokenizer, "model", None), Encoding):  # Kimi's tokenizer comes as code.
         return lltokenizer_from_encoding(encoding, n_vocab=size, eos_token=eos_token_ids, slices=[])
-    return from_tokenizer(tokenizer, n_vocab=size, eos_token=eos_token_ids, slices=[])
+    if not hasattr(tokenizer, "backend_tokenizer"):
+        raise ValueError(f"grammars and thinking budgets need a fast tokenizer, got {type(tokenizer).__name__}")
+    source = tokenizer.backend_tokenizer.to_str()  # llguidance's `from_tokenizer` would copy the tokenizer first.
+    time.sleep(_PAUSE_S)
+    return LLTokenizer(source, n_vocab=size, eos_token=eos_token_ids, slices=[])
