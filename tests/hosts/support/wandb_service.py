@@ -5,6 +5,8 @@ import http.server
 import json
 import threading
 
+import psutil
+
 _PROJECT = dict(id="p", name="p", entity=dict(id="e", name="e"))
 _ANSWER = dict(
     viewer=dict(id="v", entity="e", username="e", flags="{}", teams=dict(edges=[])),
@@ -44,3 +46,12 @@ def wandb_service(directory):
             yield environment | proxies | {name.upper(): value for name, value in proxies.items()}, is_down
         finally:
             server.shutdown()
+            _end_helpers(directory)
+
+
+def _end_helpers(directory):
+    """End the helper processes of this test's clients. Those that a restart has abandoned would retry for days."""
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error):
+            if process.name() == "wandb-core" and process.environ().get("WANDB_DIR") == str(directory):
+                process.kill()

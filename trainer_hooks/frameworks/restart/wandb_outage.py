@@ -47,6 +47,7 @@ def outlast_wandb_outages(args: Namespace) -> None:
                 error,
             )
             args.wandb_mode = os.environ["WANDB_MODE"] = "offline"
+            wandb.teardown()  # W&B's helper process still holds the run's ID.
             return original(*given, **named | {"settings": wandb.Settings(mode="offline")})
         replace(RestartState.current(), has_reached_wandb=True).make_current()
         return run
