@@ -8,38 +8,32 @@ environment from tests/hosts/make_env.sh. Leave the cores idle, because the pict
 """
 
 import argparse
+import io
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
-from PIL import Image, ImageChops
-from starlette.applications import Starlette
-from starlette.responses import HTMLResponse
-from starlette.routing import Route
+from PIL import Image
 
-from megatron_rollout.distributed.ports import bind_socket
-from megatron_rollout.http.app import serve
-from trainer_hooks.view import dashboard
+from tests.browser.chromium import CHROMIUM, MISSING, Browser, served
 
 DOCS = Path(__file__).resolve().parent
 KILL = """--rollout-backend megatron --use-fault-tolerance
     --enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:1@10"""
-WIDTH, MARGIN = 1440, 20
 #: The README's picture must fit on a screen, so it has three of the curves, the failure without its log's path, and
 #: the timeline around it.
 SHOW_FAILURE = """
-choose(last(failures));
+failures.at(-1).e.detail = failures.at(-1).e.detail.replace(/ \\[.*]/, "");
+chooseFailure(failures.at(-1));
 const shown = ["rollout/reward", "perf/goodput", "perf/live_trainer_cells"];
-for (const {box, metric} of charts) box.hidden = !shown.includes(metric);
-for (const section of [id("about-samples"), id("about-places"), id("events").parentNode]) section.style.display = "none";
-for (const cause of document.querySelectorAll(".cause")) cause.textContent = cause.textContent.replace(/ \\[.*]/, "");
-showCurves();
-scrollTo(0, 0);
+for (const {box, metric} of charts) if (!shown.includes(metric)) box.style.display = "none";
+for (const part of ["about-samples", "about-places", "about-shares", "about-events", "pointed"])
+  id(part).style.display = "none";
 """
-SHOW_PHASES = 'id("events").parentNode.style.display = "none";'
+SHOW_PHASES = 'id("about-events").style.display = "none";'
 
 
 def run_built_in(work: Path) -> Path:
@@ -54,24 +48,15 @@ def run_slime(work: Path) -> Path:
     return work / "test/trial0/trial/live"
 
 
-def screenshot(run: Path, script: str, picture: Path, work: Path) -> None:
+def screenshot(run: Path, script: str, picture: Path) -> None:
     """Save the dashboard of `run` as it looks after `script` has run in the loaded page."""
-    page = Path(dashboard.__file__).with_name("page.html").read_text()
-    page = page.replace("</body>", f"<script>setTimeout(() => {{ {script} }}, 1500)</script></body>")
-    app = Starlette(routes=[Route("/picture", lambda request: HTMLResponse(page)), *dashboard.routes(run)])
-    server = serve(app, bind_socket("127.0.0.1", 0))
-    disabled = ["background-networking", "component-update", "sync", "gpu", "quic"]
-    browser = ["chromium", "--headless", "--no-first-run", "--hide-scrollbars", *(f"--disable-{x}" for x in disabled)]
-    browser += ["--no-sandbox"] * (os.geteuid() == 0)  # The browser does not start as root without this.
-    browser += [f"--user-data-dir={work}/profile", "--virtual-time-budget=4000", f"--window-size={WIDTH},3000"]
-    try:
-        command = [*browser, f"--screenshot={work}/page.png", f"{server.url}/picture"]
-        subprocess.run(command, check=True, timeout=300, stderr=subprocess.DEVNULL)
-    finally:
-        server.stop()
-    image = Image.open(work / "page.png").convert("RGB")
-    *_, bottom = ImageChops.difference(image, Image.new("RGB", image.size, image.getpixel((0, 0)))).getbbox()
-    image.crop((0, 0, WIDTH, bottom + MARGIN)).quantize(method=Image.Quantize.MAXCOVERAGE).save(picture, optimize=True)
+    with served(run) as server, closing(Browser()) as browser:
+        browser.open(server.url)
+        browser.wait("!isAuditBehind()")
+        browser.refresh()
+        browser.run(f"{script}; document.querySelector('main').style.paddingBottom = '1rem'")
+        image = Image.open(io.BytesIO(browser.screenshot())).convert("RGB")
+    image.quantize(method=Image.Quantize.MAXCOVERAGE).save(picture, optimize=True)
 
 
 PICTURES = {
@@ -86,12 +71,12 @@ def main() -> None:
     parser.add_argument("run", type=Path, nargs="?", metavar="RUN")
     args = parser.parse_args()
     name, make_run, script = PICTURES[args.picture]
-    if shutil.which("chromium") is None:
-        parser.error("chromium is not on the PATH; on Debian, run apt-get install chromium")
+    if CHROMIUM is None:
+        parser.error(MISSING)
     if make_run is run_slime and not (args.run or "SLIME_PYTHON" in os.environ):
         parser.error("give RUN, or set SLIME_PYTHON")
     with tempfile.TemporaryDirectory() as work:
-        screenshot(args.run or make_run(Path(work)), script, DOCS / name, Path(work))
+        screenshot(args.run or make_run(Path(work)), script, DOCS / name)
 
 
 if __name__ == "__main__":

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import bisect
-import heapq
-import json
-import threading
+import re
 import time
-import uuid
 from collections import deque
 from contextlib import closing
+from itertools import takewhile
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
@@ -17,111 +15,133 @@ from typing import Any
 from trainer_hooks.events.formats import UnsupportedFormat
 from trainer_hooks.events.log import Event, LogCorrupt, LogReader
 from trainer_hooks.events.run_health import RunHealth
+from trainer_hooks.events.run_state import PER_CELL_KINDS, RunState
 
 #: How many of the latest per-cell events are kept for the timeline. With 128 cells these are about 150 rollouts.
 TIMELINE_EVENTS = 40_000
-_TIMELINE_KINDS = ("generated", "attempt", "trained", "phase")
-_HIDDEN_KINDS = ("weights", "vote", "abandoned", "place", "nodes_suspected")
+_TIMELINE_KINDS = ("attempt", "phase")
+_HEAD = re.compile(rb'"seq":\d+,"time":[\d.]+,"kind":"(\w+)"')
+_SERVER = re.compile(rb'"rollout_cell":(\d+)')
+HIDDEN_KINDS = ("weights", "weight_versions", "vote", "abandoned", "place", "nodes_suspected", "fault_observed")
 #: One request reads for at most this many seconds, and then reports its progress.
 _READ_S = 0.5
+#: The first checksum identifies a log.
+_START_BYTES = 40
 
 
 class LogSummary:
-    """Follows a growing log, and reads each line only once for all viewers. It is thread-safe.
+    """Follows a growing log.
 
     Lists of sample IDs become counts, and old per-cell events are dropped. Commits and failures are all kept.
     """
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._lock = threading.Lock()
-        self._reset(b"")
-
-    def _reset(self, start: bytes) -> None:
-        self._start, self._id = start, uuid.uuid4().hex
-        self._reader, self._health = LogReader(self._path), RunHealth()
-        #: The sequence number and the JSON text of each event that is never dropped.
-        self._kept: list[tuple[int, str]] = []
-        self._timeline: deque[Event] = deque(maxlen=TIMELINE_EVENTS)
+        self.path = path
+        self.state = RunState()
+        self._reader, self._health = LogReader(path), RunHealth()
+        self._start = b""
+        self._problem = ""
+        self._kept: list[dict[str, Any]] = []
+        #: The events that will be dropped, by `seq`. Some have not been decoded.
+        self._timeline: deque[tuple[int, Event | bytes]] = deque(maxlen=TIMELINE_EVENTS)
         self._serving: set[int] = set()
 
-    def since(self, after: int) -> str:
-        """Read more of the log, and return a JSON object with these keys.
+    def is_replaced(self) -> bool:
+        """Return whether the file is no longer the log that has been read so far. Raises OSError."""
+        if not self._reader.count:
+            return False
+        with open(self.path, "rb") as file:
+            return file.read(_START_BYTES) != self._start or file.seek(0, 2) < self._reader.offset
 
-        - `progress`: The fraction of the log that has been read. Call again while it is below 1.
-        - `events`: The condensed events whose `seq` is above `after`, once `progress` is 1.
+    def read(self) -> float:
+        """Read more of the log, and return the fraction that has been read. Call again while it is below 1."""
+        self._problem = ""
+        try:
+            with open(self.path, "rb") as file:
+                self._start, size = file.read(_START_BYTES), file.seek(0, 2)
+            deadline = time.monotonic() + _READ_S
+            with closing(self._reader.read_bodies()) as bodies:
+                for body in bodies:
+                    self._add(body)
+                    if time.monotonic() >= deadline:
+                        return min(1.0, self._reader.offset / max(size, 1))
+        except (LogCorrupt, UnsupportedFormat, OSError) as error:
+            if self._reader.count or not isinstance(error, FileNotFoundError):  # Otherwise the run has not started.
+                self._problem = str(error)
+        return 1.0
+
+    def since(self, start: int) -> dict[str, Any]:
+        """Return these entries.
+
+        - `events`: The condensed events from the `seq` `start` on.
+        - `id`: A string that changes when another run's log replaces this one.
+        - `count`: The number of events that have been read.
         - `timeline_from`: The time before which per-cell events were dropped, or 0.
         - `health`: The current values of `RunHealth.metrics`.
+        - `costs`: Those of `RunHealth.costs`, as [seq, seconds].
         - `excluded`: The lines of `RunHealth.describe_exclusions`.
         - `places`: The failures of each GPU set, from `Ledger.describe`.
         - `problem`: Why the rest of the log cannot be read, or "".
-        - `directory`: The name of the run's directory.
-        - `id`: A string that changes when another log replaces this one.
         """
-        with self._lock:
-            progress, problem = 1.0, ""
-            try:
-                progress = self._read()
-            except FileNotFoundError:
-                pass  # The run has not started yet.
-            except (LogCorrupt, UnsupportedFormat, OSError) as error:
-                problem = str(error)
-            start = self._timeline[0].time if len(self._timeline) == TIMELINE_EVENTS else 0
-            health = self._health.metrics()
-            facts = dict(id=self._id, progress=progress, problem=problem, health=health, timeline_from=start)
-            facts["excluded"] = self._health.describe_exclusions()
-            facts["places"] = self._health.ledger.describe()
-            head = json.dumps({**facts, "directory": self._path.absolute().parent.name})
-            kept = self._kept[bisect.bisect_right(self._kept, after, key=itemgetter(0)) :]
-            timeline = (_encoded(event) for event in self._timeline if event.seq > after)
-            events = ",".join(text for _, text in heapq.merge(kept, timeline)) if progress == 1 else ""
-        return f'{head[:-1]}, "events": [{events}]}}'
+        kept = self._kept[bisect.bisect_left(self._kept, start, key=itemgetter("seq")) :]
+        timeline = takewhile(lambda entry: entry[0] >= start, reversed(self._timeline))
+        has_dropped = len(self._timeline) == TIMELINE_EVENTS
+        return {
+            "events": sorted(kept + [self._timeline_record(event) for _, event in timeline], key=itemgetter("seq")),
+            "id": self._start.hex(),
+            "count": self._reader.count,
+            "timeline_from": self._timeline_record(self._timeline[0][1])["time"] if has_dropped else 0,
+            "health": self._health.metrics(),
+            "costs": list(self._health.costs().items()),
+            "excluded": self._health.describe_exclusions(),
+            "places": self._health.ledger.describe(),
+            "problem": self._problem,
+        }
 
-    def _read(self) -> float:
-        with open(self._path, "rb") as file:
-            start, size = file.read(40), file.seek(0, 2)  # The first checksum identifies the log.
-        if start != self._start or size < self._reader.offset:
-            self._reset(start)
-        deadline = time.monotonic() + _READ_S
-        with closing(self._reader.read()) as events:
-            for event in events:
-                self._add(event)
-                if time.monotonic() >= deadline:
-                    return min(1.0, self._reader.offset / max(size, 1))
-        return 1.0
-
-    def _add(self, event: Event) -> None:
+    def _add(self, body: bytes) -> None:
+        kind = head[1].decode() if (head := _HEAD.match(body)) else ""
+        if kind in PER_CELL_KINDS or (kind == "refit" and self._is_routine_refit(body)):
+            if kind not in HIDDEN_KINDS:  # These are most of a log, and most of them are dropped without being decoded.
+                self._timeline.append((self._reader.count - 1, body))
+            return
+        event = self._reader.decode(body)
+        self._follow_servers(event)
         self._health.see(event)
+        self.state.see(event)
         kind = event.kind
-        if kind in _HIDDEN_KINDS or (kind == "decision" and event["decision"] == "commit"):
+        if kind in HIDDEN_KINDS or (kind == "decision" and event["decision"] == "commit"):
             return
-        fields: Any = event.fields  # Nobody else has this dictionary.
-        for name in fields.keys() & {"samples", "skipped"}:
-            fields[name] = len(fields[name])
-        if kind in _TIMELINE_KINDS or self._is_routine_refit(event):
-            self._timeline.append(event)
+        if kind in _TIMELINE_KINDS:
+            self._timeline.append((event.seq, event))
             return
+        record = _record(event)
         if kind == "committed":
-            fields.pop("gradient", None)
-            fields["health"] = self._health.metrics()
-        self._kept.append(_encoded(event))
+            record.pop("gradient", None)
+            record["health"] = self._health.metrics()
+        self._kept.append(record)
 
-    def _is_routine_refit(self, event: Event) -> bool:
-        """Return whether the event is a successful weight update of a server that was already serving.
+    def _timeline_record(self, event: Event | bytes) -> dict[str, Any]:
+        return _record(self._reader.decode(event) if isinstance(event, bytes) else event)
 
-        The summary may drop those. It must keep a server's first update, which changes the server's state.
+    def _is_routine_refit(self, body: bytes) -> bool:
+        """Return whether a `refit` is a successful weight update of a server that was already serving.
+
+        Those change neither the run's health nor the server's state, so the summary may drop them.
         """
+        server = _SERVER.search(body)
+        return server is not None and int(server[1]) in self._serving and b'"ok":true' in body
+
+    def _follow_servers(self, event: Event) -> None:
         if event.kind == "refit" and event["ok"]:
-            if event["rollout_cell"] in self._serving:
-                return True
             self._serving.add(event["rollout_cell"])
         elif event.kind == "run_started":
             self._serving.clear()
         elif event.get("side") == "rollout":
             self._serving.discard(event["cell"])
-        return False
 
 
-def _encoded(event: Event) -> tuple[int, str]:
+def _record(event: Event) -> dict[str, Any]:
     record = {"seq": event.seq, "time": event.time, "kind": event.kind, **event.fields}
-    return event.seq, json.dumps(record, separators=(",", ":"))
+    for name in record.keys() & {"samples", "skipped"}:
+        record[name] = len(record[name])
+    return record

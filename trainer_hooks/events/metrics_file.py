@@ -64,7 +64,7 @@ class MetricsReader:
 
 def _parse(line: bytes) -> Row | None:
     with suppress(ValueError):
-        row = json.loads(line)
+        row = json.loads(line, parse_constant=lambda _: None)  # Earlier releases could write NaN.
         if isinstance(row, dict) and isinstance(row.get("rollout_id"), int):
             return row
     return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
 from statistics import fmean
 
@@ -25,6 +25,8 @@ class _Rollout:
         disturbed: Whether a cell was down or slow, a step or a weight update failed, or the run was restarted.
         down: The most trainer cells ("actor") and servers ("rollout") that were down at once.
         discarded_s: Seconds spent on discarded attempts, and on waiting to repeat them.
+        causes: The `seq` of the failures that have disturbed it.
+        elapsed_s: Its contribution to the elapsed time, which includes the downtime of a restart before it.
         useful_s: Its contribution to the goodput, once the next rollout has begun.
     """
 
@@ -35,6 +37,8 @@ class _Rollout:
     end: float = 0.0
     rollout_id: int = -1
     discarded_s: float = 0.0
+    causes: set[int] = field(default_factory=set)
+    elapsed_s: float = 0.0
     useful_s: float | None = None
     steps: int = 0
 
@@ -60,7 +64,13 @@ class RunHealth:
         self.servers: set[int] = set()
         self.ledger = Ledger()
         self._trainers: set[int] = set()
-        self._down: set[tuple[str, int]] = set()
+        #: The cells that are down, each with the `seq` of its death or suspension.
+        self._down: dict[tuple[str, int], int] = {}
+        #: The failures that have interrupted the training, until it goes on.
+        self._interruptions: set[int] = set()
+        self._has_logged_end = True
+        #: The rollouts that were rolled back, each with the failures that have caused that.
+        self._rolled_back: list[tuple[_Rollout, set[int]]] = []
         self._deaths = self._redone = 0
         self._rollouts: list[_Rollout] = []
         self._next: _Rollout | None = None  # What has happened since the last commit.
@@ -105,6 +115,25 @@ class RunHealth:
             values["perf/live_rollout_cells"] = max(0, len(self.servers) - down["rollout"])
         return values
 
+    def costs(self) -> dict[int, float]:
+        """Return the seconds that each failure has cost so far, by the `seq` of its event.
+
+        That event is a cell's death or suspension, the end of a launch, or the start that follows a killed launch. A
+        failure costs what the goodput does not count of the rollouts that it has disturbed or rolled back, and at least
+        their discarded attempts. Failures that overlap share the cost evenly.
+        """
+        lost: dict[int, float] = defaultdict(float)
+        discarded: dict[int, float] = defaultdict(float)
+        for rollout, causes in self._rolled_back:
+            for cause in causes:
+                lost[cause] += (rollout.useful_s or 0.0) / len(causes)
+        for rollout in (*self._rollouts, *(rollout for rollout, _ in self._rolled_back)):
+            for cause in rollout.causes:
+                useful_s = self._credit(rollout) if rollout.useful_s is None else rollout.useful_s
+                lost[cause] += (rollout.elapsed_s - useful_s) / len(rollout.causes)
+                discarded[cause] += rollout.discarded_s / len(rollout.causes)
+        return {cause: max(seconds, discarded[cause]) for cause, seconds in lost.items()}
+
     def describe_exclusions(self) -> list[str]:
         """Return one line for each set of GPUs that the run has excluded, with the cause."""
         return [
@@ -127,6 +156,10 @@ class RunHealth:
         if self._next is not None:
             self._next.disturbed = True
             self._next.down |= self._count_down()
+            self._next.causes.update(self._down.values())
+
+    def _new_rollout(self, now: float, *, whole: bool) -> _Rollout:
+        return _Rollout(now, whole, bool(self._down), self._count_down(), causes=set(self._down.values()))
 
     def _discard(self, role: str, now: float) -> None:
         """Count the time of a role's discarded attempt at a step as lost.
@@ -144,8 +177,18 @@ class RunHealth:
         self._down.clear()
         self._retrying.clear()
         self._next = None
+        if not self._has_logged_end:
+            self._interruptions.add(event.seq)
+        self._has_logged_end = False
+
+    def _on_launch_ended(self, event: Event) -> None:
+        self._has_logged_end = True
+        self._interruptions.add(event.seq)
+        if event["outcome"] == "stopped":
+            self._clock = None  # The pause after a requested stop is not lost time.
 
     def _on_run_finished(self, event: Event) -> None:
+        self._has_logged_end = True
         self._clock = None  # The pause before a finished run is extended is not lost time.
 
     def _on_attempt(self, event: Event) -> None:
@@ -155,10 +198,12 @@ class RunHealth:
             self._discard(role, event.time)
         self._attempt_starts[role] = event.time
         if self._next is None and event["rollout_id"] >= 0:  # The warm-up has negative IDs.
-            restarted = self._clock is not None
-            disturbed = restarted or bool(self._down)
-            self._next = _Rollout(event.time, whole=False, disturbed=disturbed, down=self._count_down())
-            self._clock = event.time if self._clock is None else self._clock
+            self._next = self._new_rollout(event.time, whole=False)
+            if self._clock is None:
+                self._clock = event.time
+            else:
+                self._next.disturbed = True
+                self._next.causes |= self._interruptions
 
     def _on_decision(self, event: Event) -> None:
         if event["decision"] == "discard":
@@ -173,17 +218,21 @@ class RunHealth:
         if last is not None and last.useful_s is None and last.rollout_id == event["rollout_id"]:
             last.disturbed |= self._next.disturbed
             last.down |= self._next.down
+            last.causes |= self._next.causes
             last.discarded_s += self._next.discarded_s
         else:
             self._settle()
             self._rollouts.append(last := self._next)
         last.rollout_id, last.end = event["rollout_id"], event.time
         last.steps += 1
+        last.elapsed_s += event.time - self._clock
         self._elapsed_s, self._clock = self._elapsed_s + event.time - self._clock, event.time
-        self._next = _Rollout(event.time, whole=True, disturbed=bool(self._down), down=self._count_down())
+        self._next, self._interruptions = self._new_rollout(event.time, whole=True), set()
 
     def _on_restored(self, event: Event) -> None:
         self._settle()
+        if self._next is not None:
+            self._interruptions |= self._next.causes
         self._next = None
         self._retrying.clear()
         kept = max((step[0] for step in event["steps"].values() if step is not None), default=-1)
@@ -191,6 +240,7 @@ class RunHealth:
             rolled_back = self._rollouts.pop()
             self._useful_s -= rolled_back.useful_s or 0.0
             self._redone += rolled_back.steps
+            self._rolled_back.append((rolled_back, set(self._interruptions)))
         self._early = [rollout for rollout in self._early if rollout.rollout_id <= kept]
 
     def _on_cell_dead(self, event: Event) -> None:
@@ -198,9 +248,10 @@ class RunHealth:
         self._on_cell_suspended(event)
         if self._in_framework and event["side"] == "rollout" and self._rollouts:
             self._rollouts[-1].disturbed = True  # A framework's dead server is logged only at the next weight update.
+            self._rollouts[-1].causes.add(event.seq)
 
     def _on_cell_suspended(self, event: Event) -> None:
-        self._down.add(owner_of(event.fields))
+        self._down[owner_of(event.fields)] = event.seq
         self._disturb()
 
     def _on_straggler(self, event: Event) -> None:
@@ -208,16 +259,16 @@ class RunHealth:
 
     def _on_cell_restarted(self, event: Event) -> None:
         if self._in_framework and event["side"] == "rollout":  # An update through the disk logs no refit.
-            self._down.discard(("rollout", event["cell"]))
+            self._down.pop(("rollout", event["cell"]), None)
 
     def _on_heal(self, event: Event) -> None:
         self._trainers.add(event["cell"])
-        self._down.discard((event.get("role", "actor"), event["cell"]))
+        self._down.pop((event.get("role", "actor"), event["cell"]), None)
 
     def _on_refit(self, event: Event) -> None:
         if event["ok"]:
             self.servers.add(event["rollout_cell"])
-            self._down.discard(("rollout", event["rollout_cell"]))
+            self._down.pop(("rollout", event["rollout_cell"]), None)
         else:
             self._disturb()
 

@@ -6,19 +6,27 @@ The text is meant to be published, so it takes only numbers, versions and fixed 
 from __future__ import annotations
 
 import json
+import re
+import sys
+import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from megatron_rollout import __version__
-from trainer_hooks.audit import audit
+from trainer_hooks.audit.report import Auditor
 from trainer_hooks.cells.supervision.health import DeathKind
+from trainer_hooks.events.heartbeat import last_beat
 from trainer_hooks.events.log import Event, iter_events
+from trainer_hooks.events.metrics_file import MetricsReader, Row, is_evaluation, supersede
+from trainer_hooks.events.run_state import RunState, State
 from trainer_hooks.frameworks.launcher.run_facts import FACTS_FILE
 from trainer_hooks.samples.zero_advantages import HAS_OMITTED, OF_TRAINED, SAVED_RATIO, SAVED_TIME, SHARE
+from trainer_hooks.view.verdict import verdict_of
 
 UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError)
 DEATHS = ("cell_dead", "manager_dead")
@@ -46,6 +54,11 @@ _SYMPTOMS = (
     "SIGABRT",
     "SIGBUS",
 )
+_PHRASES = (*SERVER_CAUSES, *_SYMPTOMS)
+#: The classes of errors, the signals and the requests that end a launch.
+_NAMES_IN_CAUSE = re.compile(
+    r"^[A-Z][A-Za-z]+(?=: |$)|\b[A-Z][A-Za-z]*Error\b|\bSIG(?:TERM|INT|HUP)\b|Ctrl-C|megatron-rollout stop"
+)
 #: The metrics whose course the page shows, with their titles.
 _CURVES = {
     "rollout/reward": "Reward",
@@ -53,8 +66,6 @@ _CURVES = {
     SHARE: "Fraction of tokens without an advantage",
     "perf/goodput": "Goodput",
 }
-
-type _Row = dict[str, float]
 
 
 def facts_of(run: Path) -> dict[str, Any]:
@@ -91,28 +102,29 @@ def _shared_cause(death: Event) -> str:
     who = {"trainer": "trainer cell", "rollout": "server"}.get(death.get("side"), "rollout manager")
     text = f"{death['cause']} {death.get('detail', '')}"
     names = [kind.value for kind in DeathKind if kind.value == death["cause"]]
-    names += [f'"{phrase}"' for phrase in (*SERVER_CAUSES, *_SYMPTOMS) if phrase in text]
+    names += [f'"{phrase}"' for phrase in _PHRASES if phrase in text]
     return f"{who} ({', '.join(names) or 'another cause'})"
 
 
-def rollout_rows(run: Path) -> list[_Row]:
-    """Return the line of `metrics.jsonl` for each trained rollout that was not rolled back."""
-    rows: list[_Row] = []
-    with suppress(FileNotFoundError), (run / "metrics.jsonl").open() as lines:
-        for row in (json.loads(line) for line in lines if line.endswith("\n")):  # A live run may be writing the last.
-            if "eval/reward" not in row:
-                while rows and rows[-1]["rollout_id"] >= row["rollout_id"]:
-                    rows.pop()
-                rows.append(row)
+def rollout_rows(run: Path) -> list[Row]:
+    """Return the line of `metrics.jsonl` for each trained rollout that a later line has not superseded."""
+    return _rollout_rows(MetricsReader(run))
+
+
+def _rollout_rows(metrics: MetricsReader) -> list[Row]:
+    rows: list[Row] = []
+    for row in metrics.read():
+        if not is_evaluation(row):
+            supersede(rows, row)
     return rows
 
 
-def count_lean(rows: Sequence[_Row]) -> int:
+def count_lean(rows: Sequence[Row]) -> int:
     """Return in how many rollouts --lean-steps has omitted work. In release 0.5.0, only renamed means show that."""
     return sum(bool(row.get(HAS_OMITTED)) or any(name.endswith(OF_TRAINED) for name in row) for row in rows)
 
 
-def describe_lean_steps(rows: Sequence[_Row]) -> str:
+def describe_lean_steps(rows: Sequence[Row]) -> str:
     """Return how many rollouts were lean, and the latest estimate of what they have saved."""
     if not (lean := count_lean(rows)):
         return "no rollout was lean"
@@ -130,19 +142,42 @@ def markdown_table(rows: Sequence[Sequence[object]]) -> list[str]:
     return [f"| {' | '.join(map(str, row))} |" for row in (rows[0], ["---"] * len(rows[0]), *rows[1:])]
 
 
+def _describe_state(state: State) -> str:
+    """Return the state with the fixed names in its cause. The whole cause may hold anything, so it goes to stderr."""
+    text: str = state.name
+    if state.name == "silent":
+        text += f" since {datetime.fromtimestamp(state.since, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    if state.cause:
+        print(f"note: the page omits the text of the cause, which is: {state.cause}", file=sys.stderr)
+        names = _NAMES_IN_CAUSE.findall(state.cause) + [phrase for phrase in _PHRASES if phrase in state.cause]
+        cause = ", ".join(dict.fromkeys(names)) or "another cause"
+        text += f" ({cause})" if state.name in ("stopped", "failed") else f" (restarting after {cause})"
+    if state.unsaved:
+        return f"{text}, and its training since the last checkpoint is lost"
+    return text if state.saved is None else f"{text}, and saved up to rollout {state.saved}"
+
+
 def _findings(run: Path) -> Iterator[tuple[str, str]]:
     deaths: list[Event] = []
-    has_finished = False
+    counts: Counter[str] = Counter()
+    run_state, auditor = RunState(), Auditor()
     for event in iter_events(run / "events.jsonl"):  # A long run's log need not fit in memory.
         deaths += [event] * (event.kind in DEATHS)
-        has_finished = event.kind == "run_finished"
-    report = audit(iter_events(run / "events.jsonl"), unfinished=not has_finished)
-    counts, rows = Counter(report.counts), rollout_rows(run)
-    state = "finished" if has_finished else "not finished"
-    yield "Progress", f"{state}; launches: {counts['run_started']}, rollouts: {len(rows)}"
-    problems = f"**problems: {len(report.problems)}**; `megatron-rollout audit` lists them"
-    yield "Audit", "clean" if report.clean else problems
-    yield "Samples", f"{counts['samples committed']}, of which {counts['samples skipped']} were omitted"
+        counts[event.kind] += 1
+        run_state.see(event)
+        auditor.see(event)
+    if (state := run_state.at(time.time(), last_beat(run))) is None:
+        raise ValueError("events.jsonl has no event")
+    rows = _rollout_rows(metrics := MetricsReader(run))
+    if counts["restored"]:  # The file keeps the rollouts that were rolled back until they are trained again.
+        rows = [row for row in rows if row["rollout_id"] < state.rollouts]
+    yield "Progress", f"{_describe_state(state)}; launches: {counts['run_started']}, rollouts: {state.rollouts}"
+    verdict = verdict_of(auditor, counts.total(), is_under_way=state.is_under_way)
+    problems = f"**problems: {verdict.problems}**; `megatron-rollout audit` lists them"
+    yield "Audit", problems if verdict.problems else "clean"
+    yield "Samples", f"{verdict.samples}, of which {verdict.skipped} were omitted"
+    if metrics.broken_lines:
+        yield "Metrics", f"**damaged lines: {len(metrics.broken_lines)}**; the figures below lack them"
     yield "Deaths", describe_deaths(deaths) or "none"
     yield "Lean steps", describe_lean_steps(rows)
     for name, title in _CURVES.items():

@@ -33,6 +33,7 @@ from trainer_hooks.cells.faults import FaultPlan, parse_fault
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet
 from trainer_hooks.events.log_schema import SIDES
 from trainer_hooks.view.dashboard import require_token, routes
+from trainer_hooks.view.feed import Feed
 
 #: Limits on the size of a request body and on the time to read it.
 _MAX_BODY = 64 * 1024
@@ -64,8 +65,9 @@ class ControlServer:
         self.token = secrets.token_urlsafe(24)
         self._faults, self._trainers, self._owner, self._facts = faults, trainers, owner, facts
         run = Path(args.output_dir)
+        self._feed = Feed(run)
         served = [  # Starlette runs the read-only endpoints in its thread pool.
-            *routes(run, self.token),
+            *routes(self._feed, self.token),
             Route("/status", lambda request: JSONResponse(self.status())),
             Route("/cells", self._cells),
             Route("/metrics", lambda request: Response(prometheus(self.status()), media_type=CONTENT_TYPE_LATEST)),
@@ -95,6 +97,7 @@ class ControlServer:
     def close(self) -> None:
         """Stop the server and remove control.json."""
         self._handle.stop()
+        self._feed.close()
         self._file.unlink(missing_ok=True)
 
     def _cells(self, request: Request) -> Response:

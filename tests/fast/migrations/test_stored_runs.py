@@ -130,7 +130,10 @@ def test_the_dashboard_serves_the_run(release):
             with httpx.Client(base_url=url, headers=headers, trust_env=False, timeout=60) as client:
                 for name in ("events.jsonl", "metrics.jsonl"):
                     assert client.get(name).content == Path("grpo", name).read_bytes()
-                assert client.get("/").is_success and client.get("/samples").is_success
+                assert client.get("/").is_success and client.get("/page/refresh.js").is_success
+                while (summary := client.get("/summary/0").json())["progress"] < 1:
+                    pass
+                assert summary["state"]["rollouts"] > 0 and summary["rows"] and not summary["problem"]
         finally:
             view.kill()
 

@@ -98,8 +98,11 @@ def test_rejected_requests_change_nothing(bench: Bench) -> None:
 
 
 def test_samples_need_the_token_also_on_loopback(bench: Bench) -> None:
-    assert bench.client.get("/samples").status_code == bench.client.get("/samples/0").status_code == 401
-    assert bench.client.get("/samples", headers={"authorization": f"Bearer {bench.server.token}"}).status_code == 200
+    assert (
+        bench.client.get("/samples/0").status_code == 401 and bench.client.get("/summary/0").json()["samples"] is None
+    )
+    headers = {"authorization": f"Bearer {bench.server.token}"}
+    assert bench.client.get("/summary/0", headers=headers).json()["samples"] == []
 
 
 def test_cross_origin_requests_are_rejected(bench: Bench) -> None:
@@ -143,7 +146,9 @@ def test_faults_exist_only_where_they_are_enabled(bench: Bench) -> None:
 
 def test_status_and_prometheus_metrics(bench: Bench) -> None:
     page = bench.client.get("/")
-    assert page.headers["content-type"].startswith("text/html") and "fetch(" in page.text
+    assert (
+        page.headers["content-type"].startswith("text/html") and "fetch(" in bench.client.get("/page/refresh.js").text
+    )
     assert bench.client.get("/status").json() == STATUS
     assert bench.client.get("/cells").json() == {side: STATUS[side] for side in ("trainer", "rollout")}
     metrics = bench.client.get("/metrics").text

@@ -1,7 +1,9 @@
 """Goodput, live cells, deaths and redone steps, and their way to the trackers and to metrics.jsonl."""
 
+import itertools
 import json
 import random
+import resource
 import time
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -23,19 +25,22 @@ class Run:
 
     def __init__(self, rollouts=3):
         self.health, self.now = RunHealth(), 0.0
+        self.seqs = itertools.count()
         self.start()
         for rollout in range(rollouts):
             self.rollout(rollout)  # Three take 46 s, because the first generation is not counted.
 
     def log(self, kind, after_s=0, **fields):
         self.now += after_s
-        self.health.see(Event(0, self.now, kind, fields))
+        self.health.see(event := Event(next(self.seqs), self.now, kind, fields))
+        return event.seq
 
     def start(self):
-        self.log("run_started", rollout_cells=0, generates=False)
+        started = self.log("run_started", rollout_cells=0, generates=False)
         for cell in range(2):
             self.log("heal", 50, cell=cell)
             self.log("refit", rollout_cell=cell, ok=True)
+        return started
 
     def rollout(self, rollout, generate_s=14):
         self.now += generate_s
@@ -58,7 +63,7 @@ def test_a_slow_rollout_without_a_failure_loses_nothing():
 def test_a_discarded_attempt_and_the_slower_rollouts_until_the_heal_are_lost():
     run = Run()
     run.log("attempt", 14, rollout_id=3)
-    run.log("cell_dead", 2, side="trainer", cell=1)
+    death = run.log("cell_dead", 2, side="trainer", cell=1)
     run.log("decision", decision="discard")
     run.rollout(3, generate_s=0)
     run.rollout(4, generate_s=19)
@@ -67,6 +72,7 @@ def test_a_discarded_attempt_and_the_slower_rollouts_until_the_heal_are_lost():
     run.rollout(5)
     run.rollout(6, generate_s=34)
     run.check(146 / 153, deaths=1, redone=1)
+    assert run.health.costs() == {death: 7}
 
 
 def test_a_server_death_that_is_logged_late_explains_the_rollout_before_it():
@@ -78,15 +84,37 @@ def test_a_server_death_that_is_logged_late_explains_the_rollout_before_it():
 
 def test_a_restart_loses_its_downtime_and_the_rollouts_after_the_checkpoint():
     run = Run()
-    run.start()
+    started = run.start()
     run.log("restored", steps={"actor": [1, 1]})
     run.rollout(2)
     run.check(46 / 166, redone=2)
+    assert run.health.costs() == {started: 120}
 
 
-def test_the_pause_before_a_finished_run_is_extended_is_not_lost():
+def test_the_end_of_a_launch_bears_the_cost_of_the_death_that_has_caused_it():
     run = Run()
-    run.log("run_finished")
+    run.log("cell_dead", side="trainer", cell=0)
+    ended = run.log("launch_ended", outcome="restarting")
+    run.start()
+    run.log("restored", steps={"actor": [1, 1]})
+    run.rollout(2)
+    assert run.health.costs() == {ended: 120}
+
+
+def test_the_deaths_of_all_cells_share_the_cost_of_the_rollback():
+    run = Run()
+    deaths = [run.log("cell_dead", side="trainer", cell=cell) for cell in range(2)]
+    for cell in range(2):
+        run.log("heal", 5, cell=cell)
+    run.log("restored", steps={"actor": [1, 1]})
+    run.rollout(2)
+    assert run.health.costs() == dict.fromkeys(deaths, 15)
+
+
+@pytest.mark.parametrize("end", ["run_finished", "launch_ended"])
+def test_the_pause_after_a_finished_or_stopped_run_is_not_lost(end):
+    run = Run()
+    run.log(end, outcome="stopped")
     run.start()
     run.log("restored", steps={"actor": [2, 1]})
     run.rollout(3)
@@ -163,6 +191,20 @@ def test_a_rollout_is_published_once_with_the_losses_of_all_roles(tmp_path):
     assert (health.pop("rollout/step"), health["perf/live_rollout_cells"], health["perf/cell_deaths"]) == (4, 2, 2)
     row = {"rollout_id": 4, "rollout/reward": 0.5, "train/critic-loss": 7.0, "train/loss": 1.5, **health}
     assert json.loads((tmp_path / "metrics.jsonl").read_text()) == row
+
+
+def test_a_disk_that_is_full_for_one_rollout_loses_no_row(tmp_path):
+    path, limits = tmp_path / "metrics.jsonl", resource.getrlimit(resource.RLIMIT_FSIZE)
+    with EventLog(tmp_path / "events.jsonl") as log:
+        tracker = RunTracker(log)
+        for rollout in range(4):
+            if rollout == 2:
+                resource.setrlimit(resource.RLIMIT_FSIZE, (path.stat().st_size + 20, limits[1]))
+            try:
+                tracker.report(group_of("actor", []), rollout)
+            finally:
+                resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert [json.loads(line)["rollout_id"] for line in path.read_text().splitlines()] == [0, 1, 2, 3]
 
 
 def test_a_failing_tracker_only_causes_a_warning(caplog):

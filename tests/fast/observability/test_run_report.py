@@ -2,9 +2,11 @@
 
 import json
 
+import pytest
 from written_trials import (
     HOST,
     PATH,
+    PLANTED,
     PROMPT,
     SECRET,
     damage,
@@ -13,6 +15,7 @@ from written_trials import (
     write_metrics,
 )
 
+from tests.browser.written_runs import WrittenRun
 from trainer_hooks.frameworks.launcher import run_facts
 from trainer_hooks.report import run_report
 from trainer_hooks.report import trial_report as report
@@ -54,8 +57,47 @@ def test_a_live_run_that_has_rolled_back_is_reported_as_it_stands(trial, capsys)
         file.write(json.dumps({"rollout_id": 1, HAS_OMITTED: 0}) + '\n{"rollout_id": 2, "torn')
     assert report.main([str(run)]) == 0
     page = capsys.readouterr().out
-    assert "not finished; launches: 1, rollouts: 2 |\n| Audit | clean" in page and "no rollout was lean" in page
+    assert "silent since 2023-11-14 22:13:50 UTC; launches: 1, rollouts: 3 |\n| Audit | clean" in page
+    assert "no rollout was lean" in page
     write_events(run, trains_twice=True)
     assert "| Audit | **problems: " in run_report.run_page(run)
     damage(run / "events.jsonl")
     assert report.main([str(run)]) == 2 and "cannot be read" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("ending", "shown"),
+    [
+        (dict(outcome="stopped", cause="SIGTERM", saved=1), "stopped (SIGTERM), and saved up to rollout 1"),
+        (dict(outcome="failed", cause=f"KeyError: {PLANTED}"), "failed (KeyError)"),
+        (dict(outcome="failed", cause=f"RunLost: out of memory {PLANTED}", unsaved=PLANTED), "failed (RunLost, out of"),
+        (dict(outcome="failed", cause=PLANTED), "failed (another cause)"),
+    ],
+)
+def test_the_page_has_the_state_and_the_names_in_its_cause_and_stderr_the_whole_cause(tmp_path, capsys, ending, shown):
+    with WrittenRun(tmp_path) as run:
+        run.start().rollouts(2)
+        run.say("launch_ended", **ending)
+    assert report.main([str(tmp_path)]) == 0
+    page, notes = capsys.readouterr()
+    assert f"| Progress | {shown}" in page and "| Audit | clean |" in page and ending["cause"] in notes
+    assert [text for text in (SECRET, PROMPT, HOST, PATH) if text in page] == []
+
+
+def test_the_error_of_an_earlier_launch_is_not_that_of_the_run(tmp_path, capsys):
+    (tmp_path / "error.log").write_text("KeyError: 'answer'\n")
+    with WrittenRun(tmp_path) as run:
+        run.start().say("launch_ended", outcome="failed", cause="KeyError: 'answer'")
+        run.start().rollouts(2)
+    assert report.main([str(tmp_path)]) == 0
+    output = "".join(capsys.readouterr())
+    assert "| Progress | silent since" in output and "KeyError" not in output
+
+
+def test_a_broken_line_of_metrics_is_skipped_and_counted(tmp_path):
+    with WrittenRun(tmp_path) as run:
+        run.start().rollouts(3)
+    first, second, third = (tmp_path / "metrics.jsonl").read_text().splitlines(keepends=True)
+    (tmp_path / "metrics.jsonl").write_text(first + second[:30] + "\n" + third)
+    page = run_report.run_page(tmp_path)
+    assert "| Metrics | **damaged lines: 1**" in page and "| Reward | 0.4" in page and "rollouts: 3" in page

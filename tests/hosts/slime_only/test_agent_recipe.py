@@ -21,6 +21,7 @@ from tests.chaos.testbed.train_host import WORDS
 from trainer_hooks.audit import audit
 from trainer_hooks.events.log import read_events
 from trainer_hooks.view import dashboard
+from trainer_hooks.view.feed import Feed
 
 sys.path.append(str(Path(__file__).parents[3] / "docs/recipes"))
 HARD = WORDS[::2]
@@ -84,8 +85,7 @@ def test_right_answers_get_the_full_reward_although_a_server_dies(tmp_path):
     events = read_events(output / "events.jsonl")
     assert audit(events).problems == []
     assert [event["side"] for event in events if event.kind == "cell_dead"] == ["rollout"]
-    client = TestClient(Starlette(routes=dashboard.routes(output)))
-    assert client.get("/samples").json() == [1, 0]
+    client = TestClient(Starlette(routes=dashboard.routes(Feed(output))))
     for rollout in range(2):
         samples = torch.load(saved / f"{rollout}.pt", weights_only=False)["samples"]
         shown = [json.loads(line) for line in client.get(f"/samples/{rollout}").text.splitlines()]
