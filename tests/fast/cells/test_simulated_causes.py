@@ -139,7 +139,7 @@ def test_each_event_of_a_slow_start_begins_its_time_anew(monkeypatch):
     assert_undisturbed(run(hours=4, start_s=55 * MINUTE, update_s=40 * MINUTE), 150 * MINUTE)
 
 
-@pytest.mark.parametrize("layout", [{}, COLOCATED])
+@pytest.mark.parametrize("layout", [{}, COLOCATED, dict(servers=0)])
 def test_an_evaluation_and_a_rollout_may_take_three_hours_before_the_first_step(monkeypatch, layout):
     update = UserWorld._update
 

@@ -355,6 +355,7 @@ class World:
         self.trainer_has_gpus = False
         self._enter("update")
         if manager is None:
+            group.run.has_begun = True  # A real run without servers has --debug-train-only, which does this.
             return
         if self.plan.options["colocate"]:
             manager.onload_weights()
