@@ -36,8 +36,10 @@ def _obey_files(args, rollout):
 
 
 async def reward(args, sample, **_):
-    await asyncio.to_thread(_obey_files, args, sample.index // (PROMPTS * ANSWERS))
-    return float(sample.index % 2)
+    """Miles drops a group whose reward raises, and goes on. So there, the failing reward returns no number instead."""
+    with contextlib.suppress(*[ConnectionError] * (FRAMEWORK == "miles")):
+        await asyncio.to_thread(_obey_files, args, sample.index // (PROMPTS * ANSWERS))
+        return float(sample.index % 2)
 
 
 def generate_rollout(args, rollout_id, data_source, evaluation=False):
