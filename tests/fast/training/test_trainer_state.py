@@ -106,3 +106,29 @@ def test_save_hf_round_trips_the_checkpoint(
     assert before.keys() == after.keys()
     assert all(torch.equal(before[name], after[name]) for name in before)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["saved", "source"]
+
+
+def _resume_with_other_options(rank: int, world: int, checkpoint: str, is_sharded: bool) -> set[tuple[float, ...]]:
+    """Load an optimizer as Megatron's `load_checkpoint` does in slime and Miles, and return its groups' settings."""
+    from trainer_hooks.frameworks.checkpoints.optimizer_options import keeping_options
+    from trainer_hooks.trainer.step.driver import OptimizerSpec
+
+    first, other = (
+        _trainer(checkpoint, optimizer=OptimizerSpec(use_distributed_optimizer=is_sharded, **options))
+        for options in (dict(lr=1e-3), dict(lr=5e-4, adam_beta2=0.5, lr_decay_steps=7))
+    )
+    first.forward_backward(_batch(3, per_token=False))
+    first.step()
+    other.scheduler.use_checkpoint_opt_param_scheduler = False
+    with keeping_options(other.optimizer, other.scheduler):
+        other.optimizer.load_state_dict(first.optimizer.state_dict())
+        other.scheduler.load_state_dict(first.scheduler.state_dict())
+    position = other.scheduler.num_steps, other.scheduler.lr_decay_steps
+    return {(group["lr"], group["betas"][1], *position) for group in other.optimizer.param_groups}
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_a_frameworks_resume_takes_its_own_options_although_megatron_identifies_groups_by_their_rate(
+    one_rank: RankPool, checkpoints: dict[str, Path], is_sharded: bool
+) -> None:
+    assert one_rank.run(_resume_with_other_options, str(checkpoints["qwen3-tied"]), is_sharded) == [{(5e-4, 0.5, 1, 7)}]
